@@ -10,7 +10,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-outside soak sim lint crates images kube-up kube-down crds clean
+.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-outside soak sim lint crates images kube-up kube-down crds protos clean
 # One recipe at a time: they use all processors themselves.
 .NOTPARALLEL:
 
@@ -88,6 +88,9 @@ kube-down: ## remove the cluster of kube-up, volumes included
 
 crds: ## rewrite crds/ and the chart's copy from the Rust types
 	@.ci/start dynamo-operator crd --write
+
+protos: ## rewrite proto/src/generated from the .proto files
+	UPDATE_GENERATED=1 cargo test --release --workspace --test generated
 
 clean: ## remove compiled programs and images from the cache; tools, clusters and the data of `make run` stay
 	cargo clean

@@ -10,6 +10,7 @@
 //!
 //! In reading order: [`place`] reads and writes objects, [`file`] and [`manifest`] are their formats, [`slice`]
 //! puts the files of a slice together, [`shelf`] finds backups, and deletes what no backup names.
+#![warn(missing_docs)]
 
 use std::fmt::Write as _;
 

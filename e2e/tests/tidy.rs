@@ -55,6 +55,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         ),
         ("proto", (&[], &[])),
         ("node/core", (&[], &["dynamo-history"])),
+        ("proto/generate", (&[], &[])),
         ("proto/lane", (&["dynamo-proto"], &[])),
         ("proto/tls", (&[], &[])),
         ("backup", (&["dynamo-core", "dynamo-proto"], &[])),
@@ -263,6 +264,7 @@ fn every_test_that_the_documents_name_exists() {
 fn no_rust_file_is_too_long() {
     let long: Vec<String> = texts(|path| has_extension(path, "rs"))
         .into_iter()
+        .filter(|(path, _)| !path.starts_with("proto/src/generated"))
         .map(|(path, text)| (path, text.lines().count()))
         .filter(|(_, lines)| *lines > LINES_MAX)
         .map(|(path, lines)| format!("{} has {lines} lines", path.display()))

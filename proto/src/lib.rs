@@ -2,6 +2,7 @@
 //!
 //! [`v1`] is what clients speak, [`peer`] what nodes speak with each other, [`admin`] what administrators and the
 //! operator speak with a node. The sources are `proto/dynamo/**.proto`; their comments are the reference.
+//! After a change of them, `make protos` rewrites `generated/`.
 #![allow(
     missing_docs,
     clippy::all,
@@ -14,21 +15,21 @@
 /// The packages as their names nest, so that the generated references between them resolve.
 mod dynamo {
     pub mod v1 {
-        tonic::include_proto!("dynamo.v1");
+        include!("generated/dynamo.v1.rs");
     }
     pub mod peer {
         pub mod v1 {
-            tonic::include_proto!("dynamo.peer.v1");
+            include!("generated/dynamo.peer.v1.rs");
         }
     }
     pub mod admin {
         pub mod v1 {
-            tonic::include_proto!("dynamo.admin.v1");
+            include!("generated/dynamo.admin.v1.rs");
         }
     }
     pub mod fault {
         pub mod v1 {
-            tonic::include_proto!("dynamo.fault.v1");
+            include!("generated/dynamo.fault.v1.rs");
         }
     }
 }
@@ -43,7 +44,7 @@ pub use dynamo::peer::v1 as peer;
 pub use dynamo::v1;
 
 /// The encoded descriptors of all packages but `dynamo.fault.v1`, for gRPC reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// Metadata of requests of clients: the cluster that is meant, as a UUID.
 pub const CLUSTER_METADATA: &str = "dynamo-cluster";

@@ -67,6 +67,13 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
+    async fn changes(
+        &self,
+        _: Request<dynamo_proto::peer::ChangesRequest>,
+    ) -> Result<Response<dynamo_proto::peer::ChangesResponse>, Status> {
+        Err(Status::unimplemented("this node has no watches"))
+    }
+
     async fn handshake(
         &self,
         request: Request<HandshakeRequest>,

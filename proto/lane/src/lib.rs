@@ -9,6 +9,7 @@
 //! Nothing waits for a timer, so a single request leaves at once. The price of a message is shared by all that came while
 //! the one before it was written. Clients and nodes speak so over gRPC ([`Clients`]), and nodes with each other over connections of
 //! their own ([`Peers`], [`link`]).
+#![warn(missing_docs)]
 
 mod ask;
 

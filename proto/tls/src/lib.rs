@@ -3,6 +3,7 @@
 //! Modules in reading order: [`files`] reads a folder whole; [`nodes`] is the folder that tells the nodes, on
 //! Kubernetes a Secret that the operator writes, and [`Loaded`] what a node makes of it; [`Credentials`] is
 //! the folder of a client. All speak TLS 1.3, and nothing older.
+#![warn(missing_docs)]
 
 pub mod files;
 

@@ -386,6 +386,12 @@ impl KeyValue for Service {
         }))
     }
 
+    type WatchStream = futures::stream::BoxStream<'static, Result<v1::WatchEvent, Status>>;
+
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("this node has no watches"))
+    }
+
     async fn ensure_bucket(
         &self,
         _: Request<v1::EnsureBucketRequest>,

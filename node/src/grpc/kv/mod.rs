@@ -129,6 +129,12 @@ impl KeyValue for KvService {
         Ok(Response::new(decided.into_update_if()))
     }
 
+    type WatchStream = futures::stream::BoxStream<'static, Result<v1::WatchEvent, Status>>;
+
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("this node has no watches"))
+    }
+
     async fn ensure_bucket(
         &self,
         request: Request<v1::EnsureBucketRequest>,

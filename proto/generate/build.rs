@@ -11,8 +11,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "dynamo/admin/v1/backup.proto",
         "dynamo/fault/v1/fault.proto",
     ];
-    println!("cargo:rerun-if-changed=proto");
-    let mut descriptors = protox::compile(files, ["proto"])?;
+    println!("cargo:rerun-if-changed=../proto");
+    let mut descriptors = protox::compile(files, ["../proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors.clone())?;
