@@ -246,7 +246,7 @@ func (x LocatedCopy_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LocatedCopy_Role.Descriptor instead.
 func (LocatedCopy_Role) EnumDescriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{49, 0}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{54, 0}
 }
 
 type Requests struct {
@@ -3442,6 +3442,360 @@ func (*EnsureBucketResponse) Descriptor() ([]byte, []int) {
 	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{39}
 }
 
+type WatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in GetRequest.
+	Bucket string `protobuf:"bytes,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// Types that are valid to be assigned to What:
+	//
+	//	*WatchRequest_Key
+	//	*WatchRequest_Prefix
+	What isWatchRequest_What `protobuf_oneof:"what"`
+	// As in GetRequest.
+	ReplyBytesMax uint32 `protobuf:"varint,4,opt,name=reply_bytes_max,json=replyBytesMax,proto3" json:"reply_bytes_max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchRequest) Reset() {
+	*x = WatchRequest{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchRequest) ProtoMessage() {}
+
+func (x *WatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
+func (*WatchRequest) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *WatchRequest) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
+func (x *WatchRequest) GetWhat() isWatchRequest_What {
+	if x != nil {
+		return x.What
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetKey() []byte {
+	if x != nil {
+		if x, ok := x.What.(*WatchRequest_Key); ok {
+			return x.Key
+		}
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetPrefix() []byte {
+	if x != nil {
+		if x, ok := x.What.(*WatchRequest_Prefix); ok {
+			return x.Prefix
+		}
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetReplyBytesMax() uint32 {
+	if x != nil {
+		return x.ReplyBytesMax
+	}
+	return 0
+}
+
+type isWatchRequest_What interface {
+	isWatchRequest_What()
+}
+
+type WatchRequest_Key struct {
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3,oneof"`
+}
+
+type WatchRequest_Prefix struct {
+	// May be empty: the whole bucket.
+	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3,oneof"`
+}
+
+func (*WatchRequest_Key) isWatchRequest_What() {}
+
+func (*WatchRequest_Prefix) isWatchRequest_What() {}
+
+// Clients skip events of a kind that they do not know.
+type WatchEvent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Event:
+	//
+	//	*WatchEvent_Ready
+	//	*WatchEvent_Changed
+	//	*WatchEvent_Alive
+	Event         isWatchEvent_Event `protobuf_oneof:"event"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchEvent) Reset() {
+	*x = WatchEvent{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchEvent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchEvent) ProtoMessage() {}
+
+func (x *WatchEvent) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
+func (*WatchEvent) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *WatchEvent) GetEvent() isWatchEvent_Event {
+	if x != nil {
+		return x.Event
+	}
+	return nil
+}
+
+func (x *WatchEvent) GetReady() *Ready {
+	if x != nil {
+		if x, ok := x.Event.(*WatchEvent_Ready); ok {
+			return x.Ready
+		}
+	}
+	return nil
+}
+
+func (x *WatchEvent) GetChanged() *Changed {
+	if x != nil {
+		if x, ok := x.Event.(*WatchEvent_Changed); ok {
+			return x.Changed
+		}
+	}
+	return nil
+}
+
+func (x *WatchEvent) GetAlive() *Alive {
+	if x != nil {
+		if x, ok := x.Event.(*WatchEvent_Alive); ok {
+			return x.Alive
+		}
+	}
+	return nil
+}
+
+type isWatchEvent_Event interface {
+	isWatchEvent_Event()
+}
+
+type WatchEvent_Ready struct {
+	Ready *Ready `protobuf:"bytes,1,opt,name=ready,proto3,oneof"`
+}
+
+type WatchEvent_Changed struct {
+	Changed *Changed `protobuf:"bytes,2,opt,name=changed,proto3,oneof"`
+}
+
+type WatchEvent_Alive struct {
+	Alive *Alive `protobuf:"bytes,3,opt,name=alive,proto3,oneof"`
+}
+
+func (*WatchEvent_Ready) isWatchEvent_Event() {}
+
+func (*WatchEvent_Changed) isWatchEvent_Event() {}
+
+func (*WatchEvent_Alive) isWatchEvent_Event() {}
+
+// Everything that was there when the watch began has been told. Sent once.
+type Ready struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Ready) Reset() {
+	*x = Ready{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Ready) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Ready) ProtoMessage() {}
+
+func (x *Ready) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Ready.ProtoReflect.Descriptor instead.
+func (*Ready) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{42}
+}
+
+type Changed struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// What a get with `absent_ok` returns. No value: the key was deleted, or has expired.
+	Found *GetResponse `protobuf:"bytes,2,opt,name=found,proto3" json:"found,omitempty"`
+	// Every node gives the same versions the same digest. A client that watches again skips the keys whose digest it has.
+	Digest        uint64 `protobuf:"fixed64,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Changed) Reset() {
+	*x = Changed{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Changed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Changed) ProtoMessage() {}
+
+func (x *Changed) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Changed.ProtoReflect.Descriptor instead.
+func (*Changed) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *Changed) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Changed) GetFound() *GetResponse {
+	if x != nil {
+		return x.Found
+	}
+	return nil
+}
+
+func (x *Changed) GetDigest() uint64 {
+	if x != nil {
+		return x.Digest
+	}
+	return 0
+}
+
+// The first event, and then sent every two seconds. A client that hears nothing for six seconds should watch at another node.
+type Alive struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Replicas whose changes the node hears now; for a prefix, of the partition with the fewest.
+	Followed uint32 `protobuf:"varint,1,opt,name=followed,proto3" json:"followed,omitempty"`
+	// N of the bucket.
+	Replicas      uint32 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Alive) Reset() {
+	*x = Alive{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Alive) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Alive) ProtoMessage() {}
+
+func (x *Alive) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Alive.ProtoReflect.Descriptor instead.
+func (*Alive) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *Alive) GetFollowed() uint32 {
+	if x != nil {
+		return x.Followed
+	}
+	return 0
+}
+
+func (x *Alive) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
 type TypedValue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Value:
@@ -3458,7 +3812,7 @@ type TypedValue struct {
 
 func (x *TypedValue) Reset() {
 	*x = TypedValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3470,7 +3824,7 @@ func (x *TypedValue) String() string {
 func (*TypedValue) ProtoMessage() {}
 
 func (x *TypedValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3483,7 +3837,7 @@ func (x *TypedValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypedValue.ProtoReflect.Descriptor instead.
 func (*TypedValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{40}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *TypedValue) GetValue() isTypedValue_Value {
@@ -3582,7 +3936,7 @@ type SetValue struct {
 
 func (x *SetValue) Reset() {
 	*x = SetValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3594,7 +3948,7 @@ func (x *SetValue) String() string {
 func (*SetValue) ProtoMessage() {}
 
 func (x *SetValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3607,7 +3961,7 @@ func (x *SetValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetValue.ProtoReflect.Descriptor instead.
 func (*SetValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{41}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetValue) GetMembers() [][]byte {
@@ -3627,7 +3981,7 @@ type RegisterValue struct {
 
 func (x *RegisterValue) Reset() {
 	*x = RegisterValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3639,7 +3993,7 @@ func (x *RegisterValue) String() string {
 func (*RegisterValue) ProtoMessage() {}
 
 func (x *RegisterValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3652,7 +4006,7 @@ func (x *RegisterValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterValue.ProtoReflect.Descriptor instead.
 func (*RegisterValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{42}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RegisterValue) GetValue() []byte {
@@ -3671,7 +4025,7 @@ type MapValue struct {
 
 func (x *MapValue) Reset() {
 	*x = MapValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3683,7 +4037,7 @@ func (x *MapValue) String() string {
 func (*MapValue) ProtoMessage() {}
 
 func (x *MapValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3696,7 +4050,7 @@ func (x *MapValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MapValue.ProtoReflect.Descriptor instead.
 func (*MapValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{43}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *MapValue) GetFields() []*MapField {
@@ -3716,7 +4070,7 @@ type MapField struct {
 
 func (x *MapField) Reset() {
 	*x = MapField{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3728,7 +4082,7 @@ func (x *MapField) String() string {
 func (*MapField) ProtoMessage() {}
 
 func (x *MapField) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3741,7 +4095,7 @@ func (x *MapField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MapField.ProtoReflect.Descriptor instead.
 func (*MapField) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{44}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *MapField) GetName() []byte {
@@ -3774,7 +4128,7 @@ type ReplicaGetRequest struct {
 
 func (x *ReplicaGetRequest) Reset() {
 	*x = ReplicaGetRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3786,7 +4140,7 @@ func (x *ReplicaGetRequest) String() string {
 func (*ReplicaGetRequest) ProtoMessage() {}
 
 func (x *ReplicaGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3799,7 +4153,7 @@ func (x *ReplicaGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaGetRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaGetRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{45}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReplicaGetRequest) GetBucket() string {
@@ -3855,7 +4209,7 @@ type ReplicaGetResponse struct {
 
 func (x *ReplicaGetResponse) Reset() {
 	*x = ReplicaGetResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3867,7 +4221,7 @@ func (x *ReplicaGetResponse) String() string {
 func (*ReplicaGetResponse) ProtoMessage() {}
 
 func (x *ReplicaGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3880,7 +4234,7 @@ func (x *ReplicaGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaGetResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaGetResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{46}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReplicaGetResponse) GetState() []byte {
@@ -3935,7 +4289,7 @@ type ReadRules struct {
 
 func (x *ReadRules) Reset() {
 	*x = ReadRules{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3947,7 +4301,7 @@ func (x *ReadRules) String() string {
 func (*ReadRules) ProtoMessage() {}
 
 func (x *ReadRules) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3960,7 +4314,7 @@ func (x *ReadRules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRules.ProtoReflect.Descriptor instead.
 func (*ReadRules) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{47}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadRules) GetQuorum() *EffectiveQuorum {
@@ -4007,7 +4361,7 @@ type BucketCount struct {
 
 func (x *BucketCount) Reset() {
 	*x = BucketCount{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4019,7 +4373,7 @@ func (x *BucketCount) String() string {
 func (*BucketCount) ProtoMessage() {}
 
 func (x *BucketCount) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4032,7 +4386,7 @@ func (x *BucketCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketCount.ProtoReflect.Descriptor instead.
 func (*BucketCount) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{48}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *BucketCount) GetName() string {
@@ -4079,7 +4433,7 @@ type LocatedCopy struct {
 
 func (x *LocatedCopy) Reset() {
 	*x = LocatedCopy{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4091,7 +4445,7 @@ func (x *LocatedCopy) String() string {
 func (*LocatedCopy) ProtoMessage() {}
 
 func (x *LocatedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4104,7 +4458,7 @@ func (x *LocatedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocatedCopy.ProtoReflect.Descriptor instead.
 func (*LocatedCopy) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{49}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LocatedCopy) GetMemberId() string {
@@ -4395,7 +4749,27 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\fCONFLICT_MAP\x10\x05\x12\x11\n" +
 	"\rCONFLICT_FLAG\x10\x06\x12\x15\n" +
 	"\x11CONFLICT_REGISTER\x10\a\"\x16\n" +
-	"\x14EnsureBucketResponse\"\xef\x01\n" +
+	"\x14EnsureBucketResponse\"\x84\x01\n" +
+	"\fWatchRequest\x12\x16\n" +
+	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x12\n" +
+	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x12\x18\n" +
+	"\x06prefix\x18\x03 \x01(\fH\x00R\x06prefix\x12&\n" +
+	"\x0freply_bytes_max\x18\x04 \x01(\rR\rreplyBytesMaxB\x06\n" +
+	"\x04what\"\xb7\x01\n" +
+	"\n" +
+	"WatchEvent\x122\n" +
+	"\x05ready\x18\x01 \x01(\v2\x1a.dynamo.rs.kv.client.ReadyH\x00R\x05ready\x128\n" +
+	"\achanged\x18\x02 \x01(\v2\x1c.dynamo.rs.kv.client.ChangedH\x00R\achanged\x122\n" +
+	"\x05alive\x18\x03 \x01(\v2\x1a.dynamo.rs.kv.client.AliveH\x00R\x05aliveB\a\n" +
+	"\x05event\"\a\n" +
+	"\x05Ready\"k\n" +
+	"\aChanged\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x126\n" +
+	"\x05found\x18\x02 \x01(\v2 .dynamo.rs.kv.client.GetResponseR\x05found\x12\x16\n" +
+	"\x06digest\x18\x03 \x01(\x06R\x06digest\"?\n" +
+	"\x05Alive\x12\x1a\n" +
+	"\bfollowed\x18\x01 \x01(\rR\bfollowed\x12\x1a\n" +
+	"\breplicas\x18\x02 \x01(\rR\breplicas\"\xef\x01\n" +
 	"\n" +
 	"TypedValue\x12\x1a\n" +
 	"\acounter\x18\x01 \x01(\x12H\x00R\acounter\x121\n" +
@@ -4451,7 +4825,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\fROLE_PRIMARY\x10\x01\x12\r\n" +
 	"\tROLE_HINT\x10\x02\x12\x0e\n" +
 	"\n" +
-	"ROLE_STRAY\x10\x032\xe0\b\n" +
+	"ROLE_STRAY\x10\x032\xaf\t\n" +
 	"\bKeyValue\x12H\n" +
 	"\x03Get\x12\x1f.dynamo.rs.kv.client.GetRequest\x1a .dynamo.rs.kv.client.GetResponse\x12H\n" +
 	"\x03Put\x12\x1f.dynamo.rs.kv.client.PutRequest\x1a .dynamo.rs.kv.client.PutResponse\x12Q\n" +
@@ -4466,7 +4840,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x05Serve\x12\x1d.dynamo.rs.kv.client.Requests\x1a\x1e.dynamo.rs.kv.client.Responses(\x010\x01\x12N\n" +
 	"\x05PutIf\x12!.dynamo.rs.kv.client.PutIfRequest\x1a\".dynamo.rs.kv.client.PutIfResponse\x12W\n" +
 	"\bUpdateIf\x12$.dynamo.rs.kv.client.UpdateIfRequest\x1a%.dynamo.rs.kv.client.UpdateIfResponse\x12c\n" +
-	"\fEnsureBucket\x12(.dynamo.rs.kv.client.EnsureBucketRequest\x1a).dynamo.rs.kv.client.EnsureBucketResponseb\x06proto3"
+	"\fEnsureBucket\x12(.dynamo.rs.kv.client.EnsureBucketRequest\x1a).dynamo.rs.kv.client.EnsureBucketResponse\x12M\n" +
+	"\x05Watch\x12!.dynamo.rs.kv.client.WatchRequest\x1a\x1f.dynamo.rs.kv.client.WatchEvent0\x01b\x06proto3"
 
 var (
 	file_dynamo_rs_kv_internal_pb_kv_proto_rawDescOnce sync.Once
@@ -4481,7 +4856,7 @@ func file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_dynamo_rs_kv_internal_pb_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_dynamo_rs_kv_internal_pb_kv_proto_goTypes = []any{
 	(Replicas_Level)(0),               // 0: dynamo.rs.kv.client.Replicas.Level
 	(WriteOutcome_State)(0),           // 1: dynamo.rs.kv.client.WriteOutcome.State
@@ -4527,16 +4902,21 @@ var file_dynamo_rs_kv_internal_pb_kv_proto_goTypes = []any{
 	(*UpdateIfResponse)(nil),          // 41: dynamo.rs.kv.client.UpdateIfResponse
 	(*EnsureBucketRequest)(nil),       // 42: dynamo.rs.kv.client.EnsureBucketRequest
 	(*EnsureBucketResponse)(nil),      // 43: dynamo.rs.kv.client.EnsureBucketResponse
-	(*TypedValue)(nil),                // 44: dynamo.rs.kv.client.TypedValue
-	(*SetValue)(nil),                  // 45: dynamo.rs.kv.client.SetValue
-	(*RegisterValue)(nil),             // 46: dynamo.rs.kv.client.RegisterValue
-	(*MapValue)(nil),                  // 47: dynamo.rs.kv.client.MapValue
-	(*MapField)(nil),                  // 48: dynamo.rs.kv.client.MapField
-	(*ReplicaGetRequest)(nil),         // 49: dynamo.rs.kv.client.ReplicaGetRequest
-	(*ReplicaGetResponse)(nil),        // 50: dynamo.rs.kv.client.ReplicaGetResponse
-	(*ReadRules)(nil),                 // 51: dynamo.rs.kv.client.ReadRules
-	(*BucketCount)(nil),               // 52: dynamo.rs.kv.client.BucketCount
-	(*LocatedCopy)(nil),               // 53: dynamo.rs.kv.client.LocatedCopy
+	(*WatchRequest)(nil),              // 44: dynamo.rs.kv.client.WatchRequest
+	(*WatchEvent)(nil),                // 45: dynamo.rs.kv.client.WatchEvent
+	(*Ready)(nil),                     // 46: dynamo.rs.kv.client.Ready
+	(*Changed)(nil),                   // 47: dynamo.rs.kv.client.Changed
+	(*Alive)(nil),                     // 48: dynamo.rs.kv.client.Alive
+	(*TypedValue)(nil),                // 49: dynamo.rs.kv.client.TypedValue
+	(*SetValue)(nil),                  // 50: dynamo.rs.kv.client.SetValue
+	(*RegisterValue)(nil),             // 51: dynamo.rs.kv.client.RegisterValue
+	(*MapValue)(nil),                  // 52: dynamo.rs.kv.client.MapValue
+	(*MapField)(nil),                  // 53: dynamo.rs.kv.client.MapField
+	(*ReplicaGetRequest)(nil),         // 54: dynamo.rs.kv.client.ReplicaGetRequest
+	(*ReplicaGetResponse)(nil),        // 55: dynamo.rs.kv.client.ReplicaGetResponse
+	(*ReadRules)(nil),                 // 56: dynamo.rs.kv.client.ReadRules
+	(*BucketCount)(nil),               // 57: dynamo.rs.kv.client.BucketCount
+	(*LocatedCopy)(nil),               // 58: dynamo.rs.kv.client.LocatedCopy
 }
 var file_dynamo_rs_kv_internal_pb_kv_proto_depIdxs = []int32{
 	5,  // 0: dynamo.rs.kv.client.Requests.requests:type_name -> dynamo.rs.kv.client.Request
@@ -4544,20 +4924,20 @@ var file_dynamo_rs_kv_internal_pb_kv_proto_depIdxs = []int32{
 	12, // 2: dynamo.rs.kv.client.Request.put:type_name -> dynamo.rs.kv.client.PutRequest
 	14, // 3: dynamo.rs.kv.client.Request.delete:type_name -> dynamo.rs.kv.client.DeleteRequest
 	33, // 4: dynamo.rs.kv.client.Request.update:type_name -> dynamo.rs.kv.client.UpdateRequest
-	49, // 5: dynamo.rs.kv.client.Request.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetRequest
+	54, // 5: dynamo.rs.kv.client.Request.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetRequest
 	7,  // 6: dynamo.rs.kv.client.Responses.responses:type_name -> dynamo.rs.kv.client.Response
 	10, // 7: dynamo.rs.kv.client.Response.get:type_name -> dynamo.rs.kv.client.GetResponse
 	13, // 8: dynamo.rs.kv.client.Response.put:type_name -> dynamo.rs.kv.client.PutResponse
 	15, // 9: dynamo.rs.kv.client.Response.delete:type_name -> dynamo.rs.kv.client.DeleteResponse
 	37, // 10: dynamo.rs.kv.client.Response.update:type_name -> dynamo.rs.kv.client.UpdateResponse
-	50, // 11: dynamo.rs.kv.client.Response.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetResponse
+	55, // 11: dynamo.rs.kv.client.Response.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetResponse
 	26, // 12: dynamo.rs.kv.client.Response.error:type_name -> dynamo.rs.kv.client.Error
 	0,  // 13: dynamo.rs.kv.client.Replicas.level:type_name -> dynamo.rs.kv.client.Replicas.Level
 	8,  // 14: dynamo.rs.kv.client.GetRequest.r:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 15: dynamo.rs.kv.client.GetRequest.pr:type_name -> dynamo.rs.kv.client.Replicas
 	11, // 16: dynamo.rs.kv.client.GetResponse.versions:type_name -> dynamo.rs.kv.client.Version
 	16, // 17: dynamo.rs.kv.client.GetResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	44, // 18: dynamo.rs.kv.client.GetResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
+	49, // 18: dynamo.rs.kv.client.GetResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
 	8,  // 19: dynamo.rs.kv.client.PutRequest.w:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 20: dynamo.rs.kv.client.PutRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 21: dynamo.rs.kv.client.PutRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
@@ -4595,7 +4975,7 @@ var file_dynamo_rs_kv_internal_pb_kv_proto_depIdxs = []int32{
 	34, // 53: dynamo.rs.kv.client.FieldUpdate.set:type_name -> dynamo.rs.kv.client.SetUpdate
 	18, // 54: dynamo.rs.kv.client.UpdateResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
 	16, // 55: dynamo.rs.kv.client.UpdateResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	44, // 56: dynamo.rs.kv.client.UpdateResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
+	49, // 56: dynamo.rs.kv.client.UpdateResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
 	12, // 57: dynamo.rs.kv.client.PutIfRequest.put:type_name -> dynamo.rs.kv.client.PutRequest
 	13, // 58: dynamo.rs.kv.client.PutIfResponse.written:type_name -> dynamo.rs.kv.client.PutResponse
 	10, // 59: dynamo.rs.kv.client.PutIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
@@ -4603,45 +4983,51 @@ var file_dynamo_rs_kv_internal_pb_kv_proto_depIdxs = []int32{
 	37, // 61: dynamo.rs.kv.client.UpdateIfResponse.written:type_name -> dynamo.rs.kv.client.UpdateResponse
 	10, // 62: dynamo.rs.kv.client.UpdateIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
 	2,  // 63: dynamo.rs.kv.client.EnsureBucketRequest.conflict:type_name -> dynamo.rs.kv.client.EnsureBucketRequest.Conflict
-	45, // 64: dynamo.rs.kv.client.TypedValue.set:type_name -> dynamo.rs.kv.client.SetValue
-	46, // 65: dynamo.rs.kv.client.TypedValue.register:type_name -> dynamo.rs.kv.client.RegisterValue
-	47, // 66: dynamo.rs.kv.client.TypedValue.map:type_name -> dynamo.rs.kv.client.MapValue
-	48, // 67: dynamo.rs.kv.client.MapValue.fields:type_name -> dynamo.rs.kv.client.MapField
-	44, // 68: dynamo.rs.kv.client.MapField.value:type_name -> dynamo.rs.kv.client.TypedValue
-	51, // 69: dynamo.rs.kv.client.ReplicaGetResponse.rules:type_name -> dynamo.rs.kv.client.ReadRules
-	17, // 70: dynamo.rs.kv.client.ReadRules.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
-	3,  // 71: dynamo.rs.kv.client.LocatedCopy.role:type_name -> dynamo.rs.kv.client.LocatedCopy.Role
-	9,  // 72: dynamo.rs.kv.client.KeyValue.Get:input_type -> dynamo.rs.kv.client.GetRequest
-	12, // 73: dynamo.rs.kv.client.KeyValue.Put:input_type -> dynamo.rs.kv.client.PutRequest
-	14, // 74: dynamo.rs.kv.client.KeyValue.Delete:input_type -> dynamo.rs.kv.client.DeleteRequest
-	20, // 75: dynamo.rs.kv.client.KeyValue.BatchGet:input_type -> dynamo.rs.kv.client.BatchGetRequest
-	23, // 76: dynamo.rs.kv.client.KeyValue.BatchPut:input_type -> dynamo.rs.kv.client.BatchPutRequest
-	27, // 77: dynamo.rs.kv.client.KeyValue.ListKeys:input_type -> dynamo.rs.kv.client.ListKeysRequest
-	29, // 78: dynamo.rs.kv.client.KeyValue.GetRing:input_type -> dynamo.rs.kv.client.GetRingRequest
-	33, // 79: dynamo.rs.kv.client.KeyValue.Update:input_type -> dynamo.rs.kv.client.UpdateRequest
-	49, // 80: dynamo.rs.kv.client.KeyValue.ReplicaGet:input_type -> dynamo.rs.kv.client.ReplicaGetRequest
-	4,  // 81: dynamo.rs.kv.client.KeyValue.Serve:input_type -> dynamo.rs.kv.client.Requests
-	38, // 82: dynamo.rs.kv.client.KeyValue.PutIf:input_type -> dynamo.rs.kv.client.PutIfRequest
-	40, // 83: dynamo.rs.kv.client.KeyValue.UpdateIf:input_type -> dynamo.rs.kv.client.UpdateIfRequest
-	42, // 84: dynamo.rs.kv.client.KeyValue.EnsureBucket:input_type -> dynamo.rs.kv.client.EnsureBucketRequest
-	10, // 85: dynamo.rs.kv.client.KeyValue.Get:output_type -> dynamo.rs.kv.client.GetResponse
-	13, // 86: dynamo.rs.kv.client.KeyValue.Put:output_type -> dynamo.rs.kv.client.PutResponse
-	15, // 87: dynamo.rs.kv.client.KeyValue.Delete:output_type -> dynamo.rs.kv.client.DeleteResponse
-	21, // 88: dynamo.rs.kv.client.KeyValue.BatchGet:output_type -> dynamo.rs.kv.client.BatchGetResponse
-	24, // 89: dynamo.rs.kv.client.KeyValue.BatchPut:output_type -> dynamo.rs.kv.client.BatchPutResponse
-	28, // 90: dynamo.rs.kv.client.KeyValue.ListKeys:output_type -> dynamo.rs.kv.client.ListKeysResponse
-	30, // 91: dynamo.rs.kv.client.KeyValue.GetRing:output_type -> dynamo.rs.kv.client.GetRingResponse
-	37, // 92: dynamo.rs.kv.client.KeyValue.Update:output_type -> dynamo.rs.kv.client.UpdateResponse
-	50, // 93: dynamo.rs.kv.client.KeyValue.ReplicaGet:output_type -> dynamo.rs.kv.client.ReplicaGetResponse
-	6,  // 94: dynamo.rs.kv.client.KeyValue.Serve:output_type -> dynamo.rs.kv.client.Responses
-	39, // 95: dynamo.rs.kv.client.KeyValue.PutIf:output_type -> dynamo.rs.kv.client.PutIfResponse
-	41, // 96: dynamo.rs.kv.client.KeyValue.UpdateIf:output_type -> dynamo.rs.kv.client.UpdateIfResponse
-	43, // 97: dynamo.rs.kv.client.KeyValue.EnsureBucket:output_type -> dynamo.rs.kv.client.EnsureBucketResponse
-	85, // [85:98] is the sub-list for method output_type
-	72, // [72:85] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	46, // 64: dynamo.rs.kv.client.WatchEvent.ready:type_name -> dynamo.rs.kv.client.Ready
+	47, // 65: dynamo.rs.kv.client.WatchEvent.changed:type_name -> dynamo.rs.kv.client.Changed
+	48, // 66: dynamo.rs.kv.client.WatchEvent.alive:type_name -> dynamo.rs.kv.client.Alive
+	10, // 67: dynamo.rs.kv.client.Changed.found:type_name -> dynamo.rs.kv.client.GetResponse
+	50, // 68: dynamo.rs.kv.client.TypedValue.set:type_name -> dynamo.rs.kv.client.SetValue
+	51, // 69: dynamo.rs.kv.client.TypedValue.register:type_name -> dynamo.rs.kv.client.RegisterValue
+	52, // 70: dynamo.rs.kv.client.TypedValue.map:type_name -> dynamo.rs.kv.client.MapValue
+	53, // 71: dynamo.rs.kv.client.MapValue.fields:type_name -> dynamo.rs.kv.client.MapField
+	49, // 72: dynamo.rs.kv.client.MapField.value:type_name -> dynamo.rs.kv.client.TypedValue
+	56, // 73: dynamo.rs.kv.client.ReplicaGetResponse.rules:type_name -> dynamo.rs.kv.client.ReadRules
+	17, // 74: dynamo.rs.kv.client.ReadRules.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
+	3,  // 75: dynamo.rs.kv.client.LocatedCopy.role:type_name -> dynamo.rs.kv.client.LocatedCopy.Role
+	9,  // 76: dynamo.rs.kv.client.KeyValue.Get:input_type -> dynamo.rs.kv.client.GetRequest
+	12, // 77: dynamo.rs.kv.client.KeyValue.Put:input_type -> dynamo.rs.kv.client.PutRequest
+	14, // 78: dynamo.rs.kv.client.KeyValue.Delete:input_type -> dynamo.rs.kv.client.DeleteRequest
+	20, // 79: dynamo.rs.kv.client.KeyValue.BatchGet:input_type -> dynamo.rs.kv.client.BatchGetRequest
+	23, // 80: dynamo.rs.kv.client.KeyValue.BatchPut:input_type -> dynamo.rs.kv.client.BatchPutRequest
+	27, // 81: dynamo.rs.kv.client.KeyValue.ListKeys:input_type -> dynamo.rs.kv.client.ListKeysRequest
+	29, // 82: dynamo.rs.kv.client.KeyValue.GetRing:input_type -> dynamo.rs.kv.client.GetRingRequest
+	33, // 83: dynamo.rs.kv.client.KeyValue.Update:input_type -> dynamo.rs.kv.client.UpdateRequest
+	54, // 84: dynamo.rs.kv.client.KeyValue.ReplicaGet:input_type -> dynamo.rs.kv.client.ReplicaGetRequest
+	4,  // 85: dynamo.rs.kv.client.KeyValue.Serve:input_type -> dynamo.rs.kv.client.Requests
+	38, // 86: dynamo.rs.kv.client.KeyValue.PutIf:input_type -> dynamo.rs.kv.client.PutIfRequest
+	40, // 87: dynamo.rs.kv.client.KeyValue.UpdateIf:input_type -> dynamo.rs.kv.client.UpdateIfRequest
+	42, // 88: dynamo.rs.kv.client.KeyValue.EnsureBucket:input_type -> dynamo.rs.kv.client.EnsureBucketRequest
+	44, // 89: dynamo.rs.kv.client.KeyValue.Watch:input_type -> dynamo.rs.kv.client.WatchRequest
+	10, // 90: dynamo.rs.kv.client.KeyValue.Get:output_type -> dynamo.rs.kv.client.GetResponse
+	13, // 91: dynamo.rs.kv.client.KeyValue.Put:output_type -> dynamo.rs.kv.client.PutResponse
+	15, // 92: dynamo.rs.kv.client.KeyValue.Delete:output_type -> dynamo.rs.kv.client.DeleteResponse
+	21, // 93: dynamo.rs.kv.client.KeyValue.BatchGet:output_type -> dynamo.rs.kv.client.BatchGetResponse
+	24, // 94: dynamo.rs.kv.client.KeyValue.BatchPut:output_type -> dynamo.rs.kv.client.BatchPutResponse
+	28, // 95: dynamo.rs.kv.client.KeyValue.ListKeys:output_type -> dynamo.rs.kv.client.ListKeysResponse
+	30, // 96: dynamo.rs.kv.client.KeyValue.GetRing:output_type -> dynamo.rs.kv.client.GetRingResponse
+	37, // 97: dynamo.rs.kv.client.KeyValue.Update:output_type -> dynamo.rs.kv.client.UpdateResponse
+	55, // 98: dynamo.rs.kv.client.KeyValue.ReplicaGet:output_type -> dynamo.rs.kv.client.ReplicaGetResponse
+	6,  // 99: dynamo.rs.kv.client.KeyValue.Serve:output_type -> dynamo.rs.kv.client.Responses
+	39, // 100: dynamo.rs.kv.client.KeyValue.PutIf:output_type -> dynamo.rs.kv.client.PutIfResponse
+	41, // 101: dynamo.rs.kv.client.KeyValue.UpdateIf:output_type -> dynamo.rs.kv.client.UpdateIfResponse
+	43, // 102: dynamo.rs.kv.client.KeyValue.EnsureBucket:output_type -> dynamo.rs.kv.client.EnsureBucketResponse
+	45, // 103: dynamo.rs.kv.client.KeyValue.Watch:output_type -> dynamo.rs.kv.client.WatchEvent
+	90, // [90:104] is the sub-list for method output_type
+	76, // [76:90] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_dynamo_rs_kv_internal_pb_kv_proto_init() }
@@ -4699,20 +5085,29 @@ func file_dynamo_rs_kv_internal_pb_kv_proto_init() {
 		(*UpdateIfResponse_There)(nil),
 	}
 	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40].OneofWrappers = []any{
+		(*WatchRequest_Key)(nil),
+		(*WatchRequest_Prefix)(nil),
+	}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41].OneofWrappers = []any{
+		(*WatchEvent_Ready)(nil),
+		(*WatchEvent_Changed)(nil),
+		(*WatchEvent_Alive)(nil),
+	}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45].OneofWrappers = []any{
 		(*TypedValue_Counter)(nil),
 		(*TypedValue_Set)(nil),
 		(*TypedValue_Flag)(nil),
 		(*TypedValue_Register)(nil),
 		(*TypedValue_Map)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46].OneofWrappers = []any{}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc), len(file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   50,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -524,6 +524,50 @@ class EnsureBucketResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class WatchRequest(_message.Message):
+    __slots__ = ("bucket", "key", "prefix", "reply_bytes_max")
+    BUCKET_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    REPLY_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    bucket: str
+    key: bytes
+    prefix: bytes
+    reply_bytes_max: int
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reply_bytes_max: _Optional[int] = ...) -> None: ...
+
+class WatchEvent(_message.Message):
+    __slots__ = ("ready", "changed", "alive")
+    READY_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    ALIVE_FIELD_NUMBER: _ClassVar[int]
+    ready: Ready
+    changed: Changed
+    alive: Alive
+    def __init__(self, ready: _Optional[_Union[Ready, _Mapping]] = ..., changed: _Optional[_Union[Changed, _Mapping]] = ..., alive: _Optional[_Union[Alive, _Mapping]] = ...) -> None: ...
+
+class Ready(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Changed(_message.Message):
+    __slots__ = ("key", "found", "digest")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    FOUND_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    found: GetResponse
+    digest: int
+    def __init__(self, key: _Optional[bytes] = ..., found: _Optional[_Union[GetResponse, _Mapping]] = ..., digest: _Optional[int] = ...) -> None: ...
+
+class Alive(_message.Message):
+    __slots__ = ("followed", "replicas")
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    followed: int
+    replicas: int
+    def __init__(self, followed: _Optional[int] = ..., replicas: _Optional[int] = ...) -> None: ...
+
 class TypedValue(_message.Message):
     __slots__ = ("counter", "set", "flag", "register", "map")
     COUNTER_FIELD_NUMBER: _ClassVar[int]
