@@ -127,15 +127,13 @@ func (o *operation) attempt(node *node, send send) *failure {
 	if o.traceparent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", o.traceparent)
 	}
-	if token, err := node.identity.token(); err != nil {
-		return &failure{code: codes.InvalidArgument, message: err.Error(), outcome: NotApplied}
-	} else if token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	ctx, failed := authorized(ctx, node)
+	if failed != nil {
+		return failed
 	}
 	var trailer metadata.MD
 	var reached peer.Peer
 	err := send(ctx, node.connection(), grpc.Trailer(&trailer), grpc.Peer(&reached))
-	var failed *failure
 	switch {
 	case err == nil:
 		node.heard()
@@ -154,6 +152,18 @@ func (o *operation) attempt(node *node, send send) *failure {
 		o.client.shared.nodes.doubt()
 	}
 	return failed
+}
+
+// Adds the token of the moment, if there is one.
+func authorized(ctx context.Context, node *node) (context.Context, *failure) {
+	token, err := node.identity.token()
+	if err != nil {
+		return ctx, &failure{code: codes.InvalidArgument, message: err.Error(), outcome: NotApplied}
+	}
+	if token != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	}
+	return ctx, nil
 }
 
 func failureOf(err error, trailer metadata.MD, reached bool) *failure {

@@ -28,9 +28,14 @@ class Program:
         self.kind = kind
         self.kv: Any = None
         self.last: dict[str, Found] = {}
+        self.silence = 0.0
 
     async def answer(self, line: dict[str, Any]) -> dict[str, Any]:
+        so_far: dict[str, Any] = {}
         try:
+            if line["call"].startswith("watch"):
+                await self.watch(line, so_far)
+                return so_far
             return show(await self.carry_out(line))
         except Error as error:
             told = {
@@ -39,16 +44,30 @@ class Program:
             }
             if isinstance(error, Conflict):
                 told["there"] = show(error.there)["found"]
-            return {
+            return so_far | {
                 "error": {"kind": KINDS[type(error)]} | {name: one for name, one in told.items() if one is not None}
             }
+
+    async def watch(self, line: dict[str, Any], answer: dict[str, Any]) -> None:
+        watch = getattr(self.kv, line["call"])(line.get("key", line.get("prefix")), silence=self.silence)
+        told = answer["told"] = []
+        if line["call"] == "watch_prefix":
+            told += [{"key": key} | show(found)["found"] for key, found in (await self.wait(watch.initial())).items()]
+            told.append({"ready": True})
+        while len(told) < line["take"]:
+            if told:
+                await asyncio.sleep(line.get("pause_ms", 0) / 1000)
+            found = next(watch) if self.kind is Client else await anext(watch)
+            told.append({"key": found.key} | show(found)["found"])
+        answer.update(followed=watch.followed, replicas=watch.replicas)
+        await self.wait(watch.close())
 
     async def carry_out(self, line: dict[str, Any]) -> Any:
         call, key = line.pop("call"), line.pop("key", "")
         if call == "open":
             if self.kv:
                 await self.wait(self.kv.close())
-            self.last = {}
+            self.last, self.silence = {}, line["silence_ms"] / 1000
             times = {"timeout": line["operation_ms"] / 1000, "attempt_timeout": line["attempt_ms"] / 1000}
             self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], **times)
             return None
@@ -102,7 +121,7 @@ def show(result: Any) -> dict[str, Any]:
 
 async def main() -> None:
     program = Program(AsyncClient if "--async" in sys.argv else Client)
-    for line in sys.stdin:
+    while line := await asyncio.to_thread(sys.stdin.readline):
         print(json.dumps(await program.answer(json.loads(line))), flush=True)
 
 

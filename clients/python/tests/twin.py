@@ -17,21 +17,22 @@ CHANGES = [
     ),
     (r"from \._driver import Driver", "from ._driver_async import AsyncDriver"),
     (r"\bDriver\(", "AsyncDriver("),
-    (r"^(class |    return |.*?-> |.*?: )(Client|Counter|Set)\b", r"\1Async\2"),
-    (r"\b(Counter|Set)\(self", r"Async\1(self"),
+    (r"^(class |    return |.*?-> |.*?: )(Client|Counter|Set|Watch)\b", r"\1Async\2"),
+    (r"\b(Counter|Set|Watch)\(self", r"Async\1(self"),
     (r"return (self\.(_client\.)?_driver\.run)", r"return await \1"),
     (r"= (self\._driver\.run)", r"= await \1"),
     (r"        self\.(_driver\.)?close\(\)", r"        await self.\1close()"),
     (r"-> Iterator\[", "-> AsyncIterator["),
     (r"Callable, Iterable, Iterator$", "AsyncIterator, Callable, Iterable"),
-    (r"def __(enter|exit)__", r"def __a\1__"),
+    (r"def __(enter|exit|iter|next)__", r"def __a\1__"),
+    (r"StopIteration", "StopAsyncIteration"),
     (
         r"Make one for the whole program: threads can share it, and it survives a fork\.",
         "Make one for the whole program.",
     ),
 ]
 # What does no I/O stays as it is.
-WAITS = {"__init__", "with_options", "counter", "set"}
+WAITS = {"__init__", "__aiter__", "with_options", "counter", "set", "watch", "watch_prefix", "followed", "replicas"}
 
 
 def twin(source: str) -> str:

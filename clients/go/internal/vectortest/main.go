@@ -33,14 +33,18 @@ type call struct {
 	By          int64
 	Members     []string
 	Conflict    string
+	SilenceMs   int64 `json:"silence_ms"`
+	PauseMs     int64 `json:"pause_ms"`
+	Take        int
 }
 
 type answer map[string]any
 
 // The client under test, and what it has last found of each key.
 type program struct {
-	client *kv.Client
-	found  map[string]kv.Found
+	client  *kv.Client
+	found   map[string]kv.Found
+	silence time.Duration
 }
 
 func main() {
@@ -120,6 +124,8 @@ func (p *program) carry(c call) (answer, error) {
 			keys = append(keys, key)
 		}
 		return answer{"keys": keys}, nil
+	case "watch", "watch_prefix":
+		return p.watch(c), nil
 	case "counter_add":
 		number, err := p.client.Counter(c.Key).Add(ctx, c.By, options...)
 		return answer{"number": number}, err
@@ -158,8 +164,41 @@ func (p *program) open(c call) (err error) {
 		options = append(options, kv.Timeout(operation, attempt))
 	}
 	client, openErr := kv.Open(options...)
-	p.client, p.found = client, map[string]kv.Found{}
+	p.client, p.found, p.silence = client, map[string]kv.Found{}, time.Duration(c.SilenceMs)*time.Millisecond
 	return errors.Join(err, openErr)
+}
+
+func (p *program) watch(c call) answer {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	all, told := answer{}, []answer{}
+	take := func(one answer) {
+		if told = append(told, one); len(told) == c.Take {
+			cancel()
+		} else {
+			time.Sleep(time.Duration(c.PauseMs) * time.Millisecond)
+		}
+	}
+	alive := kv.OnAlive(func(followed, replicas int, _ error) { all["followed"], all["replicas"] = followed, replicas })
+	changes := p.client.Watch(ctx, c.Key, alive, kv.Silence(p.silence))
+	if c.Call == "watch_prefix" {
+		ready := kv.OnReady(func() { take(answer{"ready": true}) })
+		changes = p.client.WatchPrefix(ctx, c.Prefix, alive, ready, kv.Silence(p.silence))
+	}
+	for found, err := range changes {
+		if ctx.Err() != nil {
+			break
+		}
+		if err != nil {
+			all = errorOf(err)
+			break
+		}
+		one := foundOf(found)
+		one["key"] = found.Key
+		take(one)
+	}
+	all["told"] = told
+	return all
 }
 
 func (p *program) keep(found kv.Found, err error) (answer, error) {

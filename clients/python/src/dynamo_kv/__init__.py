@@ -5,8 +5,8 @@
 >>> kv.put("7f3a", "alice", ttl=30)  # doctest: +SKIP
 """
 
-from ._async_client import AsyncClient, AsyncCounter, AsyncSet
-from ._client import Client, Counter, Set
+from ._async_client import AsyncClient, AsyncCounter, AsyncSet, AsyncWatch
+from ._client import Client, Counter, Set, Watch
 from ._errors import Conflict, Denied, Error, Invalid, Outcome, Unavailable
 from ._found import Absent, Data, Found, Key, Value
 from ._operations import Policy
@@ -16,6 +16,7 @@ __all__ = [
     "AsyncClient",
     "AsyncCounter",
     "AsyncSet",
+    "AsyncWatch",
     "Client",
     "Conflict",
     "Counter",
@@ -30,4 +31,5 @@ __all__ = [
     "Set",
     "Unavailable",
     "Value",
+    "Watch",
 ]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from operator import methodcaller
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -84,6 +84,7 @@ class Method(Generic[Q, R]):
 GET = Method[kv.GetRequest, kv.GetResponse]("Get", kv.GetResponse)
 BATCH_GET = Method[kv.BatchGetRequest, kv.BatchGetResponse]("BatchGet", kv.BatchGetResponse)
 LIST_KEYS = Method[kv.ListKeysRequest, kv.ListKeysResponse]("ListKeys", kv.ListKeysResponse, stream=True)
+WATCH = Method[kv.WatchRequest, kv.WatchEvent]("Watch", kv.WatchEvent, stream=True)
 PUT = Method[kv.PutRequest, kv.PutResponse]("Put", kv.PutResponse, writes=True)
 PUT_IF = Method[kv.PutIfRequest, kv.PutIfResponse]("PutIf", kv.PutIfResponse, writes=True)
 DELETE = Method[kv.DeleteRequest, kv.DeleteResponse]("Delete", kv.DeleteResponse, writes=True)
@@ -97,7 +98,8 @@ ENSURE_BUCKET = Method[kv.EnsureBucketRequest, kv.EnsureBucketResponse](
 class Attempt:
     """To do: send a request to a node.
 
-    Answered by the reply or a Failure; for a stream by a list, and a Failure or None.
+    Answered by the reply or a Failure; for a listing by a list, and a Failure or None. A watch is answered at once by
+    a Stream, and its timeout is that of each event.
     """
 
     node: Node
@@ -121,7 +123,24 @@ class LookUp:
     seconds: float
 
 
-Steps = Generator[Attempt | Pause | LookUp, Any, T]
+class Stream(Protocol):
+    """The events of a watch at one node."""
+
+    def receive(self) -> Any:
+        """The next event, or a Failure."""
+
+    def cancel(self) -> None:
+        """Ends it at once."""
+
+
+@dataclass(frozen=True)
+class Receive:
+    """To do: wait for the next event. Answered by it, or a Failure."""
+
+    stream: Stream
+
+
+Steps = Generator[Attempt | Pause | LookUp | Receive, Any, T]
 
 
 @dataclass(frozen=True)
@@ -160,6 +179,10 @@ class Failure:
         if self.code in DENIED:
             return Denied
         return Invalid if self.code in INVALID or self.reason in INVALID_REASONS else Unavailable
+
+
+SILENT = Failure("DEADLINE_EXCEEDED", "the node is silent")
+ENDED = Failure("UNAVAILABLE", "the stream has ended")
 
 
 def outcome_of(answer: Any) -> Outcome:
@@ -292,13 +315,10 @@ class Operation:
             return node, now, answer
 
     def _headers(self) -> tuple[tuple[str, str], ...]:
-        headers = self._span.headers()
-        credentials = self._shared.nodes().credentials
         try:
-            token = credentials.token() if credentials else ""
+            return (*self._span.headers(), *self._shared.nodes().authorization())
         except Invalid as problem:
             raise self.error(Invalid, str(problem)) from problem
-        return (*headers, ("authorization", f"Bearer {token}")) if token else headers
 
     def failed(self, failure: Failure, node: Node | None = None, began: float = 0.0) -> Steps[None]:
         """Waits before the next attempt. Raises what the caller is told, if there should be none."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from types import TracebackType
@@ -16,6 +17,7 @@ from ._driver import Driver
 from ._errors import Error
 from ._found import Found, Key, Value
 from ._operations import Operations, Policy
+from ._watch import Watching
 
 K = TypeVar("K", bound=Key)
 
@@ -44,6 +46,7 @@ class Client:
     ) -> None:
         self._driver = Driver(*find(endpoint, credentials))
         self._do = Operations(Shared(self._driver.nodes), bucket, timeout, attempt_timeout)
+        self._watches: weakref.WeakSet[Watching] = weakref.WeakSet()
 
     def with_options(
         self, *, bucket: str | None = None, timeout: float | None = None, attempt_timeout: float | None = None
@@ -59,7 +62,9 @@ class Client:
         return other
 
     def close(self) -> None:
-        """Ends the connections. Programs that are about to end need not call this."""
+        """Ends the watches and connections. Programs that are about to end need not call this."""
+        for watching in list(self._watches):
+            watching.close()
         self._driver.close()
 
     def __enter__(self) -> Client:
@@ -89,6 +94,20 @@ class Client:
                 yield name
             if not token:
                 return
+
+    # --- Watch
+
+    def watch(self, key: Key, *, silence: float = 6.0) -> Watch:
+        """Yields what a key holds, then each change. That is falsy while the key is absent, deleted or expired.
+
+        Of changes in quick succession perhaps only the last is told. The watch leaves a node that fails, or says
+        nothing for ``silence`` seconds, and keeps trying for ever. Nodes speak every 2 seconds.
+        """
+        return Watch(self, Watching(self._do, key, False, silence))
+
+    def watch_prefix(self, prefix: Key = "", *, silence: float = 6.0) -> Watch:
+        """Yields each key that begins so, then each change, as ``watch`` does. A falsy one is gone."""
+        return Watch(self, Watching(self._do, prefix, True, silence))
 
     # --- Write
 
@@ -158,6 +177,50 @@ class Client:
         Raises ``Invalid`` with the reason ``OTHER_POLICY`` if the bucket has another one. Needs the right ``admin``.
         """
         return self._driver.run(self._do.ensure_bucket(policy, ttl))
+
+
+class Watch:
+    """Changes, for one reader. It ends with ``close``, with its client, or when nothing refers to it any more."""
+
+    def __init__(self, client: Client, watching: Watching) -> None:
+        self._driver, self._watching = client._driver, watching
+        client._watches.add(watching)
+        weakref.finalize(self, watching.close)
+
+    def __iter__(self) -> Watch:
+        return self
+
+    def __next__(self) -> Found:
+        found = self._driver.run(self._watching.next())
+        if found is None:
+            raise StopIteration
+        return found
+
+    def initial(self) -> dict[str, Found]:
+        """Waits for all that was there when the watch began, and returns it. A loop after this gets only changes."""
+        return self._driver.run(self._watching.initial())
+
+    @property
+    def followed(self) -> int:
+        """How many replicas the node hears, as of the last event that was read. 0 while no node is heard."""
+        return self._watching.followed
+
+    @property
+    def replicas(self) -> int:
+        """How many replicas there are."""
+        return self._watching.replicas
+
+    def close(self) -> None:
+        """Ends the watch, and a loop that waits for it."""
+        self._watching.close()
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
 
 
 class Counter:

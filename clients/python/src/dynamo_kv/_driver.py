@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -9,7 +10,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from ._attempts import Attempt, Failure, LookUp, Pause, Steps
+from ._attempts import ENDED, SILENT, WATCH, Attempt, Failure, LookUp, Pause, Receive, Steps
 from ._config import Credentials, Place
 from ._nodes import Nodes, look_up
 
@@ -52,6 +53,10 @@ class Driver:
                     answer = self._attempt(step)
                 elif isinstance(step, Pause):
                     time.sleep(step.seconds)
+                    # A watch can be at this for longer than nodes keep their addresses.
+                    self._look_up()
+                elif isinstance(step, Receive):
+                    answer = step.stream.receive()
                 else:
                     self._wait(step)
         except StopIteration as end:
@@ -63,6 +68,8 @@ class Driver:
     def _attempt(self, attempt: Attempt) -> Any:
         method = attempt.method
         call = self.nodes().call(attempt.node, method.path, method.on)
+        if method is WATCH:
+            return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
             answer = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
@@ -92,6 +99,39 @@ class Driver:
         """Ends all connections."""
         for channel in self.nodes().all_channels():
             channel.close()
+
+
+class Events:
+    """The stream of a watch. gRPC has no timeout for one message, so a thread ends a stream that is silent."""
+
+    def __init__(self, call: Any, silence: float) -> None:
+        self._call, self._silence, self._process = call, silence, os.getpid()
+        self._deadline, self._silent = math.inf, False
+        over = threading.Event()
+        call.add_done_callback(lambda _: over.set())
+        threading.Thread(target=self._guard, args=(over,), daemon=True, name="dynamo-kv-watch").start()
+
+    def _guard(self, over: threading.Event) -> None:
+        while not over.wait(min(self._deadline - time.monotonic(), self._silence, threading.TIMEOUT_MAX)):
+            if time.monotonic() >= self._deadline:
+                self._silent = True
+                self.cancel()
+                return
+
+    def receive(self) -> Any:
+        """The next event, or a Failure."""
+        self._deadline = time.monotonic() + self._silence
+        try:
+            return next(self._call, ENDED)
+        except grpc.RpcError as error:
+            return SILENT if self._silent else Failure.of(error)
+        finally:
+            self._deadline = math.inf
+
+    def cancel(self) -> None:
+        """Ends it at once, but not for the process that this one was forked from."""
+        if self._process == os.getpid():
+            self._call.cancel()
 
 
 def look_up_all(nodes: Nodes) -> None:

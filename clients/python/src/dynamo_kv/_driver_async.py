@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from socket import SOCK_STREAM
 from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
 
-from ._attempts import Attempt, Failure, LookUp, Pause, Steps
+from ._attempts import ENDED, SILENT, WATCH, Attempt, Failure, LookUp, Pause, Receive, Steps
 from ._config import Credentials, Place
 from ._nodes import Nodes
 
@@ -55,6 +56,10 @@ class AsyncDriver:
                     answer = await self._attempt(step)
                 elif isinstance(step, Pause):
                     await asyncio.sleep(step.seconds)
+                    # A watch can be at this for longer than nodes keep their addresses.
+                    self._look_up()
+                elif isinstance(step, Receive):
+                    answer = await step.stream.receive()
                 else:
                     await self._wait(step)
         except StopIteration as end:
@@ -66,6 +71,8 @@ class AsyncDriver:
     async def _attempt(self, attempt: Attempt) -> Any:
         method = attempt.method
         call = self.nodes().call(attempt.node, method.path, method.on)
+        if method is WATCH:
+            return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
             answer = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
@@ -92,6 +99,38 @@ class AsyncDriver:
         """Ends all connections."""
         for channel in self.nodes().all_channels():
             await channel.close()
+
+
+class Events:
+    """The stream of a watch. A read outlasts a caller who gives up waiting: to cancel it would end the stream."""
+
+    def __init__(self, call: Any, silence: float) -> None:
+        self._call, self._silence = call, silence
+        self._loop = asyncio.get_running_loop()
+        self._reading: asyncio.Task[Any] | None = None
+        self._deadline = 0.0
+
+    async def receive(self) -> Any:
+        """The next event, or a Failure."""
+        if self._reading is None:
+            self._reading, self._deadline = asyncio.create_task(self._read()), time.monotonic() + self._silence
+        await asyncio.wait({self._reading}, timeout=max(0, self._deadline - time.monotonic()))
+        reading, self._reading = self._reading, None
+        if not reading.done():
+            return SILENT
+        return ENDED if reading.cancelled() else reading.result()
+
+    async def _read(self) -> Any:
+        try:
+            event = await self._call.read()
+        except grpc.RpcError as error:
+            return Failure.of(error)
+        return event if isinstance(event, WATCH.reply) else ENDED
+
+    def cancel(self) -> None:
+        """Ends it soon. The garbage collector can call this from any thread."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._call.cancel)
 
 
 async def look_up_all(nodes: Nodes) -> None:

@@ -8,7 +8,7 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -174,6 +174,10 @@ class Nodes:
                 node.aside_until = max(node.aside_until, now + ASIDE_MIN_S)
             return node
 
+    def all_among(self, asked: Container[Node]) -> bool:
+        """Whether no other node is known."""
+        return all(node in asked for node in self._nodes.values())
+
     def answered(self, node: Node) -> None:
         """It is there."""
         node.aside_until = node.pause = 0.0
@@ -194,6 +198,11 @@ class Nodes:
                 self._retire(node, now)
 
     # --- Channels
+
+    def authorization(self) -> tuple[tuple[str, str], ...]:
+        """The header with the token of the moment, if there is one."""
+        token = self.credentials.token() if self.credentials else ""
+        return (("authorization", f"Bearer {token}"),) if token else ()
 
     def call(self, node: Node, path: str, make: Callable[[Any], Any]) -> Any:
         """What carries out a method at a node."""
