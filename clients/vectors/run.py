@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import itertools
 import json
+import math
 import queue
 import socket
 import subprocess
@@ -32,8 +32,10 @@ NODES_MAX = 3
 ANSWER_S = 30
 # How much longer than asked for a client may let an attempt take: a busy machine is slow.
 SLACK_S = 0.3
-# A slow moment of the machine can fail a vector, since most of them have times. What a client does wrong it does again.
-TRIES = 2
+# Between two Alive of a watch.
+ALIVE_S = 0.1
+# A stream that a client has closed is over by then.
+CLOSED_S = 2
 
 
 def generated(path: Path) -> Any:
@@ -113,6 +115,8 @@ class Script:
         self._lock = threading.Lock()
         self.asked: list[str] = []
         self.problems: list[str] = []
+        self.watches: list[threading.Event] = []
+        """The end of each."""
 
     def next(self, node: str, method: str, request: Message) -> dict[str, Any]:
         """The answer to a request."""
@@ -189,21 +193,37 @@ class Nodes:
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no call is under way")
             return
         remaining = context.time_remaining()
-        listing = method == "ListKeys"
-        if remaining is None or (not listing and remaining > self.attempt_s + SLACK_S):
+        least, most = {"Watch": (3600, math.inf), "ListKeys": (0, math.inf)}.get(method, (0, self.attempt_s + SLACK_S))
+        if not least <= (math.inf if remaining is None else remaining) <= most:
             script.problems.append(f"{method} has a deadline of {remaining} s")
+        over = threading.Event()
+        if not context.add_callback(over.set):
+            over.set()
+        if method == "Watch":
+            script.watches.append(over)
         answer = script.next(node, method, request)
-        if answer.get("silent"):
-            over = threading.Event()
-            if context.add_callback(over.set):
-                over.wait()
-            return
-        for reply in answer.get("replies", [answer["reply"]] if "reply" in answer else []):
+        for reply in replies(answer, over):
             yield built(METHODS[method].output_type, reply)
         if fail := answer.get("fail"):
             trailers = tuple((f"dynamo-{name}", fail[name]) for name in ("reason", "outcome") if name in fail)
             context.set_trailing_metadata(trailers)
             context.abort(grpc.StatusCode[fail["code"]], fail.get("message", "as the vector says"))
+
+
+def replies(answer: dict[str, Any], over: threading.Event) -> Iterator[dict[str, Any]]:
+    """The messages of an answer, each at its time."""
+    alive = [{"alive": answer["alive"]}] if "alive" in answer else []
+
+    def wait(seconds: float) -> Iterator[dict[str, Any]]:
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0 and not over.wait(min(left, ALIVE_S)):
+            yield from alive
+
+    yield from alive
+    for reply in answer.get("replies", [answer["reply"]] if "reply" in answer else []):
+        yield from wait(reply["wait_ms"] / 1000) if "wait_ms" in reply else [reply]
+    if answer.get("silent") or (alive and "fail" not in answer):
+        yield from wait(math.inf)
 
 
 class _At(grpc.GenericRpcHandler):  # type: ignore[type-arg]
@@ -264,7 +284,7 @@ class Client:
 
 def carry_out(vector: dict[str, Any], nodes: Nodes, client: Client) -> None:
     """Raises a Problem if the client does not do as the vector says."""
-    options = {"operation_ms": 2000, "attempt_ms": 500, "bucket": "b"} | vector.get("options", {})
+    options = {"operation_ms": 2000, "attempt_ms": 500, "silence_ms": 6000, "bucket": "b"} | vector.get("options", {})
     nodes.attempt_s = options["attempt_ms"] / 1000
     # Bound, but nobody listens: connections are refused.
     closed = [socket.socket() for _ in range(vector.get("down", 0))]
@@ -307,47 +327,54 @@ def take_step(
     wanted = step.get("answer", {})
     node = wanted.get("error", {}).get("node")
     if node is not None:
-        wanted = {"error": wanted["error"] | {"node": names.get(node)}}
+        wanted = wanted | {"error": wanted["error"] | {"node": names.get(node)}}
     if "error" in answer and "error" not in wanted:
         raise Problem(f"{where}: {answer}")
     if difference := differs(wanted, answer, names):
         raise Problem(f"{where}: the answer's {difference}; it is {answer}")
     if script.missing():
         raise Problem(f"{where}: {script.missing()} more requests were expected")
+    if not all(over.wait(CLOSED_S) for over in script.watches):
+        raise Problem(f"{where}: a stream is still open after its watch was closed")
     least, most = step.get("took_ms", [0, took_ms])
     if not least <= took_ms <= most:
         raise Problem(f"{where}: it took {took_ms:.0f} ms")
     return script.asked
 
 
+def play(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[dict[str, Any]]:
+    """Takes vectors until none is left, with nodes and a program of its own. Returns those that failed."""
+    nodes, client, failed = Nodes(), Client(command), []
+    for vector in vectors:
+        try:
+            carry_out(vector, nodes, client)
+        except Problem as problem:
+            print(f"{vector['name']}\n    {problem}", flush=True)
+            failed.append(vector)
+            # The next one gets a program without this one's past.
+            client.end()
+            client = Client(command)
+    client.end()
+    return failed
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="vectors whose name has the text")
+    parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs side by side (default: 3)")
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's program, after --")
     arguments = parser.parse_args()
-    files = sorted(HERE.glob("*.yaml"))
-    vectors = itertools.chain.from_iterable(yaml.safe_load(file.read_text()) for file in files)
-    nodes = Nodes()
-    passed = failed = 0
-    client = Client(arguments.command)
-    for vector in vectors:
-        if arguments.only not in vector["name"]:
-            continue
-        for _ in range(TRIES):
-            try:
-                carry_out(vector, nodes, client)
-                passed += 1
-                break
-            except Problem as problem:
-                print(f"{vector['name']}\n    {problem}", flush=True)
-                # The next try gets a program without this one's past.
-                client.end()
-                client = Client(arguments.command)
-        else:
-            failed += 1
-    client.end()
-    print(f"{passed} passed, {failed} failed")
-    return 0 if passed and not failed else 1
+    vectors = [one for file in sorted(HERE.glob("*.yaml")) for one in yaml.safe_load(file.read_text())]
+    vectors = [one for one in vectors if arguments.only in one["name"]]
+    # Vectors mostly wait.
+    jobs, rest = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
+    with ThreadPoolExecutor(jobs) as pool:
+        failed = [one for some in pool.map(play, [rest] * jobs, [arguments.command] * jobs) for one in some]
+    if failed:
+        # Vectors have times, so a slow moment of the machine can fail one. What a client does wrong it does again.
+        failed = play(iter(failed), arguments.command)
+    print(f"{len(vectors) - len(failed)} passed, {len(failed)} failed")
+    return 0 if vectors and not failed else 1
 
 
 if __name__ == "__main__":

@@ -1,0 +1,145 @@
+# What a watch tells its caller, and how it goes on at another node.
+
+- name: a watch of a key tells what is there, then each change, and skips what it knows
+  steps:
+    - call: {call: watch, key: a, take: 4}
+      requests:
+        - is: Watch
+          with: {bucket: b, key: a}
+          alive: {followed: 2, replicas: 3}
+          replies:
+            - changed: {key: a, digest: 1, found: {versions: [{value: x, expires_at_ms: 5000}], context: c1}}
+            - ready: {}
+            - {}  # of a kind that a later release has
+            - changed: {key: a, digest: 1, found: {versions: [{value: x, expires_at_ms: 5000}], context: c1}}
+            - changed: {key: a, digest: 2, found: {versions: [{value: y}, {value: z}], context: c2}}
+            - changed: {key: a, digest: 3, found: {context: c3}}
+            - changed: {key: a, digest: 4, found: {context: c4}}
+            - changed: {key: a, digest: 5, found: {versions: [{value: ""}], context: c5}}
+      answer:
+        told:
+          - {key: a, values: [x], context: c1, expires_at_ms: 5000}
+          - {key: a, values: [y, z], context: c2}
+          - {key: a, values: [], context: c3}
+          - {key: a, values: [""], context: c5}
+        followed: 2
+        replicas: 3
+
+- name: a watch tells once that a key is absent, and later that it went while no node was heard
+  nodes: 2
+  steps:
+    - call: {call: watch, key: a, take: 4}
+      requests:
+        - {is: Watch, at: A, replies: [{ready: {}}], fail: {code: UNAVAILABLE}}
+        - is: Watch
+          not_at: A
+          # And ends without an error.
+          replies: [{ready: {}}, {changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}]
+        - is: Watch
+          alive: {followed: 3, replicas: 3}
+          replies: [{ready: {}}, {changed: {key: a, digest: 2, found: {versions: [{value: y}]}}}]
+      answer:
+        told: [{key: a, values: []}, {key: a, values: [x]}, {key: a, values: []}, {key: a, values: [y]}]
+
+- name: a watch of a prefix tells only the difference at the next node
+  nodes: 2
+  steps:
+    - call: {call: watch_prefix, prefix: p, take: 8}
+      requests:
+        - is: Watch
+          with: {bucket: b, prefix: p}
+          at: A
+          replies:
+            # These two are the same number in a double.
+            - changed: {key: p1, digest: 18446744073709551614, found: {versions: [{value: x}]}}
+            - changed: {key: p2, digest: 0, found: {versions: [{value: x}]}}
+            - ready: {}
+            - changed: {key: never, digest: 9, found: {context: c}}
+            - changed: {key: p3, digest: 3, found: {versions: [{value: x}]}}
+          fail: {code: UNAVAILABLE, reason: SHUTTING_DOWN}
+        - is: Watch
+          with: {bucket: b, prefix: p}
+          not_at: A
+          # Without Ready: it says nothing of the others.
+          replies: [{changed: {key: p3, digest: 3, found: {versions: [{value: x}]}}}]
+          fail: {code: UNAVAILABLE}
+        - is: Watch
+          alive: {followed: 3, replicas: 3}
+          replies:
+            - changed: {key: p1, digest: 18446744073709551615, found: {versions: [{value: y}]}}
+            - changed: {key: p2, digest: 0, found: {versions: [{value: x}]}}
+            - changed: {key: p4, digest: 4, found: {versions: [{value: x}]}}
+            - ready: {}
+            - changed: {key: p2, digest: 5, found: {context: c}}
+      answer:
+        told:
+          - {key: p1, values: [x]}
+          - {key: p2, values: [x]}
+          - {ready: true}
+          - {key: p3, values: [x]}
+          - {key: p1, values: [y]}
+          - {key: p4, values: [x]}
+          - {key: p3, values: []}
+          - {key: p2, values: []}
+
+- name: a watch of an empty bucket is ready, however many attempts that takes
+  down: 1
+  options: {operation_ms: 100}
+  steps:
+    - call: {call: watch_prefix, prefix: "", take: 1}
+      requests:
+        - {is: Watch, fail: {code: RESOURCE_EXHAUSTED, reason: OVERLOADED}}
+        - {is: Watch, replies: [{wait_ms: 150}], fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
+        - {is: Watch, alive: {followed: 1, replicas: 1}, replies: [{ready: {}}]}
+      answer: {told: [{ready: true}]}
+
+- name: a watch leaves a silent node
+  nodes: 2
+  options: {silence_ms: 500}
+  steps:
+    - call: {call: watch, key: a, take: 2}
+      requests:
+        - {is: Watch, at: A, replies: [{ready: {}}], silent: true}
+        - is: Watch
+          not_at: A
+          alive: {followed: 2, replicas: 3}
+          replies: [{changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}, {ready: {}}]
+      answer: {told: [{values: []}, {values: [x]}], followed: 2}
+      took_ms: [490, 3000]
+
+- name: a watch stays with a node that is alive, also if its caller is slow
+  options: {silence_ms: 500, operation_ms: 300, attempt_ms: 100}
+  steps:
+    - call: {call: watch, key: a, take: 2, pause_ms: 700}
+      requests:
+        - is: Watch
+          alive: {followed: 3, replicas: 3}
+          replies: [{ready: {}}, {wait_ms: 1400}, {changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}]
+      answer: {told: [{values: []}, {values: [x]}]}
+
+- name: a watch reads values that were left out
+  steps:
+    - call: {call: watch, key: a, take: 1}
+      requests:
+        - is: Watch
+          alive: {followed: 3, replicas: 3}
+          replies: [{changed: {key: a, digest: 1, found: {context: c1, left_out: 2}}}, {ready: {}}]
+        - {is: Get, with: {bucket: b, key: a}, reply: {versions: [{value: x}, {value: y}], context: c2}}
+      answer: {told: [{key: a, values: [x, y], context: c2}]}
+
+- name: a watch ends with what is not repeated
+  steps:
+    - call: {call: watch, key: a, take: 2}
+      requests: [{is: Watch, at: A, replies: [{ready: {}}], fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}]
+      answer:
+        told: [{values: []}]
+        error: {kind: denied, operation: watch, bucket: b, key: a, reason: NOT_GRANTED, node: A}
+
+- name: a watch asks each node once whether it can watch
+  nodes: 2
+  steps:
+    - call: {call: watch_prefix, prefix: p, take: 1}
+      requests:
+        - {is: Watch, at: A, fail: {code: UNIMPLEMENTED}}
+        - {is: Watch, at: B, fail: {code: UNIMPLEMENTED}}
+      answer: {told: [], error: {kind: invalid, operation: watch_prefix}}
