@@ -1,0 +1,166 @@
+// Calls at a real node.
+
+import assert from "node:assert/strict";
+import dns from "node:dns/promises";
+import { getEventListeners } from "node:events";
+import { after, test } from "node:test";
+import { trace } from "@opentelemetry/api";
+import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
+import { Client, Conflict, type DynamoError } from "dynamo-kv";
+import { Ring } from "dynamo-kv/testing";
+import { all, forward, PATIENT, until } from "./help.js";
+
+const ring = await Ring.start();
+after(() => ring.stop());
+const numbers = (count: number) => Array.from({ length: count }, (_, at) => String(at));
+
+test("values", async () => {
+  const kv = ring.client(PATIENT);
+  const absent = await kv.get("a");
+  assert.deepEqual(
+    [absent.exists, absent.value, absent.text(), absent.json()],
+    [false, undefined, undefined, undefined],
+  );
+  await kv.put("a", "");
+  assert.equal((await kv.get("a")).text(), "");
+  await kv.put("a", "[1]", { ttlMs: 60_000 });
+  const found = await kv.get("a");
+  assert.deepEqual(found.json(), [1]);
+  assert(Math.abs(Number(found.expiresAt) - Date.now() - 45_000) <= 15_000);
+  await kv.add("a", "[2]");
+  const two = await kv.get("a");
+  assert.throws(() => two.text(), /2 values/);
+  assert.deepEqual((await kv.updateJson<number[]>("a", async (lists) => lists.flat().sort())).json(), [1, 2]);
+  await kv.delete(found);
+  await assert.rejects(kv.replace(found, "x"), (error) => error instanceof Conflict && error.there.text() === "[1,2]");
+  await kv.delete("a");
+  assert(!(await kv.get("a")).exists);
+});
+
+test("many keys, also such as are no text", async () => {
+  const kv = ring.client(PATIENT);
+  const names = [...numbers(250).map((number) => `cart:${number}`), "ключ🔑", "\ufeffa", "__proto__"];
+  await Promise.all(names.map((name) => kv.add(name, name)));
+  const found = await kv.getMany([...names, "absent"]);
+  assert.deepEqual(
+    Array.from(found.values(), (one) => one.text()),
+    [...names, undefined],
+  );
+  assert.deepEqual((await all(kv.keys("cart:"))).sort(), names.slice(0, 250).sort());
+  await kv.put(Uint8Array.of(0xff, 0x61, 0xc3, 0xa4), "odd");
+  const [odd = "", ...others] = (await all(kv.keys())).filter((name) => !names.includes(name));
+  assert.deepEqual([(await kv.get(odd)).text(), others], ["odd", []]);
+  await assert.rejects(kv.get("\ud800"), { name: "Invalid" });
+});
+
+test("large values", async () => {
+  const kv = ring.client(PATIENT);
+  for (const name of numbers(6)) await kv.put(name, name.repeat(1_000_000));
+  for (const [name, found] of await kv.getMany(numbers(6))) assert(found.text() === name.repeat(1_000_000));
+  const refusal = { name: "Invalid", reason: "VALUE_TOO_LARGE", outcome: "not_applied" };
+  for (const size of [2e6, 2e7]) await assert.rejects(kv.add("a", new Uint8Array(size)), refusal);
+});
+
+test("a crowd with one signal is served, and counts once each", async (t) => {
+  const kv = ring.client(PATIENT);
+  const warned = t.mock.method(process, "emitWarning");
+  const { signal } = new AbortController();
+  await kv.ensureBucket("counter");
+  await Promise.all(numbers(600).map(() => kv.counter("home").add(2, { signal })));
+  assert.equal(await kv.counter("home").get(), 1200);
+  assert.deepEqual([warned.mock.callCount(), getEventListeners(signal, "abort")], [0, []]);
+  await kv.counter("home").add(2n ** 60n + 1n);
+  assert.equal((await kv.get("home")).data, 2n ** 60n + 1201n);
+  await assert.rejects(kv.counter("home").add(0.5), { name: "Invalid" });
+  await assert.rejects(kv.set("home").members(), /holds no set/);
+});
+
+test("mistakes of programs without types are refused", async () => {
+  const kv = ring.client(PATIENT);
+  // @ts-expect-error
+  await assert.rejects(kv.put("a", { sale: true }), /JSON.stringify/);
+  // @ts-expect-error
+  await assert.rejects(kv.put("a", "x", { ttl: 30 }), /no option ttl;.*ttlMs/);
+  // @ts-expect-error
+  await assert.rejects(kv.set("a").add("milk", "eggs"), /options are an object/);
+  // @ts-expect-error
+  await assert.rejects(kv.counter("a").add(1, { ttlMs: 30 }), /no option ttlMs/);
+  // @ts-expect-error
+  await assert.rejects(kv.get(5), TypeError);
+  // @ts-expect-error
+  assert.throws(() => new Client("flags"), /options are an object/);
+  await assert.rejects(kv.getMany("abc"), TypeError);
+  for (const ttlMs of [0, -1, NaN, Infinity]) await assert.rejects(kv.put("a", "x", { ttlMs }), { name: "Invalid" });
+  for (const timeoutMs of [0, NaN, Infinity]) assert.throws(() => kv.withOptions({ timeoutMs }), { name: "Invalid" });
+  for (const endpoint of [",", "a", "a:0", "a:65536", "::1:7700", "a:1/b", "ftp://a:1", "http://a:1,https://b:1"]) {
+    assert.throws(() => new Client({ endpoint }), { name: "Invalid" }, endpoint);
+  }
+  assert.deepEqual(await all(kv.keys()), []);
+});
+
+test("a frozen node: a signal ends the call, a new connection is made, a repeated count counts once", async (t) => {
+  const way = await forward(t, ring.endpoint);
+  await using kv = new Client({ ...PATIENT, bucket: "frozen", endpoint: `127.0.0.1:${way.port}` });
+  await kv.ensureBucket("counter");
+  await ring.pause();
+  t.after(() => ring.resume());
+  const began = performance.now();
+  await assert.rejects(kv.get("a", { signal: AbortSignal.timeout(50) }), { name: "TimeoutError" });
+  assert(performance.now() - began < PATIENT.attemptTimeoutMs);
+  const hasty = kv.withOptions({ timeoutMs: 500, attemptTimeoutMs: 100 });
+  const again: DynamoError = await hasty
+    .counter("a")
+    .add()
+    .catch((error) => error);
+  assert.equal(again.outcome, "unknown");
+  await ring.resume();
+  assert.equal(await kv.counter("a").add(1, { again }), 1);
+  assert(way.connections > 1);
+});
+
+test("names are looked up again, and each address has one connection", async (t) => {
+  const first = await forward(t, ring.endpoint);
+  const second = await forward(t, ring.endpoint, "127.0.0.2", first.port);
+  const third = await forward(t, ring.endpoint, "::1", first.port);
+  let addresses: string[] = [];
+  t.mock.method(dns, "lookup", async () => {
+    if (addresses.length === 0) throw new Error("no such name");
+    return addresses.map((address) => ({ address }));
+  });
+  const now = performance.now.bind(performance);
+  let later = 0;
+  t.mock.method(performance, "now", () => now() + later);
+  const kv = new Client({ ...PATIENT, endpoint: `http://nodes.test:${first.port}/` });
+  await assert.rejects(kv.withOptions({ timeoutMs: 200 }).get("a"), /cannot find nodes.test: no such name/);
+  addresses = ["127.0.0.1", "127.0.0.2"];
+  later += 1000;
+  for (const name of numbers(6)) await kv.get(name);
+  addresses = ["127.0.0.2", "::1"];
+  later += 10_000;
+  for (const name of numbers(6)) await kv.get(name);
+  assert.deepEqual([first.connections, second.connections, third.connections], [1, 1, 1]);
+  await until(() => first.open.size === 0);
+  await kv.close();
+  await until(() => second.open.size + third.open.size === 0);
+  await assert.rejects(kv.get("a"), /the client is closed/);
+});
+
+test("calls are spans", async (t) => {
+  const spans = new InMemorySpanExporter();
+  trace.setGlobalTracerProvider(new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(spans)] }));
+  t.after(() => trace.disable());
+  const headers = t.mock.method((await import("@grpc/grpc-js")).Metadata.prototype, "set");
+  const kv = ring.client({ ...PATIENT, bucket: "carts" });
+  await kv.get("alice");
+  await assert.rejects(kv.put("x".repeat(5000), ""));
+  const [got, failed] = spans.getFinishedSpans();
+  assert.equal(got?.name, "get carts");
+  assert.deepEqual(got.attributes, {
+    "db.system.name": "dynamo-kubernetes",
+    "db.operation.name": "get",
+    "db.collection.name": "carts",
+  });
+  assert.equal(failed?.attributes["error.type"], "INVALID_ARGUMENT");
+  const { traceId, spanId } = got.spanContext();
+  assert.deepEqual(headers.mock.calls[0]?.arguments, ["traceparent", `00-${traceId}-${spanId}-01`]);
+});
