@@ -86,6 +86,10 @@ pub(crate) enum Reason {
     ValueTooLarge,
     /// RESOURCE_EXHAUSTED: the reply to a batch has no room for this key; it is to be asked for again.
     ReplyFull,
+    /// UNAVAILABLE: a watch ends here; the client begins another one.
+    WatchAgain,
+    /// RESOURCE_EXHAUSTED: the keys and values under a prefix are more than a node keeps for watches.
+    WatchTooLarge,
     /// FAILED_PRECONDITION: the cluster takes no requests in plaintext.
     TlsRequired,
     /// UNAUTHENTICATED: who asks has not said who they are, and not everybody may do this.
@@ -101,7 +105,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 39] = [
+    const ALL: [Self; 41] = [
         Self::KeyNotFound,
         Self::InvalidArgument,
         Self::InvalidContext,
@@ -135,6 +139,8 @@ impl Reason {
         Self::OtherPolicy,
         Self::ValueTooLarge,
         Self::ReplyFull,
+        Self::WatchAgain,
+        Self::WatchTooLarge,
         Self::TlsRequired,
         Self::NoIdentity,
         Self::InvalidToken,
@@ -152,7 +158,7 @@ impl Reason {
             | Self::RequestTooLarge
             | Self::PutTooLarge
             | Self::WrongKind => Code::InvalidArgument,
-            Self::QuorumNotMet | Self::NotReady | Self::StaleBucket => Code::Unavailable,
+            Self::QuorumNotMet | Self::NotReady | Self::StaleBucket | Self::WatchAgain => Code::Unavailable,
             Self::BucketChanged => Code::Aborted,
             Self::ReadTimedOut | Self::WriteTimedOut | Self::DeadlineExceeded => Code::DeadlineExceeded,
             Self::TooManySiblings
@@ -160,6 +166,7 @@ impl Reason {
             | Self::DiskFull
             | Self::HintDeclined
             | Self::ValueTooLarge
+            | Self::WatchTooLarge
             | Self::ReplyFull => Code::ResourceExhausted,
             Self::ForeignCluster
             | Self::WrongRecipient
@@ -217,6 +224,8 @@ impl Reason {
             Self::PutTooLarge | Self::ValueTooLarge => "VALUE_TOO_LARGE",
             Self::WrongKind => "WRONG_KIND",
             Self::ReplyFull => "REPLY_FULL",
+            Self::WatchAgain => "WATCH_AGAIN",
+            Self::WatchTooLarge => "WATCH_TOO_LARGE",
             Self::TlsRequired => "TLS_REQUIRED",
             Self::NoIdentity => "NO_IDENTITY",
             Self::InvalidToken => "INVALID_TOKEN",

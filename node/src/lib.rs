@@ -10,9 +10,9 @@
 //! Modules in reading order: [`config`]; `clock`; `faults`, on demand; `failure`, what clients are told;
 //! [`storage`] and [`durable`], what survives a restart; [`Host`], what the node runs on; `messages`;
 //! `membership`, the node's identity and the members that it knows; `peers`; `node`, its parts; `gate`, which
-//! peers it serves; `home`, whether it speaks for its member; `lives`; `request`; `background`; `admin`;
-//! `grpc`; `tasks`; `policies`; `telemetry`; `see`, the page for people; `security`, who may do what;
-//! `server`, the order of start and stop.
+//! peers it serves; `home`, whether it speaks for its member; `lives`; `request`; `watch`; `background`;
+//! `admin`; `grpc`; `tasks`; `policies`; `telemetry`; `see`, the page for people; `security`, who may do
+//! what; `server`, the order of start and stop.
 
 pub mod config;
 
@@ -41,6 +41,8 @@ mod home;
 mod lives;
 
 mod request;
+
+mod watch;
 
 mod background;
 

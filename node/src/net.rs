@@ -2,6 +2,8 @@
 
 mod handshake;
 
+mod line;
+
 mod pace;
 
 use std::{
@@ -28,6 +30,7 @@ use tonic::transport::server::Connected;
 use crate::security::{Other, Port, Security};
 
 use handshake::{Door, Wire};
+pub(crate) use line::Line;
 
 /// The least that a client says first, in bytes: as many as begin every HTTP/2 connection.
 const FIRST_BYTES: usize = 24;
@@ -56,8 +59,7 @@ pub(crate) struct Connection<S> {
     seen: Bytes,
     /// The address of the other end.
     from: IpAddr,
-    /// Who is at the other end; none where nobody asks.
-    other: Option<Arc<Other>>,
+    line: Line,
     /// None if what it goes over has one.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -142,7 +144,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for Bounded<L> {
                     stops: Some(self.stops.child_token()),
                     seen: Bytes::new(),
                     from,
-                    other: None,
+                    line: Line::default(),
                     permit: Some(permit),
                 };
                 return (connection, peer);
@@ -173,7 +175,15 @@ impl<S: AsyncRead + Unpin> Connection<S> {
 impl<S> Connection<S> {
     /// Who is at the other end; none without a security folder.
     pub(crate) fn other(&self) -> Option<Arc<Other>> {
-        self.other.clone()
+        self.line.other.clone()
+    }
+
+    /// Ends a write that waits on a connection that was cut.
+    fn unless_stuck<T>(&self, cx: &Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_pending() && self.line.is_cut(cx) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        written
     }
 
     fn map<T>(self, wrap: impl FnOnce(S) -> T) -> Connection<T> {
@@ -183,17 +193,17 @@ impl<S> Connection<S> {
             stops: self.stops,
             seen: self.seen,
             from: self.from,
-            other: self.other,
+            line: self.line,
             permit: self.permit,
         }
     }
 }
 
 impl<S> Connected for Connection<S> {
-    type ConnectInfo = Option<Arc<Other>>;
+    type ConnectInfo = Line;
 
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.other()
+    fn connect_info(&self) -> Line {
+        self.line.clone()
     }
 }
 
@@ -210,6 +220,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         }
         let filled = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if read.is_pending() && self.line.is_cut(cx) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
         let stops = || self.stops.as_ref().is_some_and(CancellationToken::is_cancelled);
         if read.is_pending() && self.due.is_none() && stops() {
             self.stops = None;
@@ -229,11 +242,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.unless_stuck(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.unless_stuck(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -245,7 +260,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.unless_stuck(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {

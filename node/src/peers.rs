@@ -38,6 +38,8 @@ use parking_lot::Mutex;
 use tonic::{Response, Status, transport::Channel, transport::Endpoint};
 use tower::service_fn;
 
+mod changes;
+
 mod connect;
 
 mod failed;

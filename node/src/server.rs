@@ -64,6 +64,7 @@ use crate::{
     },
     tasks,
     telemetry::http,
+    watch::Watches,
 };
 
 /// Streams that one connection may have open.
@@ -155,6 +156,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let opened = aside(blocks, move || open_storage(stores, &opening, &here)).await??;
     let Opened {
         records,
+        watches,
         trust,
         faults,
         started,
@@ -164,7 +166,14 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let store = Arc::clone(&records.store);
     let membership = Membership::new(&started, addresses, &config.seeds)?;
     let connect = connect_on(host, Arc::clone(&security));
-    let node = Node::new(config, records, trust, faults, membership, (security, connect))?;
+    let node = Node::new(
+        config,
+        (records, watches),
+        trust,
+        faults,
+        membership,
+        (security, connect),
+    )?;
 
     let running = Running {
         client: reached_at(&client)?,
@@ -190,6 +199,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
 
 struct Opened {
     records: Records,
+    watches: Watches,
     trust: Trust,
     faults: Faults,
     started: Started,
@@ -231,13 +241,16 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
         clock::monotonic_ms(),
         QUIET_ENTRIES_MAX,
     )));
+    let watches = Watches::new();
     let follower = Arc::new(DataFollower::new(
         Arc::clone(&trees),
         Arc::clone(&quiet),
         config.background.actors_max,
+        watches.follower(),
     ));
     let (writer, failure) = Writer::start_with(Arc::clone(&store), mint.clone(), options, Some(follower))?;
     let (hints, hints_failure) = HintStore::start(hints, mint, options, config.hints.bytes_max)?;
+    hints.tell(watches.follower());
     let records = Records {
         store,
         writer,
@@ -251,6 +264,7 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
     let recovery = recovery(&started, config);
     Ok(Opened {
         records,
+        watches,
         trust: Trust::new(started.life, !started.fresh, started.home.is_some(), recovery),
         faults,
         started,

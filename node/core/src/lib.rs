@@ -17,8 +17,8 @@
 //! Modules in reading order: [`types`]; [`version`] (§4.4); [`replica`], what one node does to one record;
 //! [`reading`], what a get shows of a record; [`ring`] (§4.2, §4.3, §6.2); [`quorum`] (§4.5); [`coordinator`]
 //! (§4.5, §5); [`trust`], how far a node believes its own store; [`admission`] and [`overload`] (§6.5);
-//! [`listing`]; [`membership`] (§4.8); [`formats`], what nodes may write while two releases run in one
-//! cluster; [`access`], who may do what. The § marks are sections of the Dynamo paper (SOSP 2007).
+//! [`listing`]; [`watch`]; [`membership`] (§4.8); [`formats`], what nodes may write while two releases run in
+//! one cluster; [`access`], who may do what. The § marks are sections of the Dynamo paper (SOSP 2007).
 
 pub mod types;
 
@@ -55,6 +55,8 @@ pub mod admission;
 pub mod overload;
 
 pub mod listing;
+
+pub mod watch;
 
 pub mod membership;
 

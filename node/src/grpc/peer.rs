@@ -7,11 +7,12 @@ use dynamo_core::{
     version::STATE_FORMAT_VERSION,
 };
 use dynamo_proto::peer::{
-    CompareRequest, CompareResponse, CoordinateRequest, CoordinateResponse, CountRequest, CountResponse,
-    FetchRequest, FetchResponse, GossipRequest, GossipResponse, HandshakeRequest, HandshakeResponse, Header,
-    LocateRequest, LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest, ReapResponse,
-    ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest,
-    TreeHashesResponse, TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
+    ChangesRequest, ChangesResponse, CompareRequest, CompareResponse, CoordinateRequest, CoordinateResponse,
+    CountRequest, CountResponse, FetchRequest, FetchResponse, GossipRequest, GossipResponse,
+    HandshakeRequest, HandshakeResponse, Header, LocateRequest, LocateResponse, LossAccepted, PageRequest,
+    PageResponse, ReapRequest, ReapResponse, ScanRequest, ScanResponse, SeeRequest, SeeResponse,
+    StoreRequest, StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest, TreeKeysResponse,
+    peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -31,6 +32,7 @@ use crate::{
     request::{locate, still_wanted, write},
     tasks,
     telemetry::traces,
+    watch,
 };
 
 /// The peer service.
@@ -67,13 +69,6 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn changes(
-        &self,
-        _: Request<dynamo_proto::peer::ChangesRequest>,
-    ) -> Result<Response<dynamo_proto::peer::ChangesResponse>, Status> {
-        Err(Status::unimplemented("this node has no watches"))
-    }
-
     async fn handshake(
         &self,
         request: Request<HandshakeRequest>,
@@ -261,6 +256,13 @@ impl Peer for PeerService {
             locate::flood(&self.node, request, sender.as_deref()),
         )
         .await
+    }
+
+    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesResponse>, Status> {
+        let mut request = request.into_inner();
+        let header = request.header.take();
+        self.data(header.as_ref(), watch::changes(&self.node, request))
+            .await
     }
 
     async fn see(&self, request: Request<SeeRequest>) -> Result<Response<SeeResponse>, Status> {

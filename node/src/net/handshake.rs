@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::{either::Either, task::AbortOnDropHandle};
 
-use super::{Connection, FIRST_BYTES, WORD_WAIT, pace::Pace};
+use super::{Connection, FIRST_BYTES, Line, WORD_WAIT, pace::Pace};
 use crate::security::{Port, Security, outcome};
 
 /// The first byte of TLS (RFC 8446, 5.1: a handshake). HTTP/2 and links of replicas begin with text.
@@ -119,7 +119,7 @@ impl Door {
         let config = self.security.answers(self.port).filter(|_| first == [TLS]);
         let Some(config) = config else {
             let client = (self.port != Port::Peers).then_some(connection.from);
-            connection.other = Some(self.security.meets_in_plaintext(client));
+            connection.line.other = Some(self.security.meets_in_plaintext(client));
             return Ok(connection.map(Either::Left));
         };
         let (stops, from) = (connection.stops.take(), connection.from);
@@ -137,7 +137,7 @@ impl Door {
             stops,
             seen: Bytes::new(),
             from,
-            other: Some(self.security.meets(chain)),
+            line: Line::to(self.security.meets(chain)),
             permit: None,
         })
     }

@@ -30,6 +30,7 @@ use crate::{
     security::Security,
     storage::set_aside::{self, Fate},
     telemetry::metrics::{Metrics, Operation},
+    watch::Watches,
 };
 
 mod aside;
@@ -92,6 +93,7 @@ pub(crate) struct Node {
     pub(crate) policies_asked: Mutex<Option<Instant>>,
     /// Of the conditional writes that it coordinates.
     pub(crate) turns: Arc<Turns>,
+    pub(crate) watches: Watches,
     /// The ring for which all members had got what they are to hold when this one last looked.
     synced_by_all: parking_lot::Mutex<Option<RingVersion>>,
     /// Held by whoever merges a store that was set aside: none is deleted meanwhile.
@@ -102,7 +104,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(
         config: Config,
-        records: Records,
+        (records, watches): (Records, Watches),
         trust: Trust,
         faults: Faults,
         membership: Membership,
@@ -133,6 +135,7 @@ impl Node {
             membership,
             peers,
             records,
+            watches,
             trust,
             faults,
             security,

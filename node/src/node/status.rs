@@ -96,6 +96,8 @@ impl Node {
             ready: self.not_ready_reason().is_none(),
             requests_in_flight: in_flight,
             requests_in_flight_bound: bound,
+            watches: self.watches.watchers() as u64,
+            watches_bytes: self.watches.bytes() as u64,
             keys: estimate.keys,
             data_bytes: estimate.bytes,
             writer_batches: writer.groups,

@@ -7,8 +7,9 @@ use dynamo_core::{
     bucket::{BucketPolicy, Conflict, ReadRepair},
     coordinator::{GetOutcome, GetResult},
     quorum::QuorumOverrides,
-    reading,
-    version::KeyState,
+    reading::{self, Shown},
+    types::{ClusterId, KeyHash},
+    version::{Context, KeyState},
 };
 use dynamo_proto::v1;
 use prost::Message;
@@ -187,7 +188,6 @@ fn answer(
     (covers, room): (Covers, usize),
     (outcome, served): (GetOutcome, Served),
 ) -> Result<v1::GetResponse, Failure> {
-    let hash = key.hash();
     match outcome.result {
         GetResult::Found(state) => {
             let Some(mut shown) = reading::show(policy.conflict, &state, clock::wall_ms()) else {
@@ -196,26 +196,9 @@ fn answer(
             if covers == Covers::All {
                 shown.context.union(&state.context_seen());
             }
-            let typed = shown.typed.map(data_types::typed_value);
-            let typed_bytes = typed.as_ref().map_or(0, Message::encoded_len);
-            if typed_bytes > room {
-                return Err(fit::too_large(typed_bytes));
-            }
-            let plain = shown.plain.into_iter();
-            let plain = plain.filter_map(|(dot, sibling)| Some((dot, convert::version(sibling)?)));
-            let (versions, left_out) = fit::fit(plain.collect(), room - typed_bytes)?;
-            let left_out_count = left_out.len() as u32;
-            if left_out_count > 0 {
-                shown.context = shown.context.without(&left_out.into_iter().collect());
-            }
             Ok(v1::GetResponse {
-                versions,
-                typed,
-                typed_expires_at_ms: shown.typed_expires_at_ms.unwrap_or(0),
-                left_out: left_out_count,
-                context: context_bytes(in_use, hash, shown.context),
-                deleted_concurrently: state.has_tombstone(),
                 info: Some(info(&served, policy.version)),
+                ..found(in_use.cluster_id(), key.hash(), &state, shown, room)?
             })
         }
         GetResult::Absent(state) => Err(not_found(in_use, key, policy, state, &served)),
@@ -223,8 +206,43 @@ fn answer(
     }
 }
 
+/// What is shown of a record, as a reply with `room` bytes for values.
+///
+/// # Errors
+/// If not even one value has room.
+pub(crate) fn found(
+    cluster: ClusterId,
+    hash: KeyHash,
+    state: &KeyState,
+    shown: Shown<'_>,
+    room: usize,
+) -> Result<v1::GetResponse, Failure> {
+    let typed = shown.typed.map(data_types::typed_value);
+    let typed_bytes = typed.as_ref().map_or(0, Message::encoded_len);
+    if typed_bytes > room {
+        return Err(fit::too_large(typed_bytes));
+    }
+    let plain = shown.plain.into_iter();
+    let plain = plain.filter_map(|(dot, sibling)| Some((dot, convert::version(sibling)?)));
+    let (versions, left_out) = fit::fit(plain.collect(), room - typed_bytes)?;
+    let left_out_count = left_out.len() as u32;
+    let mut seen = shown.context;
+    if left_out_count > 0 {
+        seen = seen.without(&left_out.into_iter().collect());
+    }
+    Ok(v1::GetResponse {
+        versions,
+        typed,
+        typed_expires_at_ms: shown.typed_expires_at_ms.unwrap_or(0),
+        left_out: left_out_count,
+        context: Context { seen }.encode(cluster, hash),
+        deleted_concurrently: state.has_tombstone(),
+        info: None,
+    })
+}
+
 /// Too few replicas answered.
-pub(super) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
+pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
     let GetResult::Unavailable {
         needed,
         got,

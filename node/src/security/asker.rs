@@ -13,7 +13,10 @@ use tonic::{
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{Revision, Security, now, now_s, plaintext::Visit};
-use crate::failure::{Failure, Reason};
+use crate::{
+    failure::{Failure, Reason},
+    net::Line,
+};
 
 /// The other end of a connection.
 pub(crate) struct Other {
@@ -95,7 +98,7 @@ impl Asker {
     }
 
     fn new(extensions: &Extensions, headers: &HeaderMap) -> Self {
-        let other = extensions.get::<Option<Arc<Other>>>().cloned().flatten();
+        let other = extensions.get::<Line>().and_then(|line| line.other.clone());
         let authorization = other.as_ref().and_then(|_| headers.get(AUTHORIZATION).cloned());
         Self { other, authorization }
     }

@@ -1,5 +1,5 @@
-//! What is updated with every change of a node's data: its hash trees, and the time of the last merge for
-//! records that may be removed.
+//! What is updated with every change of a node's data: its hash trees, the time of the last merge for
+//! records that may be removed, and the journal of watches.
 
 use std::sync::Arc;
 
@@ -18,15 +18,22 @@ pub(crate) struct DataFollower {
     trees: Arc<PartitionTrees>,
     quiet: Arc<Mutex<QuietTable>>,
     actors_max: usize,
+    journal: Arc<dyn Follower>,
 }
 
 impl DataFollower {
     /// `actors_max` as in [`may_go`].
-    pub(crate) fn new(trees: Arc<PartitionTrees>, quiet: Arc<Mutex<QuietTable>>, actors_max: usize) -> Self {
+    pub(crate) fn new(
+        trees: Arc<PartitionTrees>,
+        quiet: Arc<Mutex<QuietTable>>,
+        actors_max: usize,
+        journal: Arc<dyn Follower>,
+    ) -> Self {
         Self {
             trees,
             quiet,
             actors_max,
+            journal,
         }
     }
 }
@@ -48,5 +55,6 @@ impl Follower for DataFollower {
 
     fn committed(&self, changes: &[RecordChange]) {
         self.trees.committed(changes);
+        self.journal.committed(changes);
     }
 }

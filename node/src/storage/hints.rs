@@ -17,7 +17,7 @@
 use std::{
     collections::BTreeMap,
     ops::{Bound, RangeInclusive},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -122,6 +122,7 @@ impl HintStore {
         let ledger = Arc::new(Ledger {
             bytes_max,
             counts: Mutex::new(count(&*store)?),
+            next: OnceLock::new(),
         });
         let follower: Arc<dyn Follower> = Arc::clone(&ledger) as _;
         let (writer, failure) = Writer::start_with(Arc::clone(&store), mint, options, Some(follower))?;
@@ -131,6 +132,11 @@ impl HintStore {
             ledger,
         };
         Ok((hints, failure))
+    }
+
+    /// Tells one more follower of every hint that changes from now on. Only the first call counts.
+    pub fn tell(&self, follower: Arc<dyn Follower>) {
+        self.ledger.next.get_or_init(|| follower);
     }
 
     /// Keeps a write for its owner, merged with what is kept already.
@@ -299,6 +305,7 @@ impl From<WriteError> for HintError {
 struct Ledger {
     bytes_max: u64,
     counts: Mutex<BTreeMap<MemberId, HintCount>>,
+    next: OnceLock<Arc<dyn Follower>>,
 }
 
 impl Follower for Ledger {
@@ -328,6 +335,10 @@ impl Follower for Ledger {
             if count.records == 0 {
                 counts.remove(&owner);
             }
+        }
+        drop(counts);
+        if let Some(next) = self.next.get() {
+            next.committed(changes);
         }
     }
 }

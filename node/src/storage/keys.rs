@@ -299,6 +299,11 @@ impl Place {
         hash_of(&self.bytes[self.key_at..])
     }
 
+    /// The record's key, without the owner of a hint.
+    pub fn data_key(&self) -> DataKey {
+        DataKey(self.bytes.slice(self.key_at..))
+    }
+
     /// Its entry in the index of [listings](super::listed); hints are not listed.
     pub(super) fn entry(&self) -> Option<Bytes> {
         (self.key_at == 0).then(|| entry_of(&self.bytes))

@@ -64,6 +64,7 @@ pub(crate) struct Metrics {
     hints_delivered: Counter<u64>,
     read_repairs: Counter<u64>,
     reads_hedged: Counter<u64>,
+    watch_reads: Counter<u64>,
     exchanges: Counter<u64>,
     exchange_keys: Counter<u64>,
     pulled_bytes: Counter<u64>,
@@ -113,6 +114,8 @@ struct Gauges {
     ready: Gauge<u64>,
     requests_in_flight: Gauge<u64>,
     requests_in_flight_bound: Gauge<u64>,
+    watches: Gauge<u64>,
+    watches_bytes: Gauge<u64>,
     keys: Gauge<u64>,
     data_bytes: Gauge<u64>,
     writer_queue: Gauge<u64>,
@@ -137,6 +140,8 @@ pub(crate) struct Snapshot {
     pub(crate) ready: bool,
     pub(crate) requests_in_flight: u64,
     pub(crate) requests_in_flight_bound: u64,
+    pub(crate) watches: u64,
+    pub(crate) watches_bytes: u64,
     pub(crate) keys: u64,
     pub(crate) data_bytes: u64,
     pub(crate) writer_batches: u64,
@@ -235,6 +240,10 @@ impl Metrics {
                 "dynamo_reads_hedged",
                 "Gets that asked further replicas because one was late",
             ),
+            watch_reads: counter(
+                "dynamo_watch_reads",
+                "Reads of keys for watches, however many clients share them",
+            ),
             exchanges: labelled(
                 "dynamo_exchanges",
                 "Exchanges of a partition with another primary",
@@ -275,6 +284,11 @@ impl Metrics {
                 requests_in_flight_bound: gauge(
                     "dynamo_requests_in_flight_bound",
                     "Client requests that may be served at once; falls while they take too long",
+                ),
+                watches: gauge("dynamo_watches", "Watches that clients have open on this node"),
+                watches_bytes: gauge(
+                    "dynamo_watches_bytes",
+                    "Bytes of keys and values that this node keeps for watches",
                 ),
                 keys: gauge("dynamo_keys_estimate", "Estimated number of records on this node"),
                 data_bytes: gauge("dynamo_data_bytes", "Estimated bytes of records on this node"),
@@ -360,6 +374,10 @@ impl Metrics {
         self.reads_hedged.add(1, &[]);
     }
 
+    pub(crate) fn watch_read(&self) {
+        self.watch_reads.add(1, &[]);
+    }
+
     pub(crate) fn exchange(&self, report: &ExchangeReport) {
         let result = if report.finished { "finished" } else { "unfinished" };
         self.exchanges.add(1, &[KeyValue::new("result", result)]);
@@ -410,6 +428,8 @@ impl Metrics {
         gauges
             .requests_in_flight_bound
             .record(snapshot.requests_in_flight_bound, &[]);
+        gauges.watches.record(snapshot.watches, &[]);
+        gauges.watches_bytes.record(snapshot.watches_bytes, &[]);
         gauges.keys.record(snapshot.keys, &[]);
         gauges.data_bytes.record(snapshot.data_bytes, &[]);
         let totals = &self.totals;

@@ -761,19 +761,28 @@ pub struct ChangesRequest {
     /// From the last answer; empty: begin now, and answer at once.
     #[prost(bytes = "bytes", tag = "4")]
     pub cursor: ::prost::bytes::Bytes,
-    /// How long the answer may wait for a change.
+    /// How long the answer may wait for a change. With 0, the calls that wait for this bucket are answered, too.
     #[prost(uint32, tag = "5")]
     pub wait_ms: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangesResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub cursor: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The node no longer knows all changes since the cursor: the caller must read its keys again.
+    /// Oldest first. A key may be there several times.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ChangedKey>,
+    /// The node does not know all changes since the cursor, or they are too many: the caller must read its keys again.
     #[prost(bool, tag = "3")]
     pub missed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedKey {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Of the record or hint after the change, as ReadRequest.known: a caller that holds the same need not read it.
+    #[prost(fixed64, tag = "2")]
+    pub digest: u64,
 }
 /// Whether a node speaks for the member whose data it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

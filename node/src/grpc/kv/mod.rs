@@ -5,7 +5,7 @@ use std::{pin::Pin, sync::Arc};
 use dynamo_core::access::{Right, Wish};
 use dynamo_lane::{Clients, Serving};
 use dynamo_proto::{CLUSTER_METADATA, v1, v1::key_value_server::KeyValue};
-use futures::{Stream, StreamExt as _, future::join_all};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future::join_all, stream::BoxStream};
 use tonic::{Request, Response, Status, Streaming, service::Interceptor};
 
 use super::late;
@@ -17,9 +17,11 @@ use crate::{
         convert, fit,
         write::{Decided, Write},
     },
+    net::Line,
     node::Node,
     request::{Deadline, list, put_if, read, still_wanted, write},
     security::Asker,
+    watch,
 };
 
 mod limit;
@@ -129,10 +131,16 @@ impl KeyValue for KvService {
         Ok(Response::new(decided.into_update_if()))
     }
 
-    type WatchStream = futures::stream::BoxStream<'static, Result<v1::WatchEvent, Status>>;
+    type WatchStream = BoxStream<'static, Result<v1::WatchEvent, Status>>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("this node has no watches"))
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let limit = limit::of(request.get_ref().reply_bytes_max, request.metadata());
+        let (asker, line) = (Asker::of(&request), Line::of(request.extensions()));
+        let mut request = request.into_inner();
+        may(&self.node, &asker, Right::Read, &request.bucket)?;
+        request.reply_bytes_max = limit;
+        let events = watch::open(&self.node, request, asker, line).await?;
+        Ok(Response::new(events.err_into().boxed()))
     }
 
     async fn ensure_bucket(

@@ -1,0 +1,118 @@
+//! The rules of watches: what a node makes of the copies of a key that it reads one after the other.
+//!
+//! Replicas get a write at different times. A node that told whatever it read last would go back and forth
+//! between an old value and a new one. So it merges what it reads into what it holds.
+
+use crate::reading::Shown;
+use crate::types::digest_u64;
+use crate::version::KeyState;
+
+/// What a node holds of a watched key after it has read `read`. Never an older value than before.
+///
+/// Replicas also forget: they remove deleted keys and shorten histories. A plain merge would keep that for
+/// ever, and show an old delete beside the value of a key that was written anew.
+pub fn advance(held: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
+    let written_anew = held.is_deleted(wall_ms)
+        && !read.is_deleted(wall_ms)
+        && !read.siblings().keys().any(|dot| held.seen().contains(dot));
+    let mut merged = held.clone();
+    merged.merge(&read);
+    if written_anew || merged.siblings() == read.siblings() {
+        read
+    } else {
+        merged
+    }
+}
+
+/// Names what a reader gets of a record, the same on every node. 0: no value.
+pub fn digest(state: &KeyState, shown: Option<&Shown<'_>>, wall_ms: u64) -> u64 {
+    let Some(shown) = shown else { return 0 };
+    // A policy decides how many of the live values are shown.
+    let mut bytes = shown.plain.len().to_string().into_bytes();
+    bytes.push(u8::from(shown.typed.is_some()));
+    for (dot, sibling) in state.siblings() {
+        for number in [dot.actor.incarnation, dot.actor.epoch, dot.counter] {
+            bytes.extend(number.to_be_bytes());
+        }
+        bytes.push(u8::from(sibling.is_live(wall_ms)));
+    }
+    digest_u64(&bytes).max(1)
+}
+
+/// When the next value of a record expires. No replica writes anything then, so the node must look by itself.
+pub fn next_expiry(state: &KeyState, wall_ms: u64) -> Option<u64> {
+    let live = state
+        .siblings()
+        .values()
+        .filter(|sibling| sibling.is_live(wall_ms));
+    live.filter_map(|sibling| sibling.expires_at_ms).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::bucket::Conflict;
+    use crate::reading::show;
+    use crate::version::{Actor, Content, Dot, Hlc, Sibling};
+
+    /// A write of a writer of its own that supersedes `before`. An empty value is a delete.
+    fn write(before: &KeyState, writer: u64, value: &'static str, expires_at_ms: Option<u64>) -> KeyState {
+        let actor = Actor {
+            incarnation: writer,
+            epoch: 1,
+        };
+        let sibling = Sibling {
+            stamp: Hlc::default().tick(writer),
+            expires_at_ms,
+            op_id: None,
+            content: match value {
+                "" => Content::Tombstone,
+                value => Content::Value(Bytes::from_static(value.as_bytes())),
+            },
+        };
+        KeyState::from_write(before.seen(), Dot { actor, counter: 1 }, sibling)
+    }
+
+    #[test]
+    fn a_replica_that_lags_takes_nothing_back() {
+        let none = KeyState::new();
+        let first = write(&none, 1, "first", None);
+        let second = write(&first, 2, "second", None);
+        let deleted = write(&second, 3, "", None);
+        let history = [none, first, second, deleted];
+        for (held_at, held) in history.iter().enumerate() {
+            for (read_at, read) in history.iter().enumerate() {
+                assert_eq!(advance(held, read.clone(), 0), history[held_at.max(read_at)]);
+            }
+        }
+        let concurrent = write(&history[1], 4, "concurrent", None);
+        assert_eq!(advance(&history[2], concurrent, 0).live(0).len(), 2);
+    }
+
+    #[test]
+    fn a_key_that_was_removed_and_written_anew_shows_no_delete() {
+        let deleted = write(&write(&KeyState::new(), 1, "old", None), 2, "", None);
+        let anew = write(&KeyState::new(), 3, "new", None);
+        assert_eq!(advance(&deleted, anew.clone(), 0), anew);
+        let mut beside = deleted.clone();
+        beside.merge(&anew);
+        assert!(advance(&anew, beside, 0).has_tombstone());
+    }
+
+    #[test]
+    fn the_digest_changes_with_each_expiry_and_with_the_policy() {
+        let mut state = write(&KeyState::new(), 1, "short", Some(10));
+        state.merge(&write(&KeyState::new(), 2, "long", Some(20)));
+        let at = |conflict, ms| digest(&state, show(conflict, &state, ms).as_ref(), ms);
+        assert_eq!(at(Conflict::Siblings, 0), at(Conflict::Siblings, 9));
+        assert_ne!(at(Conflict::Siblings, 9), at(Conflict::Siblings, 10));
+        assert_ne!(at(Conflict::Siblings, 9), at(Conflict::Lww, 9));
+        assert_eq!(at(Conflict::Siblings, 20), 0);
+        assert_eq!(
+            [9, 10, 20].map(|ms| next_expiry(&state, ms)),
+            [Some(10), Some(20), None]
+        );
+    }
+}

@@ -1,0 +1,287 @@
+//! Follows the journals of all members for one bucket, and passes each change to the topics that it concerns.
+//!
+//! It follows all members and not only primaries, because in a split a write may reach fallbacks alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dynamo_core::types::{KeyHash, MemberId, PartitionId};
+use dynamo_proto::peer::{ChangesRequest, ChangesResponse};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{TICK, What, topic::Topic};
+use crate::{clock, failure::Failure, node::Node};
+
+/// How long a member may keep its answer while nothing changes.
+const WAIT_MS: u32 = 2000;
+/// After an answer with changes, so that those of a busy bucket come many at a time.
+const ANSWER_PAUSE: Duration = Duration::from_millis(10);
+/// Before a member is asked again that did not answer.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long a new watch waits for a member that is neither heard nor known to be silent.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// With more topics, members are asked for what all of them begin with.
+const PREFIXES_MAX: usize = 64;
+
+pub(super) struct Feed {
+    pub(super) bucket: String,
+    pub(super) topics: Mutex<Topics>,
+    /// Grows with each new watch. Members are then asked at once, for the topics that there are now.
+    round: watch::Sender<u64>,
+    members: watch::Sender<BTreeMap<MemberId, Heard>>,
+}
+
+#[derive(Default)]
+pub(super) struct Topics {
+    keys: BTreeMap<Bytes, Arc<Topic>>,
+    prefixes: BTreeMap<Bytes, Arc<Topic>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Heard {
+    /// It has told all changes from before this round.
+    Round(u64),
+    Not,
+}
+
+/// How many replicas of a topic are followed.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Hearing {
+    pub(super) followed: u32,
+    pub(super) replicas: u32,
+    /// One of them has every acknowledged write.
+    pub(super) enough: bool,
+}
+
+impl Feed {
+    /// It runs until the handle is dropped.
+    pub(super) fn start(node: &Arc<Node>, bucket: &str) -> (Arc<Self>, AbortOnDropHandle<()>) {
+        let unasked = members(node).into_iter().map(|member| (member, Heard::Round(0)));
+        let feed = Arc::new(Self {
+            bucket: bucket.to_owned(),
+            topics: Mutex::default(),
+            round: watch::Sender::new(0),
+            members: watch::Sender::new(unasked.collect()),
+        });
+        let task = tokio::spawn(Arc::clone(&feed).follow_all(Arc::clone(node)));
+        (feed, AbortOnDropHandle::new(task))
+    }
+
+    /// Waits until the topics know of all changes so far, as far as members answer.
+    pub(super) async fn catch_up(&self) {
+        let mut round = 0;
+        self.round.send_modify(|last| {
+            *last += 1;
+            round = *last;
+        });
+        let behind = |heard: &Heard| matches!(heard, Heard::Round(last) if *last < round);
+        let mut members = self.members.subscribe();
+        let caught_up = members.wait_for(|members| !members.values().any(behind));
+        if timeout(CATCH_UP_MAX, caught_up).await.is_err() {
+            self.members.send_modify(|members| {
+                let late = members.values_mut().filter(|heard| behind(heard));
+                late.for_each(|heard| *heard = Heard::Not);
+            });
+        }
+    }
+
+    /// # Errors
+    /// While this node must not read.
+    pub(super) fn hearing(&self, node: &Node, what: &What) -> Result<Hearing, Failure> {
+        let in_use = node.reading()?;
+        let quorum = in_use.quorum_of(&node.bucket(&self.bucket))?;
+        let placement = in_use.reading()?;
+        let (ring, members) = (placement.ring(), self.members.borrow());
+        let is_heard = |id| matches!(members.get(id), Some(Heard::Round(1..)));
+        let heard: Vec<bool> = ring.members().iter().map(|member| is_heard(&member.id)).collect();
+        let followed = |partition| {
+            let primaries = placement.primaries(partition).iter().take(quorum.n as usize);
+            primaries.filter(|index| heard[usize::from(**index)]).count() as u32
+        };
+        let followed = match what {
+            What::Key(key) => followed(ring.partition_of(KeyHash::of(&self.bucket, key))),
+            What::Prefix(_) => (0..ring.partitions())
+                .map(PartitionId)
+                .map(followed)
+                .min()
+                .unwrap_or(0),
+        };
+        Ok(Hearing {
+            followed,
+            replicas: quorum.n,
+            enough: followed >= quorum.absence(),
+        })
+    }
+
+    async fn follow_all(self: Arc<Self>, node: Arc<Node>) {
+        let mut followers = BTreeMap::new();
+        loop {
+            let (members, before) = (members(&node), followers.len());
+            followers.retain(|member, _| members.contains(member));
+            if followers.len() < before {
+                self.missed();
+            }
+            self.members
+                .send_modify(|known| known.retain(|member, _| members.contains(member)));
+            for member in members {
+                followers.entry(member).or_insert_with_key(|member| {
+                    let follow = Arc::clone(&self).follow(Arc::clone(&node), member.clone());
+                    AbortOnDropHandle::new(tokio::spawn(follow))
+                });
+            }
+            sleep(clock::until_next(TICK)).await;
+        }
+    }
+
+    async fn follow(self: Arc<Self>, node: Arc<Node>, member: MemberId) {
+        let mut rounds = self.round.subscribe();
+        let (mut cursor, mut heard) = (Bytes::new(), Heard::Not);
+        loop {
+            let round = *rounds.borrow_and_update();
+            let waits = heard == Heard::Round(round);
+            let request = ChangesRequest {
+                header: None,
+                bucket: self.bucket.clone(),
+                prefixes: self.topics.lock().wanted(),
+                cursor: cursor.clone(),
+                wait_ms: if waits { WAIT_MS } else { 0 },
+            };
+            // A task of its own, which ends by itself if the answer is no longer wanted.
+            let asked = tokio::spawn(ask(Arc::clone(&node), member.clone(), request));
+            let answer = tokio::select! {
+                answer = asked => answer.ok().flatten(),
+                _ = rounds.changed(), if waits => continue,
+            };
+            heard = Heard::Not;
+            if let Some(answer) = answer {
+                heard = Heard::Round(round);
+                cursor = Bytes::copy_from_slice(&answer.cursor);
+                self.pass_on(&member, &answer);
+            }
+            self.members
+                .send_if_modified(|members| members.insert(member.clone(), heard) != Some(heard));
+            if heard == Heard::Not {
+                sleep(RETRY_PAUSE).await;
+            } else if waits {
+                sleep(ANSWER_PAUSE).await;
+            }
+        }
+    }
+
+    fn pass_on(&self, member: &MemberId, answer: &ChangesResponse) {
+        if answer.missed {
+            self.missed();
+        }
+        for change in &answer.changes {
+            let topics = self.topics.lock();
+            let exact = topics.keys.get(&change.key);
+            for topic in exact
+                .into_iter()
+                .chain(prefixes_of(&topics.prefixes, &change.key))
+            {
+                topic.changed(member, change);
+            }
+        }
+    }
+
+    fn missed(&self) {
+        let topics = self.topics.lock();
+        for topic in topics.keys.values().chain(topics.prefixes.values()) {
+            topic.missed();
+        }
+    }
+}
+
+impl Topics {
+    /// The topics of this kind, and the name of this one among them.
+    pub(super) fn like<'a>(&mut self, what: &'a What) -> (&mut BTreeMap<Bytes, Arc<Topic>>, &'a Bytes) {
+        match what {
+            What::Key(key) => (&mut self.keys, key),
+            What::Prefix(prefix) => (&mut self.prefixes, prefix),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.prefixes.is_empty()
+    }
+
+    fn wanted(&self) -> Vec<Bytes> {
+        if self.keys.len() + self.prefixes.len() <= PREFIXES_MAX {
+            return self.keys.keys().chain(self.prefixes.keys()).cloned().collect();
+        }
+        let ends = [&self.keys, &self.prefixes].map(|all| [all.first_key_value(), all.last_key_value()]);
+        let ends = ends.into_iter().flatten().flatten().map(|(name, _)| name.clone());
+        Vec::from_iter(ends.reduce(|one, other| one.slice(..shared(&one, &other))))
+    }
+}
+
+async fn ask(node: Arc<Node>, member: MemberId, request: ChangesRequest) -> Option<ChangesResponse> {
+    if *node.rings.in_use()?.me() == member {
+        return super::changes(&node, request).await.ok();
+    }
+    let to = node
+        .membership
+        .to(&member)
+        .filter(|_| node.peers.reachable(&member))?;
+    let stops = node.process.stops();
+    stops
+        .run_until_cancelled(node.peers.changes(&to, request))
+        .await?
+}
+
+fn members(node: &Node) -> BTreeSet<MemberId> {
+    let in_use = node.rings.in_use();
+    in_use
+        .iter()
+        .flat_map(|in_use| in_use.layouts().members())
+        .cloned()
+        .collect()
+}
+
+/// The entries whose names a key begins with, without a look at all the others.
+fn prefixes_of<'a, T>(all: &'a BTreeMap<Bytes, T>, key: &'a Bytes) -> impl Iterator<Item = &'a T> {
+    let mut length = Some(key.len());
+    std::iter::from_fn(move || {
+        loop {
+            let (name, entry) = all.range(..=key.slice(..length?)).next_back()?;
+            let shared = shared(name, key);
+            if shared == name.len() {
+                length = shared.checked_sub(1);
+                return Some(entry);
+            }
+            length = Some(shared);
+        }
+    })
+}
+
+/// The length of what both begin with.
+fn shared(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(a, b)| a == b).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(40), ..ProptestConfig::default() })]
+        #[test]
+        fn every_prefix_of_a_key_is_found(names in vec(vec(0..3_u8, 0..5), 0..30), key in vec(0..3_u8, 1..6)) {
+            let all: BTreeMap<_, _> = names.into_iter().map(|name| (Bytes::from(name.clone()), name)).collect();
+            let expected: Vec<_> = all.values().rev().filter(|name| key.starts_with(name)).collect();
+            let key = Bytes::from(key);
+            prop_assert_eq!(prefixes_of(&all, &key).collect::<Vec<_>>(), expected);
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! The keys of a topic with their values, in the order of their last change.
+//!
+//! A watcher is only a [`Cursor`] into it. So a slow one costs no memory: it finds the latest value of each key
+//! that has changed meanwhile.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Unbounded},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use dynamo_core::{
+    bucket::Conflict,
+    entropy::record_hash,
+    reading::{self, Shown},
+    types::{ClusterId, KeyHash},
+    version::{Context, KeyState},
+    watch,
+};
+use dynamo_proto::v1;
+use prost::Message as _;
+
+use crate::request::read;
+
+/// What an entry takes in memory beside its key and record, about.
+const ENTRY_BYTES: usize = 700;
+
+/// What decides how a record is shown.
+#[derive(Clone)]
+pub(super) struct Lens {
+    pub(super) cluster: ClusterId,
+    pub(super) bucket: String,
+    pub(super) conflict: Conflict,
+}
+
+/// One key as it was at one time.
+pub(super) struct Entry {
+    key: Bytes,
+    /// The encoded record. The values in `found` are parts of it.
+    stored: Bytes,
+    /// Of the record, as journals tell it.
+    pub(super) record_digest: u64,
+    /// Of what is shown; 0: no value.
+    digest: u64,
+    pub(super) found: v1::GetResponse,
+    expires_at_ms: Option<u64>,
+}
+
+pub(super) struct Picture {
+    pub(super) lens: Lens,
+    /// Each with the number of its last change.
+    entries: BTreeMap<Bytes, (u64, Arc<Entry>)>,
+    changes: BTreeMap<u64, Bytes>,
+    /// The numbers of the entries without a value.
+    gone: BTreeSet<u64>,
+    expiries: BTreeSet<(u64, Bytes)>,
+    /// The number of the last change.
+    pub(super) last: u64,
+    /// The number of the last delete that was forgotten.
+    forgotten: u64,
+    pub(super) bytes: usize,
+}
+
+/// How far a watcher has come.
+pub(super) struct Cursor {
+    /// While it is told what is there: the last key so far. No key is empty.
+    listed: Option<Bytes>,
+    told: u64,
+}
+
+pub(super) enum Next {
+    Changed(Arc<Entry>),
+    Ready,
+    Nothing,
+    /// It has not been told of a delete that is forgotten by now.
+    TooSlow,
+}
+
+impl Lens {
+    fn entry(&self, key: Bytes, stored: Bytes, wall_ms: u64) -> Entry {
+        let state = decode(&stored);
+        let shown = reading::show(self.conflict, &state, wall_ms);
+        Entry {
+            record_digest: record_hash(&[], &stored),
+            digest: watch::digest(&state, shown.as_ref(), wall_ms),
+            found: self.found(&key, &state, shown, usize::MAX),
+            expires_at_ms: watch::next_expiry(&state, wall_ms),
+            key,
+            stored,
+        }
+    }
+
+    fn found(&self, key: &[u8], state: &KeyState, shown: Option<Shown<'_>>, room: usize) -> v1::GetResponse {
+        let hash = KeyHash::of(&self.bucket, key);
+        let Some(shown) = shown else {
+            let seen = state.context_seen();
+            return v1::GetResponse {
+                context: Context { seen }.encode(self.cluster, hash),
+                ..v1::GetResponse::default()
+            };
+        };
+        let left_out = shown.plain.len() as u32 + u32::from(shown.typed.is_some());
+        // One large value must not end the watch of all the others.
+        read::found(self.cluster, hash, state, shown, room).unwrap_or_else(|_| v1::GetResponse {
+            left_out,
+            ..v1::GetResponse::default()
+        })
+    }
+}
+
+impl Entry {
+    pub(super) fn has_value(&self) -> bool {
+        self.digest != 0
+    }
+
+    pub(super) fn state(&self) -> KeyState {
+        decode(&self.stored)
+    }
+
+    /// For a client that has `room` bytes for values.
+    pub(super) fn changed(&self, lens: impl FnOnce() -> Lens, room: usize, wall_ms: u64) -> v1::Changed {
+        let found = if self.found.encoded_len() <= room {
+            self.found.clone()
+        } else {
+            let (lens, state) = (lens(), self.state());
+            lens.found(
+                &self.key,
+                &state,
+                reading::show(lens.conflict, &state, wall_ms),
+                room,
+            )
+        };
+        v1::Changed {
+            key: self.key.clone(),
+            found: Some(found),
+            digest: self.digest,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let typed = self.found.typed.as_ref().map_or(0, v1::TypedValue::encoded_len);
+        ENTRY_BYTES + self.key.len() + self.stored.len() + typed
+    }
+}
+
+impl Picture {
+    pub(super) fn new(lens: Lens) -> Self {
+        Self {
+            lens,
+            entries: BTreeMap::new(),
+            changes: BTreeMap::new(),
+            gone: BTreeSet::new(),
+            expiries: BTreeSet::new(),
+            last: 0,
+            forgotten: 0,
+            bytes: 0,
+        }
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
+        self.entries.get(key).map(|(_, entry)| Arc::clone(entry))
+    }
+
+    pub(super) fn keys_with_values(&self) -> BTreeSet<Bytes> {
+        let entries = self.entries.values().filter(|(_, entry)| entry.has_value());
+        entries.map(|(_, entry)| entry.key.clone()).collect()
+    }
+
+    /// Takes what was read of a key. False if the picture has more than that.
+    pub(super) fn advance(&mut self, key: &[u8], read: &KeyState, wall_ms: u64) -> bool {
+        let held = self.get(key).map(|entry| entry.state()).unwrap_or_default();
+        let state = watch::advance(&held, read.clone(), wall_ms);
+        if state != held {
+            self.replace(key, &state, wall_ms);
+        }
+        state == *read
+    }
+
+    /// Takes a record, whatever the picture has.
+    pub(super) fn replace(&mut self, key: &[u8], state: &KeyState, wall_ms: u64) {
+        // Parts of larger buffers would keep all of those.
+        let stored = Bytes::copy_from_slice(&state.encode());
+        let key = self
+            .get(key)
+            .map_or_else(|| Bytes::copy_from_slice(key), |entry| entry.key.clone());
+        self.put(self.lens.entry(key, stored, wall_ms));
+    }
+
+    /// Shows again what has expired since, and everything if the bucket has another policy.
+    pub(super) fn refresh(&mut self, conflict: Conflict, wall_ms: u64) {
+        let due: Vec<Bytes> = if std::mem::replace(&mut self.lens.conflict, conflict) == conflict {
+            let expired = self.expiries.iter().take_while(|(at_ms, _)| *at_ms <= wall_ms);
+            expired.map(|(_, key)| key.clone()).collect()
+        } else {
+            self.entries.keys().cloned().collect()
+        };
+        for key in due {
+            if let Some(entry) = self.get(&key) {
+                self.put(self.lens.entry(key, entry.stored.clone(), wall_ms));
+            }
+        }
+    }
+
+    pub(super) fn next_expiry(&self) -> Option<u64> {
+        self.expiries.first().map(|(at_ms, _)| *at_ms)
+    }
+
+    /// For a new watcher.
+    pub(super) fn cursor(&self) -> Cursor {
+        Cursor {
+            listed: Some(Bytes::new()),
+            told: self.last,
+        }
+    }
+
+    /// What a watcher is to be told next.
+    pub(super) fn next(&self, cursor: &mut Cursor) -> Next {
+        if cursor.told < self.forgotten {
+            return Next::TooSlow;
+        }
+        if let Some(listed) = cursor.listed.take() {
+            let mut rest = self.entries.range((Excluded(listed), Unbounded));
+            let Some((key, (_, entry))) = rest.find(|(_, (_, entry))| entry.has_value()) else {
+                return Next::Ready;
+            };
+            cursor.listed = Some(key.clone());
+            return Next::Changed(Arc::clone(entry));
+        }
+        for (number, key) in self.changes.range(cursor.told + 1..) {
+            cursor.told = *number;
+            if let Some(entry) = self.get(key) {
+                return Next::Changed(entry);
+            }
+        }
+        Next::Nothing
+    }
+
+    fn put(&mut self, entry: Entry) {
+        let before = self.remove(&entry.key);
+        let number = match before {
+            Some((number, before)) if before.digest == entry.digest => number,
+            _ => {
+                self.last += 1;
+                self.last
+            }
+        };
+        self.bytes += entry.bytes();
+        self.changes.insert(number, entry.key.clone());
+        self.gone.extend((!entry.has_value()).then_some(number));
+        self.expiries
+            .extend(entry.expires_at_ms.map(|at_ms| (at_ms, entry.key.clone())));
+        self.entries.insert(entry.key.clone(), (number, Arc::new(entry)));
+    }
+
+    /// Forgets the keys that have had no value since the change with this number.
+    pub(super) fn forget_gone(&mut self, up_to: u64) {
+        while let Some(number) = self.gone.first().copied().filter(|number| *number <= up_to)
+            && let Some(key) = self.changes.get(&number).cloned()
+        {
+            self.remove(&key);
+            self.forgotten = number;
+        }
+    }
+
+    fn remove(&mut self, key: &Bytes) -> Option<(u64, Arc<Entry>)> {
+        let (number, entry) = self.entries.remove(key)?;
+        self.bytes -= entry.bytes();
+        self.changes.remove(&number);
+        self.gone.remove(&number);
+        if let Some(at_ms) = entry.expires_at_ms {
+            self.expiries.remove(&(at_ms, key.clone()));
+        }
+        Some((number, entry))
+    }
+}
+
+/// Of what this module has encoded.
+fn decode(stored: &Bytes) -> KeyState {
+    KeyState::decode(stored.clone()).unwrap_or_default()
+}

@@ -1,0 +1,419 @@
+//! A key or a prefix that is watched, and the task that keeps its picture current for all its watchers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dynamo_core::{
+    coordinator::GetResult,
+    quorum::{QuorumOverrides, ReplicaCount},
+    types::MemberId,
+    version::KeyState,
+};
+use dynamo_proto::peer::ChangedKey;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, oneshot, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    TICK, What,
+    feed::Feed,
+    picture::{Lens, Picture},
+};
+use crate::{
+    clock,
+    config::PAGE_KEYS_MAX,
+    failure::{Failure, Reason, not_ready},
+    messages::convert,
+    node::Node,
+    request::{
+        Deadline,
+        get::{self, Ask, Query},
+        list, read,
+    },
+};
+
+/// Keys that one topic reads at a time.
+const READS_MAX: usize = 32;
+/// Of the keys that wait to be read. Beyond, all keys are compared instead.
+const CHANGED_BYTES_MAX: usize = 1 << 20;
+/// Deleted keys are remembered at least so long, for watchers that lag.
+const GONE_KEPT: Duration = Duration::from_secs(30);
+/// After it has woken its watchers a topic pauses so long for each. Changes that come meanwhile are sent
+/// together, so that a busy key with many watchers leaves the processor to writes.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
+/// After a comparison of all keys, the next one waits so many times as long as it took.
+const COMPARE_PAUSES: u32 = 4;
+
+type Waiter = oneshot::Sender<Result<(), Failure>>;
+
+pub(super) struct Topic {
+    pub(super) what: What,
+    pub(super) picture: Mutex<Picture>,
+    /// Wakes the watchers. Holds why the topic has ended, if it has.
+    pub(super) told: watch::Sender<Option<Failure>>,
+    due: Mutex<Due>,
+    to_read: Notify,
+    to_compare: Notify,
+    to_tell: Notify,
+}
+
+#[derive(Default)]
+struct Due {
+    /// By key: the members that have told of a change, and the digest of what each has.
+    changed: BTreeMap<Bytes, BTreeMap<MemberId, u64>>,
+    changed_bytes: usize,
+    /// Keys may have changed that nobody has told of.
+    missed: bool,
+    /// New watchers wait first for a comparison, if one is due, and then for the reads that are due.
+    before_comparing: Vec<Waiter>,
+    before_reading: Vec<Waiter>,
+}
+
+impl Topic {
+    pub(super) fn new(what: What, lens: Lens) -> Arc<Self> {
+        Arc::new(Self {
+            what,
+            picture: Mutex::new(Picture::new(lens)),
+            told: watch::Sender::new(None),
+            due: Mutex::new(Due {
+                missed: true,
+                ..Due::default()
+            }),
+            to_read: Notify::new(),
+            to_compare: Notify::new(),
+            to_tell: Notify::new(),
+        })
+    }
+
+    pub(super) fn changed(&self, member: &MemberId, change: &ChangedKey) {
+        let due = &mut *self.due.lock();
+        if due.changed_bytes > CHANGED_BYTES_MAX {
+            due.missed = true;
+            return;
+        }
+        let members = due.changed.entry(change.key.clone()).or_insert_with(|| {
+            due.changed_bytes += change.key.len() + 64;
+            BTreeMap::new()
+        });
+        members.insert(member.clone(), change.digest);
+        self.to_read.notify_one();
+    }
+
+    pub(super) fn missed(&self) {
+        self.due.lock().missed = true;
+    }
+
+    /// Answers once the picture has all that the feed has told so far.
+    pub(super) fn catch_up(&self) -> oneshot::Receiver<Result<(), Failure>> {
+        let (waiter, answer) = oneshot::channel();
+        self.due.lock().before_comparing.push(waiter);
+        self.to_compare.notify_one();
+        answer
+    }
+}
+
+/// Keeps the picture of a topic.
+pub(super) struct Keeper {
+    pub(super) node: Arc<Node>,
+    pub(super) feed: Arc<Feed>,
+    pub(super) topic: Arc<Topic>,
+}
+
+/// Keys of which the picture has more than a get has found, each with the digest of the picture's record.
+type Doubts = BTreeMap<Bytes, u64>;
+
+impl Keeper {
+    /// Until the last watcher is gone, or the topic must end.
+    pub(super) async fn run(self) {
+        let (watches, parts) = (&self.node.watches, self.node.process.parts());
+        let unwatched = async {
+            loop {
+                self.topic.told.closed().await;
+                if watches.end(&self.feed, &self.topic, None) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = unwatched => {}
+            () = self.read_changes() => {}
+            () = self.compare_when_due() => {}
+            () = self.tell() => {}
+            () = parts.cancelled() => {
+                watches.end(&self.feed, &self.topic, Some(not_ready("it stops, or leaves the ring")));
+            }
+        }
+        let mut picture = self.topic.picture.lock();
+        watches.resize(picture.bytes, 0);
+        // Watchers that read nothing must not keep the values.
+        *picture = Picture::new(picture.lens.clone());
+    }
+
+    /// Changes the picture, within the node's room for pictures.
+    fn paint<T>(&self, change: impl FnOnce(&mut Picture) -> T) -> T {
+        let watches = &self.node.watches;
+        let mut picture = self.topic.picture.lock();
+        let (bytes, last) = (picture.bytes, picture.last);
+        let changed = change(&mut picture);
+        if picture.last != last {
+            self.topic.to_tell.notify_one();
+        }
+        let grown = picture.bytes;
+        watches.resize(bytes, grown);
+        if grown > bytes && watches.has_room(grown).is_err() {
+            picture.forget_gone(last);
+            watches.resize(grown, picture.bytes);
+            if let Err(failure) = watches.has_room(picture.bytes) {
+                watches.end(&self.feed, &self.topic, Some(failure));
+                self.topic.to_tell.notify_one();
+            }
+        }
+        changed
+    }
+
+    /// Wakes the watchers after changes, and ends values whose time is over. Returns if the topic has ended.
+    async fn tell(&self) {
+        let (mut told, mut gone) = (0, (Instant::now(), 0));
+        while self.topic.told.borrow().is_none() {
+            let conflict = self.node.bucket(&self.feed.bucket).conflict;
+            let (last, expiry_ms) = self.paint(|picture| {
+                picture.refresh(conflict, clock::wall_ms());
+                if gone.0.elapsed() >= GONE_KEPT {
+                    picture.forget_gone(gone.1);
+                    gone = (Instant::now(), picture.last);
+                }
+                (picture.last, picture.next_expiry())
+            });
+            if std::mem::replace(&mut told, last) != last {
+                self.topic.told.send_modify(|_| ());
+                sleep(TICK.min(PAUSE_PER_WATCHER * self.topic.told.receiver_count() as u32)).await;
+            }
+            let expires_in =
+                expiry_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(clock::wall_ms())));
+            let wait = expires_in.unwrap_or(TICK).min(clock::until_next(TICK));
+            let _ = timeout(wait, self.topic.to_tell.notified()).await;
+        }
+    }
+
+    async fn read_changes(&self) {
+        loop {
+            self.topic.to_read.notified().await;
+            let (changed, waiters) = {
+                let mut due = self.topic.due.lock();
+                due.changed_bytes = 0;
+                (take(&mut due.changed), take(&mut due.before_reading))
+            };
+            let read = |(key, members)| async move {
+                if self.read_change(key, members).await.is_none() {
+                    self.topic.missed();
+                }
+            };
+            stream::iter(changed).for_each_concurrent(READS_MAX, read).await;
+            for waiter in waiters {
+                let _ = waiter.send(Ok(()));
+            }
+        }
+    }
+
+    /// Reads a key from the members that have told of a change: others may not have it yet, and in a split no
+    /// quorum may answer. None if one of them cannot be read.
+    async fn read_change(&self, key: Bytes, members: BTreeMap<MemberId, u64>) -> Option<()> {
+        let held = || self.topic.picture.lock().get(&key);
+        let holds = |digest: &u64| held().is_some_and(|entry| entry.record_digest == *digest);
+        // A replica that lags may just have got a value that was deleted long ago.
+        if !members.values().all(holds) && !held().is_some_and(|entry| entry.has_value()) {
+            let _ = self.get(&key).await;
+        }
+        let mut all = Some(());
+        for (member, _) in members.iter().filter(|(_, digest)| !holds(digest)) {
+            match self.read_from(member, &key).await {
+                Some(state) => _ = self.paint(|picture| picture.advance(&key, &state, clock::wall_ms())),
+                None => all = None,
+            }
+        }
+        all
+    }
+
+    /// Compares all keys with the store: at first, after a gap in a journal, and again and again while so few
+    /// replicas are heard that a write could pass them by, as among nodes of an older release.
+    async fn compare_when_due(&self) {
+        let topic = &self.topic;
+        let (mut doubts, mut doubted_at) = (Doubts::new(), Instant::now());
+        // By then hints have been delivered, which a get does not see.
+        let doubts_wait = Duration::from_millis(3 * self.node.config.background.hints_interval_ms);
+        topic.to_compare.notified().await;
+        loop {
+            let began = Instant::now();
+            let hearing = self.feed.hearing(&self.node, &topic.what);
+            let (missed, waiters) = {
+                let mut due = topic.due.lock();
+                (take(&mut due.missed), take(&mut due.before_comparing))
+            };
+            let compared = if missed || !hearing.is_ok_and(|hearing| hearing.enough) {
+                self.compare().await
+            } else {
+                Ok(Doubts::new())
+            };
+            match compared {
+                Ok(found) => {
+                    for (key, digest) in found {
+                        if doubts.insert(key, digest) != Some(digest) {
+                            doubted_at = Instant::now();
+                        }
+                    }
+                    if !waiters.is_empty() {
+                        topic.due.lock().before_reading.extend(waiters);
+                        topic.to_read.notify_one();
+                    }
+                }
+                Err(failure) => {
+                    topic.missed();
+                    for waiter in waiters {
+                        let _ = waiter.send(Err(failure.clone()));
+                    }
+                }
+            }
+            if doubted_at.elapsed() >= doubts_wait {
+                self.settle(&mut doubts).await;
+                doubted_at = Instant::now();
+            }
+            let pause = began.elapsed() * COMPARE_PAUSES + clock::until_next(TICK);
+            let _ = timeout(pause, topic.to_compare.notified()).await;
+        }
+    }
+
+    async fn compare(&self) -> Result<Doubts, Failure> {
+        let prefix = match &self.topic.what {
+            What::Key(key) => return self.get_all(vec![key.clone()]).await,
+            What::Prefix(prefix) => prefix.clone(),
+        };
+        let _turn = self.node.watches.listings.acquire().await;
+        let listing = list::Listing {
+            bucket: self.feed.bucket.clone(),
+            prefix,
+            page_token: Bytes::new(),
+            page_size: PAGE_KEYS_MAX,
+            limit: u64::MAX,
+            with_contexts: true,
+        };
+        let mut unlisted: BTreeSet<Bytes> = self.topic.picture.lock().keys_with_values();
+        let place = self.node.admit()?.untimed();
+        let mut pages = pin!(list::stream(
+            Arc::clone(&self.node),
+            self.node.reading()?,
+            listing,
+            place
+        )?);
+        let mut doubts = Doubts::new();
+        while let Some(page) = pages.next().await {
+            let page = page.map_err(|_| {
+                let message =
+                    "too few replicas answer to list the keys with this prefix; watch at another node";
+                Failure::new(Reason::QuorumNotMet, message)
+            })?;
+            let differing = page.keys.into_iter().zip(page.contexts).filter(|(key, context)| {
+                unlisted.remove(key);
+                let held = self.topic.picture.lock().get(key);
+                held.is_none_or(|entry| entry.found.context != context)
+            });
+            let differing = differing.map(|(key, _)| key).collect();
+            doubts.extend(self.get_all(differing).await?);
+        }
+        doubts.extend(self.get_all(unlisted.into_iter().collect()).await?);
+        Ok(doubts)
+    }
+
+    async fn get_all(&self, keys: Vec<Bytes>) -> Result<Doubts, Failure> {
+        let gets = stream::iter(keys).map(|key| async move {
+            let doubt = self.get(&key).await?;
+            Ok::<_, Failure>(doubt.map(|digest| (Bytes::copy_from_slice(&key), digest)))
+        });
+        let doubts: Vec<_> = gets.buffer_unordered(READS_MAX).try_collect().await?;
+        Ok(doubts.into_iter().flatten().collect())
+    }
+
+    /// Gives the picture what a get finds. Returns the digest of its record if it has more than that.
+    async fn get(&self, key: &[u8]) -> Result<Option<u64>, Failure> {
+        let state = self.read_quorum(key, None).await?;
+        Ok(self.paint(|picture| {
+            let is_all = picture.advance(key, &state, clock::wall_ms());
+            picture
+                .get(key)
+                .filter(|_| !is_all)
+                .map(|entry| entry.record_digest)
+        }))
+    }
+
+    /// A write can be lost with the disk of the one replica that had it. If no primary has what was told, the
+    /// watchers are told what they have.
+    async fn settle(&self, doubts: &mut Doubts) {
+        for (key, digest) in take(doubts) {
+            let Ok(state) = self.read_quorum(&key, Some(ReplicaCount::All)).await else {
+                doubts.insert(key, digest);
+                continue;
+            };
+            self.paint(|picture| {
+                if picture
+                    .get(&key)
+                    .is_some_and(|entry| entry.record_digest == digest)
+                {
+                    picture.replace(&key, &state, clock::wall_ms());
+                }
+            });
+        }
+    }
+
+    async fn read_quorum(&self, key: &[u8], primaries: Option<ReplicaCount>) -> Result<KeyState, Failure> {
+        let node = &self.node;
+        let _turn = node.watches.reads.acquire().await;
+        node.metrics.watch_read();
+        let (in_use, policy) = (node.reading()?, node.bucket(&self.feed.bucket));
+        let key = convert::record_key(&self.feed.bucket, key)?;
+        let quorum = in_use.quorum_of(&policy)?;
+        // As many as a listing asks: with a lower R it could miss an acknowledged write for good.
+        let primaries = primaries.or(Some(ReplicaCount::Count(quorum.absence())));
+        let overrides = QuorumOverrides {
+            r: primaries,
+            pr: primaries,
+            ..QuorumOverrides::default()
+        };
+        let query = Query {
+            quorum: convert::quorum(&quorum, &overrides)?,
+            read_repair: policy.read_repair,
+            key: key.clone(),
+            ask: Ask::Enough,
+        };
+        let deadline = Deadline::within(None, node.config.limits.request_timeout_ms);
+        match get::coordinate(node, &in_use, query, deadline).await?.0.result {
+            GetResult::Found(state) => Ok(state),
+            GetResult::Absent(state) => Ok(state.unwrap_or_default()),
+            unavailable @ GetResult::Unavailable { .. } => Err(read::unavailable(&key, unavailable)),
+        }
+    }
+
+    async fn read_from(&self, member: &MemberId, key: &[u8]) -> Option<KeyState> {
+        let node = &self.node;
+        let _turn = node.watches.reads.acquire().await;
+        node.metrics.watch_read();
+        let key = convert::record_key(&self.feed.bucket, key).ok()?;
+        let read = if node.rings.in_use()?.me() == member {
+            node.read_local(&key).await
+        } else {
+            let to = node
+                .membership
+                .to(member)
+                .filter(|_| node.peers.reachable(member))?;
+            node.peers.read(&to, &key, true, None).await
+        };
+        Some(read.ok()?.state.unwrap_or_default())
+    }
+}
