@@ -22,6 +22,7 @@ class Follower {
   alive: Alive = { followed: 0, replicas: 0 };
   /** Of the keys that were told as present. */
   readonly #digests = new Map<string, bigint>();
+  /** Since the last Ready. */
   readonly #asked = new Map<Node, number>();
   #pauseMs = PAUSE_MIN_MS;
   #told = false;
@@ -37,8 +38,6 @@ class Follower {
     const { nodes, closing } = this.settings.shared;
     const operation = this.#operation(this.what.value);
     if (closing.signal.aborted) throw new Invalid("the client is closed", operation.details());
-    // Nodes of an older release.
-    const unable = new Set<Node>();
     for (let attempts = 0; !this.signal.aborted; ) {
       const node = nodes.choose(this.#asked);
       if (!node) {
@@ -50,10 +49,9 @@ class Follower {
       if (this.signal.aborted) return;
       this.#asked.set(node, (this.#asked.get(node) ?? 0) + 1);
       if (!failure.answered) nodes.putAside(node, performance.now() - SAME_MS, failure.silent);
+      // That is a node of an older release. Another may be newer.
       const older = failure.code === Code.UNIMPLEMENTED;
-      if (older) unable.add(node);
-      else unable.delete(node);
-      if (older ? nodes.all.every((one) => unable.has(one)) : !failure.momentary) {
+      if (older ? nodes.all.every((one) => this.#asked.has(one)) : !failure.momentary) {
         const details = { ...operation.details(), reason: failure.reason, node: String(node), attempts };
         throw new failure.kind(failure.message, details);
       }

@@ -16,14 +16,17 @@ const MAIN = `
 import { cart } from "./1.js";
 import { login, logout, userOf } from "./2.js";
 import { allowed } from "./3.js";
-import "./4.js";
+import { followSale, setSale } from "./4.js";
 import "./0.js";
 
 const token = await login("alice");
 const visits = await Promise.all([userOf(token), userOf(token)]);
 await logout(token);
+const sales: boolean[] = [];
+const stop = new AbortController();
+await followSale((sale) => (sales.push(sale) === 1 ? setSale(true) : stop.abort()), stop.signal).catch(() => {});
 const limited = [await allowed("alice", 1), await allowed("alice", 0)];
-console.log(JSON.stringify([[...(await cart.members())], visits, await userOf(token), limited]));
+console.log(JSON.stringify([[...(await cart.members())], visits, await userOf(token), limited, sales]));
 `;
 
 test("the README's examples compile and run in a project that has installed the package", async (t) => {
@@ -44,7 +47,7 @@ test("the README's examples compile and run in a project that has installed the 
 
   await using ring = await Ring.start();
   const { stdout, stderr } = await run([process.execPath, "main.js"], project, { DYNAMO_ENDPOINT: ring.endpoint });
-  assert.equal(stdout + stderr, 'open\n[["milk"],["alice","alice"],null,[true,false]]\n');
+  assert.equal(stdout + stderr, 'open\n[["milk"],["alice","alice"],null,[true,false],[false,true]]\n');
   assert.match((await run([process.execPath, "--test-reporter=tap", "5.js"], project)).stdout, /^# pass 1$/m);
 });
 
