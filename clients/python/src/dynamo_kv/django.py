@@ -1,0 +1,113 @@
+"""Sessions of Django: ``SESSION_ENGINE = "dynamo_kv.django"``.
+
+The setting ``DYNAMO_SESSIONS`` may hold arguments of ``Client``. The bucket should keep siblings, as it does unless it
+is told otherwise: then a logout also wins over what the other side of a split has saved.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Any
+
+from django.conf import settings
+from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.core.signals import setting_changed
+
+from . import Client, Conflict, Found
+
+
+@functools.cache
+def _client() -> Client:
+    return Client(**{"bucket": "django-sessions", **getattr(settings, "DYNAMO_SESSIONS", {})})
+
+
+def _forget_client(setting: str, **_: Any) -> None:
+    if setting == "DYNAMO_SESSIONS":
+        _client.cache_clear()
+
+
+setting_changed.connect(_forget_client)
+
+
+def _lives(found: Found) -> bool:
+    if found.deleted:
+        # A logout at the same moment as a save: it wins.
+        _client().delete(found)
+    return bool(found) and not found.deleted
+
+
+class SessionStore(SessionBase):
+    """One key for each session.
+
+    The asynchronous methods are Django's, which call these in a thread. Under WSGI each asynchronous view has a new
+    event loop, where an ``AsyncClient`` would have to connect again.
+    """
+
+    _session_key: str | None
+
+    def _validate_session_key(self, key: str | None) -> bool:
+        # A cookie can hold anything, also what nodes refuse as a key.
+        return bool(key and re.fullmatch(r"[!-~]{8,200}", key))
+
+    def exists(self, session_key: str | None) -> bool:
+        """Whether there is such a session."""
+        return self._validate_session_key(session_key) and _lives(_client().get(session_key or ""))
+
+    def load(self) -> Any:
+        """The session's data. While the cluster is unavailable this fails, and logs nobody out."""
+        if self.session_key and _lives(found := _client().get(self.session_key)):
+            # After a split there can be several. Django signs them as DATA:TIME:SIGNATURE; the latest counts.
+            latest = max(found.values, key=lambda value: value.split(b":")[-2:])
+            return self.decode(latest.decode(errors="replace"))
+        self._session_key = None
+        return {}
+
+    def create(self) -> None:
+        """Saves the session under a new key."""
+        while True:
+            self._session_key = self._get_new_session_key()
+            try:
+                self.save(must_create=True)
+            except CreateError:
+                continue
+            self.modified = True
+            return
+
+    def save(self, must_create: bool = False) -> None:
+        """Writes the session. One that has ended meanwhile does not come back."""
+        key = self.session_key
+        if key is None:
+            self.create()
+            return
+        data, age = self.encode(self._get_session(no_load=must_create)), self.get_expiry_age()
+        if age <= 0:
+            if not must_create:
+                self.delete(key)
+        elif must_create:
+            try:
+                _client().create(key, data, ttl=age)
+            except Conflict as conflict:
+                raise CreateError from conflict
+        else:
+            self._replace(_client().get(key), data, age)
+
+    def _replace(self, found: Found, data: str, age: float) -> None:
+        while _lives(found):
+            try:
+                _client().replace(found, data, ttl=age)
+                return
+            except Conflict as conflict:
+                # Another request was quicker. As with Django's own back ends, the last save counts.
+                found = conflict.there
+        raise UpdateError
+
+    def delete(self, session_key: str | None = None) -> None:
+        """Ends a session; this one, if no key is given."""
+        key = self.session_key if session_key is None else session_key
+        if key and self._validate_session_key(key):
+            _client().delete(key)
+
+    @classmethod
+    def clear_expired(cls) -> None:
+        """Nothing to do: the nodes remove what has expired."""
