@@ -172,6 +172,9 @@ func failureOf(err error, trailer metadata.MD, reached bool) *failure {
 	}
 	told := status.Convert(err)
 	failed := &failure{code: told.Code(), message: told.Message(), reason: first(trailer, "dynamo-reason")}
+	if failed.code == codes.Unimplemented && failed.message == "" {
+		failed.message = "UNIMPLEMENTED: the node's release does not have this call"
+	}
 	switch outcome := first(trailer, "dynamo-outcome"); {
 	case outcome == "applied" || outcome == "partial":
 		failed.outcome = Partial

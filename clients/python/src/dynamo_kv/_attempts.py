@@ -162,6 +162,8 @@ class Failure:
         unsent = code in NOT_APPLIED or (not reason and message.startswith(NOT_CONNECTED))
         guessed: Outcome = "not_applied" if unsent and not told else "unknown"
         outcome = next((known for known in WORSE if known == told), guessed)
+        if code == "UNIMPLEMENTED" and not message:
+            message = "UNIMPLEMENTED: the node's release does not have this call"
         return Failure(code, message or code, reason, outcome)
 
     @staticmethod
