@@ -62,6 +62,21 @@ func allowed(ctx context.Context, limits *kv.Client, user string, perMinute int6
 	return requests <= perMinute, err
 }
 
+func turn(ctx context.Context, flags *kv.Client, name, state string) error {
+	_, err := flags.Put(ctx, name, []byte(state))
+	return err
+}
+
+func follow(ctx context.Context, flags *kv.Client, apply func(name string, on bool)) error {
+	for found, err := range flags.WatchPrefix(ctx, "") {
+		if err != nil {
+			return err
+		}
+		apply(found.Key, !found.Absent() && string(found.Values[0]) == "on")
+	}
+	return nil
+}
+
 func newSessionID() string {
 	id := make([]byte, 16)
 	_, _ = rand.Read(id)
@@ -98,6 +113,28 @@ func Example_session() {
 	// alice <nil>
 	// <nil>
 	//  <nil>
+}
+
+func Example_flags() {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	flags, err := kv.Open(kv.Bucket("features"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(turn(ctx, flags, "shop", "on"))
+	err = follow(ctx, flags, func(name string, on bool) {
+		fmt.Println(name, on)
+		if !on || turn(ctx, flags, name, "off") != nil {
+			cancel()
+		}
+	})
+	fmt.Println(errors.Is(err, context.Canceled))
+	// Output:
+	// <nil>
+	// shop true
+	// shop false
+	// true
 }
 
 func Example_rateLimiter() {

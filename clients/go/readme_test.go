@@ -38,6 +38,7 @@ func TestTheREADMEShowsTheExamples(t *testing.T) {
 		{"a cart", []string{"addToCart"}},
 		{"a session store", []string{"logIn", "whoIs", "logOut"}},
 		{"a rate limiter", []string{"allowed"}},
+		{"feature flags", []string{"turn", "follow"}},
 	} {
 		text, lines := functions(ours, of.names...)
 		if !strings.Contains(readme, "```go\n"+text+"```\n") {

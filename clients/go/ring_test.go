@@ -133,6 +133,7 @@ func TestNodesThatFail(t *testing.T) {
 		for back := time.Now(); ; {
 			found, err := c.Get(ctx, "kept")
 			if err == nil {
+				t.Logf("a call succeeded %v after the nodes were back", time.Since(back))
 				expect(t, found, "x")
 				break
 			}

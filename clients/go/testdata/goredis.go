@@ -43,3 +43,26 @@ func allowed(ctx context.Context, db *redis.Client, user string, perMinute int64
 	_, err := both.Exec(ctx)
 	return requests.Val() <= perMinute, err
 }
+
+func turn(ctx context.Context, db *redis.Client, name, state string) error {
+	both := db.TxPipeline()
+	both.HSet(ctx, "features", name, state)
+	both.Publish(ctx, "features", name)
+	_, err := both.Exec(ctx)
+	return err
+}
+
+func follow(ctx context.Context, db *redis.Client, apply func(name string, on bool)) error {
+	changes := db.Subscribe(ctx, "features")
+	context.AfterFunc(ctx, func() { _ = changes.Close() })
+	for range changes.ChannelWithSubscriptions() {
+		all, err := db.HGetAll(ctx, "features").Result()
+		if err != nil {
+			return err
+		}
+		for name, state := range all {
+			apply(name, state == "on")
+		}
+	}
+	return ctx.Err()
+}

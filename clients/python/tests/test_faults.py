@@ -67,6 +67,7 @@ def test_a_frozen_node_fails_no_call(dynamo: Ring, seconds: int) -> None:
     assert len(during) > 100
     # All threads can be at the node when it freezes; after that, one call at a time tries it.
     slow = [took for took in during if took > 0.4]
+    print(f"{len(during)} calls, {len(slow)} of them slow")
     assert len(slow) <= 2 * THREADS + seconds, sorted(slow)
 
 
@@ -88,7 +89,9 @@ def test_calls_succeed_soon_after_all_nodes_return(dynamo: Ring, seconds: int) -
             return bool(kv.get("a"))
         return False
 
+    back = time.monotonic()
     wait_until(succeeds)
+    print(f"a call succeeded {time.monotonic() - back:.2f} s after the nodes were back")
 
 
 def test_a_new_address_gets_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ from dynamo_kv import Invalid, _kv_pb2
 from dynamo_kv.testing import Ring
 
 from . import twin
+from .test_vectors import HERE, RUN
 
 ROOT = Path(__file__).resolve().parents[3]
 PROTO = ROOT / "proto/proto"
@@ -91,3 +92,5 @@ def test_it_installs_without_protoc(dynamo: Ring, tmp_path: Path, source: str, v
     subprocess.run([python, "-m", "pip", "install", "-q", package, *versions], check=True)
     program = "from dynamo_kv import Client; kv = Client(); kv.put('a', 'x'); assert kv.get('a').text == 'x'"
     subprocess.run([python, "-c", program], check=True, cwd=tmp_path)
+    for option in [[], ["--async"]]:
+        subprocess.run([sys.executable, RUN, "--", python, HERE / "program.py", *option], check=True)

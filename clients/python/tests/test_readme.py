@@ -67,10 +67,25 @@ def test_limits(dynamo: Ring) -> None:
         assert not all(allowed)
 
 
+@pytest.mark.usefixtures("time_limit")
+@pytest.mark.parametrize("which", [0, 1], ids=["ours", "redis"])
+def test_flags(dynamo: Ring, which: int) -> None:
+    names = run(blocks("Feature flags")[which])
+
+    def apply(name: str, on: bool) -> None:
+        if not on:
+            raise InterruptedError(name)
+        names["turn"](name, "off")
+
+    names["turn"]("shop", "on")
+    with pytest.raises(InterruptedError, match="shop"):
+        names["follow"](apply)
+
+
 def test_the_lines_are_counted() -> None:
-    for name, heading in [("cart", "A cart"), ("session store", "A session store"), ("rate limiter", "A rate limiter")]:
+    for heading in ["A cart", "A session store", "A rate limiter", "Feature flags"]:
         ours, theirs = map(lines, blocks(heading))
-        assert f"| {name} | {ours} | {theirs} |" in PAGE
+        assert f"| {heading.removeprefix('A ').lower()} | {ours} | {theirs} |" in PAGE
 
 
 def test_the_fixture(dynamo: Ring) -> None:
