@@ -1,0 +1,88 @@
+package rs.dynamo.kv;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+import static rs.dynamo.kv.Eventually.PATIENCE;
+import static rs.dynamo.kv.Eventually.until;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.Socket;
+import java.net.UnknownHostException;
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+import org.junit.jupiter.api.Test;
+import rs.dynamo.kv.junit.LocalRing;
+import rs.dynamo.kv.junit.Ring;
+
+/** Nodes that freeze, crash and move. */
+@Ring(nodes = 3)
+class FaultsTest {
+    @Test
+    void aFrozenNodeFailsNoCallAndNothingCountsTwice(Client client, LocalRing ring) {
+        Eventually.patient(client).ensureBucket(Policy.COUNTER);
+        var visits = client.withTimeouts(PATIENCE, Duration.ofMillis(500)).counter("visits");
+        for (int i = 0; i < 30; i++) {
+            if (i == 10) {
+                ring.pause("node-2");
+            }
+            visits.add(1);
+        }
+        assertEquals(30, visits.get());
+    }
+
+    @Test
+    @Ring(tls = true)
+    void anInterruptEndsACallAndTellsWhatBecameOfIt(Client client, LocalRing ring) {
+        var kv = Eventually.patient(client);
+        kv.ensureBucket(Policy.COUNTER);
+        ring.pause("all");
+        Thread caller = Thread.currentThread();
+        var interrupter = CompletableFuture.runAsync(() -> {
+            until(() -> caller.getState() == Thread.State.WAITING
+                    && kv.bucket.cluster().nodes.all().get(0).busy.get() > 0);
+            caller.interrupt();
+        });
+        var error =
+                assertThrows(UnavailableException.class, () -> kv.counter("n").add(1));
+        assertTrue(Thread.interrupted());
+        interrupter.join();
+        assertEquals("INTERRUPTED", error.reason());
+        assertEquals(Optional.of(Outcome.UNKNOWN), error.outcome());
+        ring.resume("all");
+        assertEquals(1, kv.counter("n").add(1, error));
+    }
+
+    @Test
+    void aNameIsLookedUpAgain(LocalRing ring) throws IOException {
+        var address = new AtomicReference<String>();
+        String first = ring.endpoint().split(",")[0];
+        int port = Integer.parseInt(first.substring(first.lastIndexOf(':') + 1));
+        var builder = ring.builder().endpoint("http://my_nodes.test:" + port);
+        builder.resolver = host -> {
+            if (address.get() == null) {
+                throw new UnknownHostException(host);
+            }
+            return InetAddress.getAllByName(address.get());
+        };
+        try (var kv = builder.open();
+                var deaf = new Socket()) {
+            var hasty = kv.withTimeouts(Duration.ofMillis(300), PATIENCE);
+            until(() -> assertThrows(UnavailableException.class, () -> hasty.get("a"))
+                    .getMessage()
+                    .contains("cannot find my_nodes.test"));
+            // Bound, but nobody listens: connections are refused.
+            deaf.bind(new InetSocketAddress("127.0.0.2", port));
+            address.set("127.0.0.2");
+            until(() -> assertThrows(UnavailableException.class, () -> hasty.get("a"))
+                    .node()
+                    .startsWith("127.0.0.2:"));
+            address.set("127.0.0.1");
+            assertTrue(Eventually.patient(kv).get("a").isAbsent());
+        }
+    }
+}

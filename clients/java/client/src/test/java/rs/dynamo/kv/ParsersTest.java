@@ -1,0 +1,151 @@
+package rs.dynamo.kv;
+
+import static java.nio.charset.StandardCharsets.UTF_16;
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.junit.jupiter.api.Assertions.assertArrayEquals;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.KeyPairGenerator;
+import java.util.Arrays;
+import java.util.Base64;
+import java.util.List;
+import java.util.Map;
+import java.util.Random;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import rs.dynamo.kv.Endpoints.Place;
+
+/** What the client reads by itself: keys, endpoints and credentials. */
+class ParsersTest {
+    @TempDir
+    Path folder;
+
+    private Endpoints find(String endpoint) {
+        return Endpoints.find(endpoint, null, Map.of(), folder.resolve("absent"));
+    }
+
+    @Test
+    void everyKeySurvivesTheWayThereAndBack() {
+        var random = new Random(1);
+        // The bytes where UTF-8 has its rules.
+        int[] edges = {0, 'a', 0x80, 0x9F, 0xA0, 0xB2, 0xBF, 0xC0, 0xC3, 0xE0, 0xED, 0xF0, 0xF4, 0xFF};
+        for (int round = 0; round < 20_000; round++) {
+            byte[] bytes = new byte[random.nextInt(9)];
+            for (int i = 0; i < bytes.length; i++) {
+                bytes[i] = (byte) edges[random.nextInt(edges.length)];
+            }
+            assertArrayEquals(bytes, Keys.bytes(Keys.of(bytes)));
+        }
+        String text = "grün 💀";
+        assertArrayEquals(text.getBytes(UTF_8), Keys.bytes(text));
+        assertEquals(text, Keys.of(text.getBytes(UTF_8)));
+        var half = assertThrows(InvalidException.class, () -> Keys.bytes("a\n\uD83D"));
+        assertEquals("\"a\\u000a\\ud83d\" has half of a surrogate pair", half.getMessage());
+    }
+
+    @Test
+    void endpointsAreListsOfNamesWithPorts() {
+        var places = List.of(new Place("n_1.svc.", 7700), new Place("::1", 1), new Place("10.0.0.1", 65535));
+        assertEquals(
+                places,
+                find(" HTTP://n_1.svc.:7700/, [::1]:1,10.0.0.1:65535,[::1]:1,").places());
+        for (String bad : List.of("", ",", "n1", "[::1]", "n1:0", "n1:65536", "n1:x", "dns:///n1:1", "https://n1:1")) {
+            assertThrows(InvalidException.class, () -> find(bad), bad);
+        }
+    }
+
+    @Test
+    void anEndpointIsRefusedOrMeansTheSameWhenPrinted() {
+        var random = new Random(2);
+        String[] parts = {"a", "1", ":", ":77", "[", "]", "::1", ",", "/", "http://", ".", " ", "é", "99999999999"};
+        int good = 0;
+        for (int round = 0; round < 5000; round++) {
+            var text = new StringBuilder();
+            random.ints(random.nextInt(6), 0, parts.length).forEach(i -> text.append(parts[i]));
+            List<Place> places;
+            try {
+                places = find(text.toString()).places();
+            } catch (InvalidException refused) {
+                continue;
+            }
+            assertEquals(
+                    places,
+                    find(String.join(",", places.stream().map(Place::toString).toList()))
+                            .places());
+            good++;
+        }
+        assertTrue(good > 10);
+    }
+
+    @Test
+    void argumentsComeBeforeTheEnvironmentAndThatBeforeThePodsFolder() throws IOException {
+        Files.writeString(folder.resolve("endpoint"), "https://pod:1\n");
+        assertEquals(
+                new Endpoints(List.of(new Place("pod", 1)), new Credentials(folder)),
+                Endpoints.find(null, null, Map.of(), folder));
+        var environment = Map.of("DYNAMO_ENDPOINT", "variable:1", "DYNAMO_CREDENTIALS", "named");
+        assertEquals(
+                new Endpoints(List.of(new Place("variable", 1)), new Credentials(Path.of("named"))),
+                Endpoints.find(null, null, environment, folder));
+        assertEquals(
+                new Endpoints(List.of(new Place("argument", 1)), new Credentials(Path.of("given"))),
+                Endpoints.find("argument:1", Path.of("given"), environment, folder));
+        assertNull(
+                Endpoints.find("http://argument:1", null, environment, folder).credentials());
+    }
+
+    @Test
+    void credentialsThatCannotBeUsedNameTheFileAndShowNoSecret() throws IOException {
+        var credentials = new Credentials(folder);
+        assertTrue(assertThrows(InvalidException.class, () -> credentials.tls(null))
+                .getMessage()
+                .contains("ca.crt is missing"));
+        Files.writeString(folder.resolve("ca.crt"), "no");
+        assertTrue(assertThrows(InvalidException.class, () -> credentials.tls(null))
+                .getMessage()
+                .contains("ca.crt: it holds no certificate"));
+        Files.writeString(folder.resolve("token"), "secret\r\n", UTF_16);
+        assertEquals("secret", credentials.token());
+        Files.writeString(folder.resolve("token"), "secret\nsecret");
+        assertFalse(assertThrows(InvalidException.class, credentials::token)
+                .getMessage()
+                .contains("secret"));
+    }
+
+    @Test
+    void keysAreReadInAllUsualForms() throws GeneralSecurityException {
+        // Where the older form begins inside of the JDK's PKCS #8.
+        record Kind(String algorithm, int bits, int inside) {}
+        for (var kind : List.of(
+                new Kind("RSA", 1024, 26),
+                new Kind("EC", 256, 28),
+                new Kind("EC", 384, 25),
+                new Kind("Ed25519", 255, 0))) {
+            var generator = KeyPairGenerator.getInstance(kind.algorithm());
+            generator.initialize(kind.bits());
+            var pair = generator.generateKeyPair();
+            byte[] der = pair.getPrivate().getEncoded();
+            assertEquals(pair.getPrivate(), Pem.key(pem("PRIVATE KEY", der), pair.getPublic()));
+            if (kind.inside() > 0) {
+                String older =
+                        pem(kind.algorithm() + " PRIVATE KEY", Arrays.copyOfRange(der, kind.inside(), der.length));
+                assertEquals(pair.getPrivate(), Pem.key(pem("EC PARAMETERS", new byte[8]) + older, pair.getPublic()));
+            }
+            assertThrows(
+                    GeneralSecurityException.class, () -> Pem.key(pem("ENCRYPTED PRIVATE KEY", der), pair.getPublic()));
+        }
+    }
+
+    private static String pem(String label, byte[] der) {
+        return "-----BEGIN %s-----\n%s\n-----END %1$s-----\n"
+                .formatted(label, Base64.getMimeEncoder().encodeToString(der));
+    }
+}

@@ -1,0 +1,110 @@
+package rs.dynamo.kv;
+
+import static org.junit.jupiter.api.Assertions.assertArrayEquals;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import io.grpc.Context;
+import java.time.Duration;
+import java.util.HashSet;
+import java.util.List;
+import java.util.NoSuchElementException;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.stream.IntStream;
+import org.junit.jupiter.api.Test;
+import rs.dynamo.kv.junit.Ring;
+
+/** Calls on a ring that is well. The vectors have the rest. */
+@Ring(tls = true)
+class ValuesTest {
+    private final Client kv;
+
+    ValuesTest(Client kv) {
+        this.kv = Eventually.patient(kv);
+    }
+
+    @Test
+    void severalValuesAreMergedInTheCallersThread() {
+        assertThrows(NoSuchElementException.class, kv.get("cart")::text);
+        kv.add("cart", "eggs");
+        kv.add("cart", "tea");
+        assertThrows(InvalidException.class, kv.get("cart")::text);
+        Thread caller = Thread.currentThread();
+        Found merged = kv.updateText("cart", values -> {
+            assertSame(caller, Thread.currentThread());
+            return VectorProgram.union(values, "milk");
+        });
+        assertEquals("eggs,milk,tea", merged.text());
+        assertThrows(
+                ArithmeticException.class,
+                () -> kv.update("cart", values -> {
+                    throw new ArithmeticException();
+                }));
+        assertThrows(InvalidException.class, () -> kv.withBucket("other").delete(merged));
+        kv.delete(merged);
+        assertTrue(kv.get("cart").isAbsent());
+    }
+
+    @Test
+    void bytesAndLargeValuesComeBackAsTheyWere() {
+        String key = Keys.of(new byte[] {(byte) 0xFF, 0, 'a'});
+        byte[] large = new byte[1 << 20];
+        // Together more than gRPC takes unless it is told.
+        for (byte i = 0; i < 5; i++) {
+            large[0] = i;
+            kv.add(key, large);
+        }
+        assertEquals(5, kv.getMany(List.of(key)).get(key).values().size());
+        kv.put(key, large);
+        assertArrayEquals(large, kv.get(key).value());
+        assertEquals(List.of(key), kv.keys("").toList());
+        var refused = assertThrows(InvalidException.class, () -> kv.add("a", new byte[(1 << 20) + 1]));
+        assertEquals("VALUE_TOO_LARGE", refused.reason());
+        assertEquals(Optional.of(Outcome.NOT_APPLIED), refused.outcome());
+        assertThrows(InvalidException.class, () -> kv.put("a", "x", Duration.ZERO));
+    }
+
+    @Test
+    void aCrowdOfFuturesIsServedInTurn() {
+        var keys = IntStream.range(0, 500).mapToObj(i -> "k" + i).toList();
+        keys.stream().map(key -> kv.async().add(key, key)).toList().forEach(CompletableFuture::join);
+        assertEquals(
+                keys,
+                kv.async().getMany(keys).join().values().stream()
+                        .map(Found::text)
+                        .toList());
+        var listed = new HashSet<String>();
+        kv.async().keys("k", listed::add).join();
+        assertEquals(Set.copyOf(keys), listed);
+        var taken = assertThrows(CompletionException.class, kv.async().create("k1", "x")::join);
+        assertEquals(
+                "k1",
+                assertInstanceOf(ConflictException.class, taken.getCause())
+                        .there()
+                        .text());
+    }
+
+    @Test
+    void aCallOutlivesTheGrpcCallThatTheProgramServes() {
+        var served = Context.current().withCancellation();
+        served.cancel(null);
+        served.run(() -> kv.put("a", "x"));
+        assertEquals("x", kv.get("a").text());
+    }
+
+    @Test
+    void aClosedClientSaysSo() {
+        var listening = kv.watch("a").listen(found -> {});
+        kv.close();
+        assertTrue(assertThrows(InvalidException.class, () -> kv.get("a"))
+                .getMessage()
+                .contains("closed"));
+        Eventually.until(listening::isDone);
+    }
+}

@@ -1,0 +1,69 @@
+package rs.dynamo.kv;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+import static rs.dynamo.kv.Eventually.PATIENCE;
+import static rs.dynamo.kv.Eventually.until;
+
+import java.time.Duration;
+import java.util.HashSet;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.Test;
+import rs.dynamo.kv.junit.LocalRing;
+import rs.dynamo.kv.junit.Ring;
+
+@Ring(tls = true)
+class WatchTest {
+    private final Client kv;
+
+    WatchTest(Client kv) {
+        this.kv = Eventually.patient(kv);
+    }
+
+    @Test
+    void aWatchOutlivesItsNodeAndTellsOfAnExpiry(LocalRing ring) {
+        kv.put("shop", "open");
+        try (var watch = kv.watch("shop")) {
+            assertEquals("open", watch.poll(PATIENCE).orElseThrow().text());
+            assertEquals(1, watch.replicas());
+            ring.kill("all");
+            until(() -> watch.followed() == 0);
+            ring.restart("all");
+            kv.put("shop", "closed");
+            var told = Stream.generate(() -> watch.poll(PATIENCE).orElseThrow().textOr("gone"));
+            assertTrue(told.anyMatch("closed"::equals));
+            kv.put("shop", "for a moment", Duration.ofMillis(200));
+            until(() -> watch.poll(PATIENCE).orElseThrow().isAbsent());
+        }
+    }
+
+    @Test
+    void whatWaitsForASlowCallerIsBounded() {
+        for (int i = 0; i < 6; i++) {
+            kv.add("k" + i, new byte[400_000]);
+        }
+        try (var watch = kv.watchPrefix("k")) {
+            until(() -> !watch.room().isDone());
+            var keys = new HashSet<String>();
+            while (watch.poll(PATIENCE).orElseThrow() instanceof Found found) {
+                keys.add(found.key());
+            }
+            assertEquals(6, keys.size());
+        }
+    }
+
+    @Test
+    void aListenerThatThrowsEndsItsWatch() {
+        var watch = kv.watch("a");
+        var listening = watch.listen(found -> {
+            throw new ArithmeticException();
+        });
+        until(watch.ended::isDone);
+        assertInstanceOf(
+                ArithmeticException.class,
+                listening.handle((nothing, error) -> error).join());
+        assertFalse(watch.iterator().hasNext());
+    }
+}
