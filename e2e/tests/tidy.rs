@@ -34,6 +34,27 @@ fn the_core_depends_on_nothing_that_does_io() {
     );
 }
 
+/// Whoever depends on the client compiles all that it depends on.
+#[test]
+fn the_client_needs_no_code_generator_and_no_web_server() {
+    let tree = Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--package=dynamo-client", "--edges=no-dev"])
+        .args(["--prefix=none", "--format={p} {f}"])
+        .current_dir(root())
+        .output()
+        .unwrap();
+    let problem = String::from_utf8_lossy(&tree.stderr);
+    let tree = String::from_utf8_lossy(&tree.stdout);
+    assert!(tree.contains("\ntonic v"), "cargo tree names no tonic: {problem}");
+    // Names of crates, and of features.
+    let unwanted = ["axum", "prost-build", "protox", "router", "server", "tonic-build"];
+    let found: BTreeSet<&str> = tree
+        .lines()
+        .filter(|line| line.split([' ', ',']).any(|word| unwanted.contains(&word)))
+        .collect();
+    assert!(found.is_empty(), "dynamo-client depends on {found:#?}");
+}
+
 #[test]
 fn crates_depend_on_each_other_in_one_direction() {
     // What each may depend on, of ours; in brackets for its tests only.
