@@ -6,9 +6,9 @@ use std::time::Duration;
 use tonic::Code;
 
 use crate::{
-    error::{Detail, Error, Outcome},
+    error::{Detail, Error, Outcome, There},
     status::{Failed, Origin},
-    types::Context,
+    types::Found,
 };
 
 /// Requests per operation at most; the deadline usually ends it long before.
@@ -29,6 +29,7 @@ pub(crate) struct Attempts {
     /// The worst that may have happened to the write so far.
     outcome: Outcome,
     count: u32,
+    count_max: u32,
     /// Of these, how many ended because a certificate was refused.
     refused: u32,
     /// How often each node was asked.
@@ -52,9 +53,18 @@ impl Attempts {
             write,
             outcome: Outcome::NotApplied,
             count: 0,
+            count_max: ATTEMPTS_MAX,
             refused: 0,
             asked: Vec::new(),
             last: None,
+        }
+    }
+
+    /// Of a watch, which has no deadline.
+    pub(crate) fn endless() -> Self {
+        Self {
+            count_max: u32::MAX,
+            ..Self::new(false)
         }
     }
 
@@ -83,7 +93,7 @@ impl Attempts {
         }
         let pause = self.pause(&failed, jitter);
         self.refused += u32::from(failed.is_refusal());
-        let again = may_retry(&failed) && self.count < ATTEMPTS_MAX && self.refused < REFUSED_MAX;
+        let again = may_retry(&failed) && self.count < self.count_max && self.refused < REFUSED_MAX;
         let keep = failed.origin != Origin::Node
             && matches!(&self.last, Some((last, _)) if last.origin == Origin::Node);
         if !keep {
@@ -119,6 +129,7 @@ impl Attempts {
             node: node.clone(),
             attempts: self.count,
         });
+        let there = || Found::from(*failed.there.clone().unwrap_or_default());
         match (failed.origin, failed.code) {
             (Origin::Connect | Origin::Transport, Code::OutOfRange) => {
                 Error::ResourceExhausted { outcome, detail }
@@ -130,7 +141,10 @@ impl Attempts {
                 Error::DeadlineExceeded { outcome, detail }
             }
             (_, Code::NotFound) => Error::NotFound {
-                context: Context::from_bytes(failed.context.clone().unwrap_or_default()),
+                context: there().context,
+            },
+            (_, Code::AlreadyExists) if failed.there.is_some() => Error::Conflict {
+                found: Box::new(There::new(there(), outcome, *detail)),
             },
             // An earlier attempt may have been applied even if a later one is refused: then the outcome must be told.
             (_, Code::InvalidArgument) if outcome == Outcome::NotApplied => Error::InvalidArgument { detail },
@@ -165,7 +179,9 @@ fn may_retry(failed: &Failed) -> bool {
         Origin::Node if failed.is_no_member() => true,
         Origin::Node => match failed.code {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => true,
-            Code::ResourceExhausted => failed.reason != "TOO_MANY_SIBLINGS",
+            Code::ResourceExhausted => {
+                !["TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"].contains(&failed.reason.as_str())
+            }
             _ => false,
         },
     }

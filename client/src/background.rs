@@ -7,10 +7,8 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use tokio::{
-    runtime::Handle,
-    time::{Instant, MissedTickBehavior, interval, timeout},
-};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tonic::Code;
 
 use dynamo_proto::v1::GetRingRequest;
 use dynamo_tls::Credentials as Known;
@@ -21,9 +19,10 @@ use crate::{call::Shared, credentials::Credentials, status::Failed};
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 /// Probes in flight at once.
 const PROBES_IN_FLIGHT_MAX: usize = 16;
+
 /// Starts all of it.
-pub(crate) fn start(shared: &Arc<Shared>, runtime: &Handle) {
-    let (settings, weak) = (&shared.settings, Arc::downgrade(shared));
+pub(crate) fn start(shared: &Arc<Shared>) {
+    let (settings, runtime, weak) = (&shared.settings, &shared.runtime, Arc::downgrade(shared));
     let probes = probe(weak.clone(), settings.probe_interval);
     let mut tasks = vec![runtime.spawn(probes).abort_handle()];
     if let Some(credentials) = &settings.credentials {
@@ -75,6 +74,7 @@ async fn probe(client: Weak<Shared>, every: Duration) {
                 let mut stub = nodes.stub(&node);
                 match timeout(client.settings.attempt_timeout, stub.calls.get_ring(request)).await {
                     Ok(Ok(_)) => node.heard(),
+                    Ok(Err(status)) if status.code() == Code::Unimplemented => node.heard(),
                     // A node that is draining or has no ring yet stays aside.
                     Ok(Err(status)) => nodes.failed(&node, started, status.message()),
                     Err(_) => nodes.failed(&node, started, "no answer to a probe"),

@@ -31,6 +31,8 @@ const MESSAGE_KEYS_MAX: usize = 100;
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Messages in flight of one call.
 const MESSAGES_IN_FLIGHT_MAX: usize = 16;
+/// A message of many keys takes longer than one key.
+const ATTEMPT_FACTOR: u32 = 2;
 
 /// One put of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,13 +77,67 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         options: &ReadOptions,
     ) -> Vec<Result<(Found, Option<u64>), Error>> {
-        let items = keys.into_iter().map(|key| {
-            let request = self.get_request(Bytes::copy_from_slice(key.as_ref()), options);
-            Item::new(request, self.hash(key.as_ref()), false)
-        });
-        let items = items.collect();
+        let attempt = self.shared.settings.attempt_timeout * ATTEMPT_FACTOR;
+        let keys: Vec<Bytes> = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
+        let replies = self.batch_read(&keys, options, false, attempt).await;
+        let with_end = |reply: v1::GetResponse| {
+            let ends = Some(reply.typed_expires_at_ms).filter(|ms| *ms > 0);
+            (reply.into(), ends)
+        };
+        replies.into_iter().map(|reply| reply.map(with_end)).collect()
+    }
+
+    /// As [`Client::batch_get`], but an absent key is an answer without values, as of [`Client::find`]. Each attempt has the time of
+    /// a single get, as in the clients of other languages.
+    pub async fn batch_find<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        options: &ReadOptions,
+    ) -> Vec<Result<Found, Error>> {
+        let keys: Vec<Bytes> = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
+        let attempt = self.shared.settings.attempt_timeout;
+        let replies = self.batch_read(&keys, options, true, attempt).await;
+        let mut all = Vec::with_capacity(keys.len());
+        for (key, reply) in keys.into_iter().zip(replies) {
+            all.push(match reply {
+                Ok(reply) if reply.left_out == 0 => Ok(reply.into()),
+                Err(Error::NotFound { context }) => Ok(Found::absent(context)),
+                Err(error) if error.reason() != "VALUE_TOO_LARGE" => Err(error),
+                // It has more room in a reply of its own.
+                _ => self.find_with(key, options).await,
+            });
+        }
+        all
+    }
+
+    async fn batch_read(
+        &self,
+        keys: &[Bytes],
+        options: &ReadOptions,
+        absent_ok: bool,
+        attempt: Duration,
+    ) -> Vec<Result<v1::GetResponse, Error>> {
+        let item = |key: &Bytes| {
+            Item::new(
+                self.get_request(key.clone(), options, absent_ok),
+                self.hash(key),
+                false,
+            )
+        };
         let deadline = options.deadline.unwrap_or(self.shared.settings.deadline);
-        Box::pin(run(&self.shared, items, deadline)).await
+        Box::pin(run(
+            &self.shared,
+            keys.iter().map(item).collect(),
+            deadline,
+            attempt,
+        ))
+        .await
     }
 
     /// Puts many keys within one deadline. The results are in the order of the entries; each fails alone, never all or
@@ -121,7 +177,8 @@ impl Client {
         });
         let items = items.collect();
         let deadline = options.deadline.unwrap_or(self.shared.settings.deadline);
-        Box::pin(run(&self.shared, items, deadline)).await
+        let attempt = self.shared.settings.attempt_timeout * ATTEMPT_FACTOR;
+        Box::pin(run(&self.shared, items, deadline, attempt)).await
     }
 }
 
@@ -182,13 +239,13 @@ async fn run<R: Batched>(
     shared: &Shared,
     mut items: Vec<Item<R>>,
     deadline: Duration,
+    attempt: Duration,
 ) -> Vec<Result<R::Output, Error>> {
     let until = Instant::now() + deadline;
     for _ in &items {
         shared.earn_retry();
     }
-    // A message of many keys takes longer than one key.
-    let usual = (shared.settings.attempt_timeout * 2).min(deadline);
+    let usual = attempt.min(deadline);
     loop {
         let limit = until.saturating_duration_since(Instant::now()).min(usual);
         if limit.is_zero() || items.iter().all(|item| item.result.is_some()) {
@@ -231,13 +288,13 @@ async fn run<R: Batched>(
 fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
     let mut full = Vec::new();
     let mut open: BTreeMap<usize, Chunk> = BTreeMap::new();
-    let random = rand::random();
+    let turn = shared.router.turn();
     for (index, item) in items
         .iter_mut()
         .enumerate()
         .filter(|(_, item)| item.result.is_none())
     {
-        let node = shared.router.pick(Some(item.hash), None, &item.attempts, random);
+        let node = shared.router.pick(Some(item.hash), None, &item.attempts, turn);
         item.attempts.begin(node.id);
         let bytes = item.request.encoded_len();
         if item.alone {
@@ -321,7 +378,7 @@ fn unset() -> Failed {
 }
 
 impl Batched for v1::GetRequest {
-    type Output = (Found, Option<u64>);
+    type Output = v1::GetResponse;
 
     fn bucket(&self) -> &str {
         &self.bucket
@@ -340,8 +397,7 @@ impl Batched for v1::GetRequest {
                 ring_epoch = ring_epoch.max(response.ring_epoch());
                 let told = response.info().map_or(0, |info| info.bucket_version);
                 bucket_version = bucket_version.max(told);
-                let ends = Some(response.typed_expires_at_ms).filter(|ms| *ms > 0);
-                Ok((response.into(), ends))
+                Ok(response)
             }
             Some(v1::get_result::Result::Error(error)) => Err(Failed::from_error(error)),
             None => Err(unset()),

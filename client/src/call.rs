@@ -10,6 +10,7 @@ use dynamo_core::types::{KeyHash, MemberId};
 use dynamo_proto::v1;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
+    runtime::Handle,
     sync::{Notify, Semaphore},
     task::AbortHandle,
     time::{Instant, sleep_until, timeout, timeout_at},
@@ -36,8 +37,6 @@ pub(crate) const ATTEMPT_MIN: Duration = Duration::from_millis(5);
 /// Requests that overloaded nodes have refused are made again for so many of a hundred operations: where all nodes are
 /// overloaded, more would only add to it.
 const RETRIES_PERCENT: u32 = 20;
-/// Of these, so many can be saved up, for a node that is overloaded for a moment.
-const RETRIES_SAVED_MAX: u32 = 100;
 
 /// Bytes of large writes that a client sends at a time. More would share the wire until none of them ends within its attempt.
 const UPLOAD_BYTES: u32 = 16 << 20;
@@ -50,6 +49,8 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) router: Router,
     pub(crate) memory: Memory,
+    /// Where the background and watches run.
+    pub(crate) runtime: Handle,
     hedges: Budget,
     retries: Budget,
     upload: Semaphore,
@@ -90,7 +91,7 @@ pub(crate) trait Reply {
 
 impl Shared {
     /// What clones share; `background::start` is to keep it up to date.
-    pub(crate) fn new(builder: Builder) -> Result<Self, Error> {
+    pub(crate) fn new(builder: Builder, runtime: Handle) -> Result<Self, Error> {
         let Builder {
             endpoints,
             zone,
@@ -99,11 +100,12 @@ impl Shared {
         } = builder;
         let router = Router::new(settings.clone(), &endpoints, zone)?;
         let hedges = Budget::new(settings.hedge_percent, HEDGES_SAVED_MAX);
-        let retries = Budget::new(RETRIES_PERCENT, RETRIES_SAVED_MAX).full();
+        let retries = Budget::new(RETRIES_PERCENT, settings.overload_retries).full();
         Ok(Self {
             settings,
             router,
             memory: Memory::default(),
+            runtime,
             hedges,
             retries,
             upload: Semaphore::new(UPLOAD_BYTES as usize),
@@ -223,7 +225,7 @@ impl Shared {
     fn pick(&self, operation: Operation, attempts: &Attempts) -> Arc<Node> {
         let preferred = self.preferred(operation);
         self.router
-            .pick(operation.hash, preferred.as_ref(), attempts, rand::random())
+            .pick(operation.hash, preferred.as_ref(), attempts, self.router.turn())
     }
 
     /// Another node for a read that waits, if there is one, time enough, and something left of the budget.

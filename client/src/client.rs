@@ -33,6 +33,13 @@ pub struct Client {
     pub(crate) bucket: Arc<str>,
 }
 
+/// What one read has brought.
+pub(crate) struct Read {
+    pub(crate) found: Found,
+    /// Some values had no room in the reply, and the context does not cover them.
+    pub(crate) left_out: bool,
+}
+
 impl Builder {
     /// Makes the client without asking any node. Needs a running tokio runtime.
     ///
@@ -67,8 +74,8 @@ impl Client {
             let message = "a client needs a running tokio runtime";
             return Err(Error::Configuration(message.to_owned()));
         };
-        let shared = Arc::new(Shared::new(builder)?);
-        background::start(&shared, &runtime);
+        let shared = Arc::new(Shared::new(builder, runtime)?);
+        background::start(&shared);
         Ok(Self {
             shared,
             bucket: BUCKET_DEFAULT.into(),
@@ -117,39 +124,56 @@ impl Client {
 
     /// As [`Client::get`], with choices.
     pub async fn get_with(&self, key: impl AsRef<[u8]>, options: &ReadOptions) -> Result<Found, Error> {
-        let message = self.get_request(Bytes::copy_from_slice(key.as_ref()), options);
-        let mut operation = self.operation(key.as_ref(), false, options.deadline);
-        if self.shared.settings.coordination == Coordination::Client {
-            let until = Instant::now() + operation.deadline;
-            let read = coordinate::get(&self.shared, &message, options, until);
-            if let Some(result) = Box::pin(read).await {
-                return result;
-            }
-            operation.deadline = until.saturating_duration_since(Instant::now());
-        }
-        let reply = self
-            .shared
-            .call(operation, |stub, limit| stub.get(message.clone(), limit));
-        let reply = Box::pin(reply).await?;
-        self.shared
-            .read(&self.bucket, self.hash(key.as_ref()), reply.info());
-        Ok(reply.into())
+        Ok(self.read(key.as_ref(), options, false).await?.found)
     }
 
-    /// As [`Client::get`], but an absent key is an answer without values, and not an error. Its context belongs to the next put of the
-    /// key, as always.
+    /// As [`Client::get`], but an absent key is an answer without values ([`Found::is_absent`]), and not an error. Its context
+    /// belongs to the next put of the key, as always.
     ///
     /// # Errors
     /// As [`Client::get`], without [`Error::NotFound`].
     pub async fn find(&self, key: impl AsRef<[u8]>) -> Result<Found, Error> {
-        match self.get(key).await {
-            Err(Error::NotFound { context }) => Ok(v1::GetResponse {
-                context: context.as_bytes().clone(),
-                ..v1::GetResponse::default()
-            }
-            .into()),
+        self.find_with(key, &ReadOptions::default()).await
+    }
+
+    /// As [`Client::find`], with choices.
+    pub async fn find_with(&self, key: impl AsRef<[u8]>, options: &ReadOptions) -> Result<Found, Error> {
+        Ok(self.read(key.as_ref(), options, true).await?.found)
+    }
+
+    pub(crate) async fn read(
+        &self,
+        key: &[u8],
+        options: &ReadOptions,
+        absent_ok: bool,
+    ) -> Result<Read, Error> {
+        let message = self.get_request(Bytes::copy_from_slice(key), options, absent_ok);
+        let mut operation = self.operation(key, false, options.deadline);
+        let mut coordinated = None;
+        if self.shared.settings.coordination == Coordination::Client {
+            let until = Instant::now() + operation.deadline;
+            coordinated = Box::pin(coordinate::get(&self.shared, &message, options, until)).await;
+            operation.deadline = until.saturating_duration_since(Instant::now());
+        }
+        let mut left_out = false;
+        let found = if let Some(found) = coordinated {
+            found
+        } else {
+            let reply = self
+                .shared
+                .call(operation, |stub, limit| stub.get(message.clone(), limit));
+            Box::pin(reply).await.map(|reply| {
+                self.shared.read(&self.bucket, self.hash(key), reply.info());
+                left_out = reply.left_out > 0;
+                reply.into()
+            })
+        };
+        match found {
+            // From nodes of older releases, and from this client's own coordination.
+            Err(Error::NotFound { context }) if absent_ok => Ok(Found::absent(context)),
             found => found,
         }
+        .map(|found| Read { found, left_out })
     }
 
     /// Writes a value that supersedes exactly the versions that the context covers; with [`Context::none`] it
@@ -232,7 +256,7 @@ impl Client {
         Ok(Written::new(reply.context, reply.outcome, reply.info))
     }
 
-    pub(crate) fn get_request(&self, key: Bytes, options: &ReadOptions) -> v1::GetRequest {
+    pub(crate) fn get_request(&self, key: Bytes, options: &ReadOptions, absent_ok: bool) -> v1::GetRequest {
         v1::GetRequest {
             bucket: self.bucket.to_string(),
             key,
@@ -240,7 +264,7 @@ impl Client {
             pr: options.pr.map(crate::Replicas::encode),
             bucket_version: self.bucket_version(),
             reply_bytes_max: 0,
-            absent_ok: false,
+            absent_ok,
         }
     }
 

@@ -7,7 +7,7 @@ use dynamo_proto::v1::{self, put_if_response, update_if_response};
 use prost::Message as _;
 
 use crate::{
-    call::{Operation, Reply},
+    call::{Operation, Reply as _},
     client::{Client, invalid},
     error::Error,
     status::Failed,
@@ -56,15 +56,13 @@ impl Client {
             let request = with_timeout(message.clone(), limit);
             async move {
                 match stub.calls.put_if(request).await?.into_inner().result {
-                    Some(put_if_response::Result::Written(written)) => {
-                        Ok(Decided::Written(v1::UpdateResponse {
-                            context: written.context,
-                            outcome: written.outcome,
-                            info: written.info,
-                            typed: None,
-                        }))
-                    }
-                    Some(put_if_response::Result::There(there)) => Ok(Decided::There(there)),
+                    Some(put_if_response::Result::Written(written)) => Ok(v1::UpdateResponse {
+                        context: written.context,
+                        outcome: written.outcome,
+                        info: written.info,
+                        typed: None,
+                    }),
+                    Some(put_if_response::Result::There(there)) => Err(self.conflict(there)),
                     None => Err(unfitting()),
                 }
             }
@@ -105,8 +103,8 @@ impl Client {
             let request = with_timeout(message.clone(), limit);
             async move {
                 match stub.calls.update_if(request).await?.into_inner().result {
-                    Some(update_if_response::Result::Written(written)) => Ok(Decided::Written(written)),
-                    Some(update_if_response::Result::There(there)) => Ok(Decided::There(there)),
+                    Some(update_if_response::Result::Written(written)) => Ok(written),
+                    Some(update_if_response::Result::There(there)) => Err(self.conflict(there)),
                     None => Err(unfitting()),
                 }
             }
@@ -114,7 +112,7 @@ impl Client {
         .await
     }
 
-    async fn decide<F: Future<Output = Result<Decided, Failed>>>(
+    async fn decide<F: Future<Output = Result<v1::UpdateResponse, Failed>>>(
         &self,
         key: &[u8],
         options: &WriteOptions,
@@ -127,34 +125,15 @@ impl Client {
             bytes,
             ..self.operation(key, true, options.deadline)
         };
-        let decided = Box::pin(self.shared.call(operation, send)).await?;
-        self.shared.wrote(&self.bucket, operation, decided.info());
-        match decided {
-            Decided::Written(written) => {
-                let typed = written.typed.and_then(Typed::decode);
-                Ok((
-                    Written::new(written.context, written.outcome, written.info),
-                    typed,
-                ))
-            }
-            Decided::There(there) => Err(Error::Conflict {
-                found: Box::new(there.into()),
-            }),
-        }
+        let reply = Box::pin(self.shared.call(operation, send)).await?;
+        self.shared.wrote(&self.bucket, operation, reply.info());
+        let typed = reply.typed.and_then(Typed::decode);
+        Ok((Written::new(reply.context, reply.outcome, reply.info), typed))
     }
-}
 
-/// What a node has decided.
-enum Decided {
-    Written(v1::UpdateResponse),
-    There(v1::GetResponse),
-}
-
-impl Reply for Decided {
-    fn info(&self) -> Option<&v1::ResponseInfo> {
-        match self {
-            Self::Written(written) => written.info.as_ref(),
-            Self::There(there) => there.info.as_ref(),
-        }
+    fn conflict(&self, there: v1::GetResponse) -> Failed {
+        self.shared.memory.served(&self.bucket, there.info());
+        self.shared.notice(there.ring_epoch());
+        Failed::conflict(there)
     }
 }

@@ -27,8 +27,12 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RING_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Nodes that are put aside are asked again so often (as nodes do with each other).
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node says every two seconds that it is alive.
+const WATCH_SILENCE: Duration = Duration::from_secs(6);
 /// A second node for so many of a hundred reads, at most: enough for the one of twenty that takes unusually long.
 const HEDGE_PERCENT: u32 = 5;
+/// For a node that is overloaded for a moment, while a program has many requests under way.
+const OVERLOAD_RETRIES: u32 = 100;
 /// A batch of values, or a value of a cluster that allows more than 1 MiB.
 const SEND_BYTES_MAX: usize = 16 << 20;
 /// A key with many large siblings.
@@ -69,9 +73,11 @@ pub(crate) struct Settings {
     pub(crate) keepalive_timeout: Duration,
     pub(crate) ring_refresh_interval: Duration,
     pub(crate) probe_interval: Duration,
+    pub(crate) watch_silence: Duration,
     pub(crate) ring_aware: bool,
     pub(crate) coordination: Coordination,
     pub(crate) hedge_percent: u32,
+    pub(crate) overload_retries: u32,
     pub(crate) send_bytes_max: usize,
     pub(crate) receive_bytes_max: usize,
     pub(crate) channels_max: usize,
@@ -108,9 +114,11 @@ impl Default for Builder {
             keepalive_timeout: KEEPALIVE_TIMEOUT,
             ring_refresh_interval: RING_REFRESH_INTERVAL,
             probe_interval: PROBE_INTERVAL,
+            watch_silence: WATCH_SILENCE,
             ring_aware: true,
             coordination: Coordination::default(),
             hedge_percent: HEDGE_PERCENT,
+            overload_retries: OVERLOAD_RETRIES,
             send_bytes_max: SEND_BYTES_MAX,
             receive_bytes_max: RECEIVE_BYTES_MAX,
             channels_max: CHANNELS_MAX,
@@ -213,6 +221,13 @@ impl Builder {
         self
     }
 
+    /// How long a watch waits for a word of its node before it goes on at another one (6 s). Nodes say one every 2 s.
+    #[must_use]
+    pub fn watch_silence(mut self, silence: Duration) -> Self {
+        self.settings.watch_silence = silence;
+        self
+    }
+
     /// Whether to keep the ring and send to replicas (true). Without, only the endpoints are used: right for single
     /// requests, and where the nodes' own addresses cannot be reached, as behind a port-forward.
     #[must_use]
@@ -234,6 +249,14 @@ impl Builder {
     #[must_use]
     pub fn hedge_percent(mut self, percent: u32) -> Self {
         self.settings.hedge_percent = percent;
+        self
+    }
+
+    /// How many requests that overloaded nodes have refused may be repeated in a burst (100). Beyond that, each operation earns
+    /// a fifth of a repetition.
+    #[must_use]
+    pub fn overload_retries(mut self, retries: u16) -> Self {
+        self.settings.overload_retries = retries.into();
         self
     }
 
@@ -305,6 +328,7 @@ impl Builder {
             ("keepalive timeout", self.settings.keepalive_timeout),
             ("ring refresh interval", self.settings.ring_refresh_interval),
             ("probe interval", self.settings.probe_interval),
+            ("watch silence", self.settings.watch_silence),
         ];
         match times.iter().find(|(_, time)| time.is_zero()) {
             Some((name, _)) => invalid(format!("the {name} is zero")),

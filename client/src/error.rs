@@ -12,11 +12,12 @@ pub enum Error {
         /// Empty if the key never existed; else covers its tombstones.
         context: Context,
     },
-    /// A conditional write found something else there, and nothing was written.
-    #[error("the key holds something else, and nothing was written")]
+    /// A conditional write found something else there. Nothing was written, unless [`Error::outcome`] says that an earlier
+    /// attempt, whose answer was lost, may have been.
+    #[error("the key holds something else ({})", found.outcome)]
     Conflict {
         /// What is there. No value: the key was deleted since the write's context was read.
-        found: Box<Found>,
+        found: Box<There>,
     },
     /// The request can never succeed as it is: a damaged context, a key too long, an impossible quorum.
     #[error("the request is invalid: {detail}")]
@@ -62,6 +63,16 @@ pub enum Error {
     Configuration(String),
 }
 
+/// What a conditional write has found in its way. It can be read as the [`Found`] that a get would have returned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct There {
+    /// With this one the next try replaces what is there.
+    pub context: Context,
+    found: Found,
+    outcome: Outcome,
+    detail: Detail,
+}
+
 /// What became of a write that did not succeed. Reads always have [`Outcome::NotApplied`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
@@ -103,11 +114,27 @@ impl Error {
             | Self::DeadlineExceeded { outcome, .. }
             | Self::ResourceExhausted { outcome, .. }
             | Self::Refused { outcome, .. } => *outcome,
-            Self::NotFound { .. }
-            | Self::Conflict { .. }
-            | Self::InvalidArgument { .. }
-            | Self::Configuration(_) => Outcome::NotApplied,
+            Self::Conflict { found } => found.outcome,
+            Self::NotFound { .. } | Self::InvalidArgument { .. } | Self::Configuration(_) => {
+                Outcome::NotApplied
+            }
         }
+    }
+
+    /// The same failure in a call of several requests, of which an earlier one has written.
+    pub(crate) fn after_write(mut self) -> Self {
+        match self {
+            Self::Unavailable { ref mut outcome, .. }
+            | Self::DeadlineExceeded { ref mut outcome, .. }
+            | Self::ResourceExhausted { ref mut outcome, .. }
+            | Self::Refused { ref mut outcome, .. } => *outcome = Outcome::Unknown.max(*outcome),
+            Self::InvalidArgument { detail } => {
+                let outcome = Outcome::Unknown;
+                return Self::Refused { outcome, detail };
+            }
+            Self::NotFound { .. } | Self::Conflict { .. } | Self::Configuration(_) => {}
+        }
+        self
     }
 
     /// What the node said, if one was asked.
@@ -118,7 +145,8 @@ impl Error {
             | Self::DeadlineExceeded { detail, .. }
             | Self::ResourceExhausted { detail, .. }
             | Self::Refused { detail, .. } => Some(detail),
-            Self::NotFound { .. } | Self::Conflict { .. } | Self::Configuration(_) => None,
+            Self::Conflict { found } => Some(&found.detail),
+            Self::NotFound { .. } | Self::Configuration(_) => None,
         }
     }
 
@@ -126,7 +154,6 @@ impl Error {
     pub fn reason(&self) -> &str {
         match self {
             Self::NotFound { .. } => "KEY_NOT_FOUND",
-            Self::Conflict { .. } => "CONFLICT",
             other => other.detail().map_or("", |detail| detail.reason.as_str()),
         }
     }
@@ -134,6 +161,25 @@ impl Error {
     /// Whether the key has no live value.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound { .. })
+    }
+}
+
+impl There {
+    pub(crate) fn new(found: Found, outcome: Outcome, detail: Detail) -> Self {
+        Self {
+            context: found.context.clone(),
+            found,
+            outcome,
+            detail,
+        }
+    }
+}
+
+impl std::ops::Deref for There {
+    type Target = Found;
+
+    fn deref(&self) -> &Found {
+        &self.found
     }
 }
 

@@ -13,8 +13,8 @@
 //! Reads are coordinated by a node, or by the client itself if it is told so ([`Coordination`]). Values of data types
 //! are updated by [`Client::update`] and never have siblings.
 //!
-//! Modules in reading order: [`Client`] (`client`, `conditional`, `update`, `resolve`, `batch`, `listing`, `bucket`), its [`Builder`]
-//! (`config`), values (`types`, `typed`), [`Error`] (`error`); then the machinery: `call` carries an
+//! Modules in reading order: [`Client`] (`client`, `conditional`, `update`, `resolve`, `batch`, `listing`, `watch`, `bucket`),
+//! its [`Builder`] (`config`), values (`types`, `typed`), [`Error`] (`error`); then the machinery: `call` carries an
 //! operation to its end, `attempts` decides whether and when to try again, `routing` where, `hedge` when a
 //! slow node gets company; `coordinate` reads replicas without a coordinating node, `memory` keeps what was
 //! learnt on the way, `nodes` one channel and the local opinion per node, `dial` how it connects,
@@ -34,6 +34,8 @@ mod bucket;
 mod batch;
 
 mod listing;
+
+mod watch;
 
 mod config;
 
@@ -74,9 +76,10 @@ pub use config::{Builder, Coordination};
 /// These are for `dynamoctl`, which also speaks with the nodes' admin ports.
 #[doc(hidden)]
 pub use dial::{Connection, Dial, Tunnel};
-pub use error::{Detail, Error, Outcome};
+pub use error::{Detail, Error, Outcome, There};
 pub use listing::{KeyFound, KeyPage, ListOptions};
 pub use memory::Stats;
 pub use typed::Typed;
 pub use types::{Context, Found, Info, OpId, ReadOptions, Replicas, Value, WriteOptions, Written};
 pub use update::{MapUpdate, Update, Updated};
+pub use watch::{Change, Heard, Watch};

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -29,6 +29,11 @@ use crate::{
 
 /// A node that has never answered is asked less and less often, down to this: it may not be reachable from here at all.
 const PROBE_INTERVAL_STRANGER_MAX: Duration = Duration::from_secs(10);
+
+/// Watches on one connection. A node takes 1,024 streams on each.
+const WATCHES_MAX: u32 = 500;
+/// What a node may send ahead to a watch whose caller takes nothing.
+const WATCH_WINDOW_BYTES: u32 = 1 << 20;
 
 /// All nodes that are known by address.
 #[derive(Debug)]
@@ -59,6 +64,8 @@ pub(crate) struct Node {
 #[derive(Debug, Default)]
 struct State {
     link: Option<Arc<Link>>,
+    /// The connection that the next watch may share.
+    watches: Weak<Calls>,
     last_heard: Option<Instant>,
     probe_due: Option<Instant>,
     probe_failures: u32,
@@ -123,7 +130,7 @@ impl Nodes {
             let opened = state.link.is_none();
             let connect = || {
                 let who = self.settings.credentials.as_ref().map(Credentials::now);
-                let calls = self.connect(node, who.as_deref());
+                let calls = self.connect(&node.endpoint, who.as_deref());
                 Arc::new(Link::new(calls, self.settings.traces.clone()))
             };
             let link = state.link.get_or_insert_with(connect);
@@ -136,6 +143,26 @@ impl Nodes {
             }
         }
         Stub::new(link)
+    }
+
+    /// A connection for one more watch, which lasts as long as its watches keep it. Requests have another one: watches would use up
+    /// its streams, and those with slow callers its window.
+    pub(crate) fn for_watch(&self, node: &Node) -> Arc<Calls> {
+        let mut state = node.state.lock();
+        if state.watches.strong_count() < WATCHES_MAX as usize
+            && let Some(calls) = state.watches.upgrade()
+        {
+            return calls;
+        }
+        let endpoint = node
+            .endpoint
+            .clone()
+            .initial_stream_window_size(WATCH_WINDOW_BYTES)
+            .initial_connection_window_size(WATCHES_MAX * WATCH_WINDOW_BYTES);
+        let who = self.settings.credentials.as_ref().map(Credentials::now);
+        let calls = Arc::new(self.connect(&endpoint, who.as_deref()));
+        state.watches = Arc::downgrade(&calls);
+        calls
     }
 
     /// The node takes no more requests on this connection, and is well: what is under way ends there.
@@ -154,11 +181,13 @@ impl Nodes {
     pub(crate) fn in_use_as(&self, who: &Known) -> Vec<Calls> {
         let nodes = self.by_address.read();
         let in_use = nodes.values().filter(|node| node.state.lock().link.is_some());
-        in_use.map(|node| self.connect(node, Some(who))).collect()
+        in_use
+            .map(|node| self.connect(&node.endpoint, Some(who)))
+            .collect()
     }
 
-    fn connect(&self, node: &Node, who: Option<&Known>) -> Calls {
-        let channel = node.endpoint.connect_with_connector_lazy(self.settings.dial(who));
+    fn connect(&self, endpoint: &Endpoint, who: Option<&Known>) -> Calls {
+        let channel = endpoint.connect_with_connector_lazy(self.settings.dial(who));
         let authorization = who.and_then(Known::authorization);
         let says = Says {
             cluster: self.cluster.clone(),
@@ -222,7 +251,9 @@ impl Nodes {
     }
 
     fn close(&self, node: &Node) {
-        if node.state.lock().link.take().is_some() {
+        let mut state = node.state.lock();
+        state.watches = Weak::new();
+        if state.link.take().is_some() {
             self.open.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tonic::Code;
 
 use crate::{
-    client::Client,
-    error::{Detail, Error},
-    types::{Context, Found, Written},
+    client::{Client, Read, invalid},
+    error::Error,
+    types::{Found, ReadOptions, WriteOptions, Written},
 };
 
 /// Rounds of one call; what is still unresolved then is left to the next one.
@@ -32,30 +31,87 @@ impl Client {
     pub async fn resolve<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
-        mut merge: impl FnMut(Vec<Bytes>) -> V,
+        merge: impl FnMut(Vec<Bytes>) -> V,
     ) -> Result<Written, Error> {
-        let key = key.as_ref();
-        let (mut siblings, mut context) = existing(self.get(key).await)?;
+        Ok(self.resolve_in_rounds(key.as_ref(), merge).await?.0)
+    }
+
+    /// As [`Client::resolve`], but returns what the last read has found: the merged value, unless somebody has written since.
+    ///
+    /// # Errors
+    /// As there; and if the last read fails, with [`Outcome::Unknown`](crate::Outcome::Unknown).
+    pub async fn resolve_and_find<V: Into<Bytes>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        merge: impl FnMut(Vec<Bytes>) -> V,
+    ) -> Result<Found, Error> {
+        let (_, last) = self.resolve_in_rounds(key.as_ref(), merge).await?;
+        last.map_err(Error::after_write)
+    }
+
+    /// Replaces whatever is there, as the put of other stores does. That takes a read for the context first. A value that
+    /// somebody else writes at the same time stays, as a sibling.
+    ///
+    /// # Errors
+    /// As [`Client::find`] and [`Client::put`].
+    pub async fn overwrite(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        options: &WriteOptions,
+    ) -> Result<Written, Error> {
+        let (key, value, mut options) = (key.as_ref(), value.into(), *options);
+        let read_options = ReadOptions {
+            deadline: options.deadline,
+            ..ReadOptions::default()
+        };
         let mut round = 1;
         loop {
-            let written = match self.put(key, merge(siblings), &context).await {
+            let failed = |error: Error| if round > 1 { error.after_write() } else { error };
+            let read = self.read(key, &read_options, true).await.map_err(failed)?;
+            let written = self.put_with(key, value.clone(), &read.found.context, &options);
+            let written = written.await.map_err(failed)?;
+            if !read.left_out || round == ROUNDS_MAX {
+                return Ok(written);
+            }
+            // The next put is another write, and no repetition of this one.
+            options.op_id = None;
+            round += 1;
+        }
+    }
+
+    /// The last put, and the read after it.
+    async fn resolve_in_rounds<V: Into<Bytes>>(
+        &self,
+        key: &[u8],
+        mut merge: impl FnMut(Vec<Bytes>) -> V,
+    ) -> Result<(Written, Result<Found, Error>), Error> {
+        let mut found = self.find(key).await?;
+        let (mut round, mut wrote) = (1, false);
+        loop {
+            let failed = move |error: Error| if wrote { error.after_write() } else { error };
+            if found.typed.is_some() {
+                let message = "the key holds a value of a data type, which has no siblings to resolve";
+                return Err(failed(invalid(message.to_owned())));
+            }
+            let siblings = found.values().cloned().collect();
+            let written = match self.put(key, merge(siblings), &found.context).await {
                 Ok(written) => Some(written),
                 // Others have added siblings up to the cap meanwhile: superseding them makes room.
                 Err(error) if error.reason() == "TOO_MANY_SIBLINGS" && round < ROUNDS_MAX => None,
-                Err(error) => return Err(error),
+                Err(error) => return Err(failed(error)),
             };
-            let found = self.get(key).await;
-            match (written, found) {
-                (Some(written), Ok(found))
-                    if found.versions.len() > 1 && found.typed.is_none() && round < ROUNDS_MAX =>
-                {
+            let read = self.read(key, &ReadOptions::default(), true).await;
+            found = match (written, read) {
+                (Some(written), Ok(read)) if has_siblings(&read) && round < ROUNDS_MAX => {
                     tracing::debug!(coordinator = written.info.coordinator, round, "siblings again");
-                    (siblings, context) = existing(Ok(found))?;
+                    wrote = true;
+                    read.found
                 }
                 // One value, none because of a concurrent delete, or unknown: nothing to resolve.
-                (Some(written), _) => return Ok(written),
-                (None, found) => (siblings, context) = existing(found)?,
-            }
+                (Some(written), read) => return Ok((written, read.map(|read| read.found))),
+                (None, read) => read.map_err(failed)?.found,
+            };
             let pause = PAUSE_MAX * (1 << (round - 1).min(5));
             tokio::time::sleep(pause.mul_f64(rand::random::<f64>())).await;
             round += 1;
@@ -63,26 +119,6 @@ impl Client {
     }
 }
 
-fn existing(found: Result<Found, Error>) -> Result<(Vec<Bytes>, Context), Error> {
-    match found {
-        Ok(found) if found.typed.is_some() => {
-            let message = "the key holds a value of a data type, which has no siblings to resolve".to_owned();
-            let detail = Detail {
-                code: Code::InvalidArgument,
-                reason: String::new(),
-                message,
-                node: String::new(),
-                attempts: 0,
-            };
-            Err(Error::InvalidArgument {
-                detail: Box::new(detail),
-            })
-        }
-        Ok(found) => Ok((
-            found.versions.into_iter().map(|version| version.value).collect(),
-            found.context,
-        )),
-        Err(Error::NotFound { context }) => Ok((Vec::new(), context)),
-        Err(error) => Err(error),
-    }
+fn has_siblings(read: &Read) -> bool {
+    (read.found.versions.len() > 1 || read.left_out) && read.found.typed.is_none()
 }

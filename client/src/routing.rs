@@ -1,6 +1,9 @@
 //! Where to send a request: to a replica of its key if the ring is known. Paper: §6.4.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
 
 use arc_swap::ArcSwapOption;
 use dynamo_core::{
@@ -23,6 +26,7 @@ pub(crate) struct Router {
     endpoints: Vec<Arc<Node>>,
     zone: Option<String>,
     routes: ArcSwapOption<Routes>,
+    turns: AtomicUsize,
 }
 
 /// A ring with its members' nodes.
@@ -56,7 +60,14 @@ impl Router {
             endpoints,
             zone,
             routes: ArcSwapOption::empty(),
+            // So that programs that start together do not all begin with one node.
+            turns: AtomicUsize::new(rand::random::<u16>().into()),
         })
+    }
+
+    /// For [`Router::pick`]: nodes that are equally good take turns.
+    pub(crate) fn turn(&self) -> usize {
+        self.turns.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The epoch of the ring in use; 0 without one.
@@ -143,13 +154,13 @@ impl Router {
     /// Nodes put aside come last. Then those asked least often in this operation; among these the key's primaries: the
     /// preferred one, then those in the own zone, else in the list's order: one key has one usual coordinator, which
     /// keeps its versions' contexts small. Then the key's fallbacks in the order in which they stand in, or other members
-    /// in random order if it is about no key; then the endpoints.
+    /// in turn if it is about no key; then the endpoints, in turn.
     pub(crate) fn pick(
         &self,
         hash: Option<KeyHash>,
         preferred: Option<&MemberId>,
         attempts: &Attempts,
-        random: u64,
+        turn: usize,
     ) -> Arc<Node> {
         let routes = self.routes.load();
         let primaries = match (&*routes, hash) {
@@ -179,11 +190,11 @@ impl Router {
             return Arc::clone(node);
         }
         if let Some(routes) = &*routes {
-            routes.consider_others(hash, &mut best, random);
+            routes.consider_others(hash, &mut best, turn);
         }
         for (index, node) in self.endpoints.iter().enumerate() {
             if !routes.as_ref().is_some_and(|routes| routes.has(node)) {
-                best.consider(node, 5, scramble(index, random));
+                best.consider(node, 5, place(index, self.endpoints.len(), turn));
             }
         }
         // There is at least one endpoint, which is a candidate here or above.
@@ -201,7 +212,7 @@ impl Routes {
     }
 
     /// Members that are no primaries of the key.
-    fn consider_others<'a>(&'a self, hash: Option<KeyHash>, best: &mut Best<'a>, random: u64) {
+    fn consider_others<'a>(&'a self, hash: Option<KeyHash>, best: &mut Best<'a>, turn: usize) {
         if let Some(hash) = hash {
             let ring = self.placement.ring();
             let fallbacks = ring.preference_list(ring.partition_of(hash)).fallbacks;
@@ -215,7 +226,7 @@ impl Routes {
         for (index, node) in self.members.iter().enumerate() {
             if let Some(node) = node {
                 let class = 3 + u8::from(!self.in_own_zone[index]);
-                best.consider(node, class, scramble(index, random));
+                best.consider(node, class, place(index, self.members.len(), turn));
             }
         }
     }
@@ -254,11 +265,9 @@ struct Rank {
     order: u64,
 }
 
-/// A random order of indexes (the multiplier is that of splitmix64).
-fn scramble(index: usize, random: u64) -> u64 {
-    (random ^ index as u64)
-        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        .rotate_left(17)
+/// Of one of `count` nodes, in an order that begins with another one at each turn.
+fn place(index: usize, count: usize, turn: usize) -> u64 {
+    ((index + turn % count) % count) as u64
 }
 
 fn decode(ring: v1::Ring) -> Result<Ring, RingRefused> {

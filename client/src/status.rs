@@ -5,7 +5,7 @@ use std::error::Error as _;
 use bytes::Bytes;
 use dynamo_proto::v1;
 use prost::Message as _;
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataMap};
 use tonic_types::pb;
 
 use crate::error::Outcome;
@@ -17,12 +17,12 @@ pub(crate) struct Failed {
     pub(crate) origin: Origin,
     /// The gRPC code.
     pub(crate) code: Code,
-    /// From ErrorInfo; empty if missing.
+    /// From ErrorInfo or the trailer `dynamo-reason`; empty if missing.
     pub(crate) reason: String,
     /// For people.
     pub(crate) message: String,
-    /// From the detail of NOT_FOUND.
-    pub(crate) context: Option<Bytes>,
+    /// What is there: the context alone from the detail of NOT_FOUND, or what a conditional write was refused for.
+    pub(crate) there: Option<Box<v1::GetResponse>>,
     /// Detail of a failed write.
     pub(crate) outcome: Option<v1::WriteOutcome>,
 }
@@ -64,14 +64,35 @@ impl Failed {
             },
             reason: String::new(),
             message: status.message().to_owned(),
-            context: None,
+            there: None,
             outcome: None,
         };
         if origin == Origin::Connect {
             failed.message = innermost(status);
         }
+        failed.read_trailers(status.metadata());
         failed.read_details(status.details());
+        // Nodes name a reason. Without one, something on the way speaks, such as a proxy whose node is gone.
+        if failed.origin == Origin::Node && failed.reason.is_empty() {
+            failed.origin = match failed.code {
+                Code::DeadlineExceeded => Origin::TimedOut,
+                Code::Unavailable | Code::Cancelled | Code::Aborted | Code::Unknown | Code::Internal => {
+                    Origin::Transport
+                }
+                _ => Origin::Node,
+            };
+        }
         failed
+    }
+
+    /// A node has refused a conditional write because this is there.
+    pub(crate) fn conflict(there: v1::GetResponse) -> Self {
+        let message = "the key holds something else".to_owned();
+        Self {
+            reason: "CONFLICT".to_owned(),
+            there: Some(Box::new(there)),
+            ..Self::local(Origin::Node, Code::AlreadyExists, message)
+        }
     }
 
     /// Reads an error inside a batch's answer, or on a stream.
@@ -81,7 +102,7 @@ impl Failed {
             code: Code::from_i32(error.code),
             reason: error.reason,
             message: error.message,
-            context: error.not_found.map(|found| found.context),
+            there: error.not_found.map(absent),
             outcome: error.outcome,
         }
     }
@@ -98,7 +119,7 @@ impl Failed {
             code,
             reason: String::new(),
             message,
-            context: None,
+            there: None,
             outcome: None,
         }
     }
@@ -139,6 +160,24 @@ impl Failed {
         }
     }
 
+    /// They say less than the details, which a proxy may have dropped.
+    fn read_trailers(&mut self, trailers: &MetadataMap) {
+        use v1::write_outcome::State;
+        let text = |name| trailers.get(name).and_then(|value| value.to_str().ok());
+        text("dynamo-reason")
+            .unwrap_or_default()
+            .clone_into(&mut self.reason);
+        self.outcome = text("dynamo-outcome").map(|outcome| v1::WriteOutcome {
+            state: match outcome {
+                "not_applied" => State::NotApplied,
+                "partial" | "applied" => State::Partial,
+                _ => State::Unspecified,
+            }
+            .into(),
+            ..v1::WriteOutcome::default()
+        });
+    }
+
     fn read_details(&mut self, details: &[u8]) {
         let Ok(status) = pb::Status::decode(details) else {
             return;
@@ -153,13 +192,20 @@ impl Failed {
                     }
                 }
                 "dynamo.v1.NotFound" => {
-                    self.context = v1::NotFound::decode(value).ok().map(|found| found.context);
+                    self.there = v1::NotFound::decode(value).ok().map(absent);
                 }
                 "dynamo.v1.WriteOutcome" => self.outcome = v1::WriteOutcome::decode(value).ok(),
                 _ => {}
             }
         }
     }
+}
+
+fn absent(found: v1::NotFound) -> Box<v1::GetResponse> {
+    Box::new(v1::GetResponse {
+        context: found.context,
+        ..v1::GetResponse::default()
+    })
 }
 
 /// Refusals that a node gives before it sends or stores anything.

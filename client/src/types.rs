@@ -30,7 +30,8 @@ pub struct Value {
     pub expires_at_ms: Option<u64>,
 }
 
-/// What a get found: at least one value; several versions are siblings, to be resolved by the caller.
+/// What a read found; several versions are siblings, to be resolved by the caller. A get finds at least one value;
+/// [`Client::find`](crate::Client::find) and watches may find none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     /// All causally unrelated plain values.
@@ -149,6 +150,18 @@ impl Context {
 }
 
 impl Found {
+    pub(crate) fn absent(context: Context) -> Self {
+        Self {
+            context,
+            ..v1::GetResponse::default().into()
+        }
+    }
+
+    /// Whether the key has no value: it never had one, was deleted, or has expired.
+    pub fn is_absent(&self) -> bool {
+        self.versions.is_empty() && self.typed.is_none()
+    }
+
     /// The values without their stamps.
     pub fn values(&self) -> impl Iterator<Item = &Bytes> {
         self.versions.iter().map(|version| &version.value)

@@ -37,8 +37,8 @@ pub struct Update<Answer = Written> {
 pub struct Updated {
     /// As of every write.
     pub written: Written,
-    /// The value after the update, as the node that carried it out saw it. None if that node runs an older release, and the value
-    /// could not be read afterwards.
+    /// The value after the update, as the node that carried it out saw it. After a node of an older release the client
+    /// reads it; then it is None if it was deleted meanwhile.
     pub value: Option<Typed>,
 }
 
@@ -243,12 +243,13 @@ impl<Answer: sealed::Answer> Update<Answer> {
             self.unconditional(message).await?
         };
         let value = match value {
-            None if Answer::WITH_VALUE => self
-                .client
-                .get(&self.key)
-                .await
-                .ok()
-                .and_then(|found| found.typed),
+            None if Answer::WITH_VALUE => {
+                self.client
+                    .find(&self.key)
+                    .await
+                    .map_err(Error::after_write)?
+                    .typed
+            }
             value => value,
         };
         Ok(Answer::new(written, value))

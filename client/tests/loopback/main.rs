@@ -18,3 +18,5 @@ mod routing;
 mod streams;
 
 mod updates;
+
+mod watches;

@@ -10,6 +10,8 @@
 
 mod service;
 
+mod watcher;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{
@@ -38,6 +40,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Status, service::interceptor::InterceptedService};
 
 use service::Service;
+pub use watcher::Watcher;
 
 const PARTITIONS: u32 = 32;
 /// What the nodes belong to.
@@ -74,6 +77,7 @@ pub enum Seen {
     },
     ReplicaGet(String),
     Delete(String),
+    Watch,
     BatchGet(usize),
     BatchPut(usize),
     ListKeys {
@@ -114,6 +118,8 @@ pub struct State {
     pub fastest: Mutex<String>,
     /// Every bucket's values expire, each write's a millisecond later than the last one's.
     pub expiring: AtomicBool,
+    /// Watches that have begun, and that the test has not taken yet.
+    watchers: Mutex<VecDeque<Watcher>>,
 }
 
 /// A value of a data type, and its last update.
@@ -167,6 +173,7 @@ impl Cluster {
             rules: Mutex::new(Some(rules(3, 2, 2))),
             fastest: Mutex::default(),
             expiring: AtomicBool::new(false),
+            watchers: Mutex::default(),
         });
         let mut started = Vec::new();
         for index in 0..nodes {
@@ -212,6 +219,13 @@ impl Cluster {
             .map(|index| format!("key-{index}"))
             .find(|key| self.primaries(key)[0] == node)
             .unwrap()
+    }
+
+    /// Waits for the next watch that begins at any node.
+    pub async fn watcher(&self) -> Watcher {
+        let watchers = &self.state.watchers;
+        eventually("a watch", || !watchers.lock().unwrap().is_empty()).await;
+        watchers.lock().unwrap().pop_front().unwrap()
     }
 
     /// Requests about data that reached any node.

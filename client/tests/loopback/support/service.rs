@@ -12,7 +12,7 @@ use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Act, Inner, Seen, State, encode, not_applied, status};
+use super::{Act, Inner, Seen, State, Watcher, encode, not_applied, status};
 
 #[derive(Clone)]
 pub(super) struct Service(pub(super) Arc<Inner>);
@@ -386,10 +386,25 @@ impl KeyValue for Service {
         }))
     }
 
-    type WatchStream = futures::stream::BoxStream<'static, Result<v1::WatchEvent, Status>>;
+    type WatchStream = ReceiverStream<Result<v1::WatchEvent, Status>>;
 
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("this node has no watches"))
+    /// The test says what is told.
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        if self.0.older.load(Ordering::SeqCst) {
+            return Err(Status::unimplemented("no such call"));
+        }
+        let act = self.begin(Seen::Watch).await;
+        Self::end(act, || {
+            let (events, stream) = tokio::sync::mpsc::channel(1);
+            let watcher = Watcher {
+                node: self.0.member[1..].parse().unwrap(),
+                request: request.into_inner(),
+                events,
+            };
+            self.0.state.watchers.lock().unwrap().push_back(watcher);
+            Ok(ReceiverStream::new(stream))
+        })
+        .await
     }
 
     async fn ensure_bucket(

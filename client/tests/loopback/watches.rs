@@ -1,0 +1,92 @@
+//! Watches, where the vectors of all clients do not look: the ring, many failures, connections.
+
+use std::time::Duration;
+
+use crate::support::{Act, Cluster, eventually, status};
+use dynamo_client::{Change, Client, Context};
+use futures::{FutureExt as _, future::join_all};
+use tokio::time::timeout;
+use tonic::Code;
+
+async fn client(cluster: &Cluster) -> Client {
+    let patient = Duration::from_mins(1);
+    let builder = Client::builder().endpoints(cluster.addresses());
+    let builder = builder.watch_silence(patient).keepalive(patient, patient);
+    let builder = builder.attempt_timeout(patient).deadline(patient);
+    builder.connect().await.unwrap()
+}
+
+#[tokio::test]
+async fn d15_a_key_is_watched_at_one_primary_after_the_other_until_the_watch_is_dropped() {
+    let cluster = Cluster::start(5).await;
+    let key = cluster.key_at(3);
+    let mut watch = client(&cluster).await.watch(&key);
+    let first = cluster.watcher().await;
+    first.alive(2, 3).await;
+    first.changed(key.as_bytes(), 1, &[b"on"]).await;
+    first.ready().await;
+    assert_eq!(watch.next().await.unwrap().unwrap().single().unwrap(), "on");
+    assert_eq!((first.node, watch.heard().followed), (3, 2));
+    drop(first);
+
+    let second = cluster.watcher().await;
+    assert_eq!(second.node, cluster.primaries(&key)[1]);
+    assert_eq!((watch.heard().followed, watch.heard().replicas), (0, 3));
+    second.ready().await;
+    assert!(watch.next().await.unwrap().unwrap().is_absent());
+    drop(watch);
+    eventually("the end of the stream", || second.events.is_closed()).await;
+}
+
+#[tokio::test]
+async fn d15_a_watch_passes_over_older_nodes_and_ends_after_a_refusal() {
+    let cluster = Cluster::start(3).await;
+    let key = cluster.key_at(0);
+    let primaries = cluster.primaries(&key);
+    cluster.nodes[primaries[0]].older();
+    cluster.nodes[primaries[1]].script([Act::Fail(status(Code::Unavailable, "NOT_READY", Vec::new()))]);
+    let mut watch = client(&cluster).await.watch(&key);
+    let watcher = cluster.watcher().await;
+    assert_eq!(watcher.node, primaries[2]);
+    watcher
+        .fail(status(Code::PermissionDenied, "NOT_GRANTED", Vec::new()))
+        .await;
+    assert_eq!(watch.next().await.unwrap().unwrap_err().reason(), "NOT_GRANTED");
+    assert!(watch.next().await.is_none());
+}
+
+#[tokio::test]
+async fn d15_callers_that_take_nothing_hold_back_their_nodes_and_nobody_else() {
+    const CHANGES: u64 = 200;
+    let cluster = Cluster::start(1).await;
+    let client = client(&cluster).await;
+    let value = vec![7; 64 << 10];
+    // More than the usual window of a connection holds.
+    let (mut watches, mut watchers) = (Vec::new(), Vec::new());
+    for _ in 0..8 {
+        watches.push(client.watch_prefix(""));
+        watchers.push(cluster.watcher().await);
+    }
+    let mut telling: Vec<_> = watchers
+        .iter()
+        .map(|watcher| {
+            Box::pin(async {
+                for digest in 0..CHANGES {
+                    watcher.changed(b"key", digest, &[&value]).await;
+                }
+            })
+        })
+        .collect();
+    let unread = timeout(Duration::from_millis(500), join_all(&mut telling)).await;
+    assert!(unread.is_err(), "the client has taken all that nobody reads");
+
+    client.put("other", "value", &Context::none()).await.unwrap();
+    let taking = async {
+        for _ in 0..CHANGES {
+            assert!(matches!(watches[0].next().await, Some(Ok(Change::Key { .. }))));
+        }
+    };
+    let both = futures::future::join(&mut telling[0], taking);
+    timeout(Duration::from_mins(1), both).await.unwrap();
+    assert!(watches[0].next().now_or_never().is_none());
+}
