@@ -97,6 +97,7 @@ fn crates_depend_on_each_other_in_one_direction() {
                 &["dynamo-lane", "dynamo-local"],
             ),
         ),
+        ("clients/rust", (&["dynamo-client"], &[])),
         ("node/sim", (&["dynamo-core"], &["dynamo-history"])),
         ("node/fault-fs", (&[], &[])),
         ("node/history", (&[], &[])),
