@@ -14,6 +14,8 @@ pub(crate) mod sources;
 
 pub(crate) mod typed;
 
+pub(crate) mod watch;
+
 use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
 use clap::{Args, Command, Parser, Subcommand, ValueEnum};
@@ -43,7 +45,8 @@ Examples:
   dynamoctl ring                             # members, tokens and partitions
   dynamoctl import words.ndjson --concurrency 16
 
-Exit codes: 0 done, 1 failed, 2 key not found, 3 several values (siblings) where one was asked for, 64 wrong usage";
+Exit codes: 0 done, 1 failed, 2 key not found, 3 several values (siblings) where one was asked for,
+4 the condition of a put does not hold, 64 wrong usage";
 
 #[derive(Debug, Args)]
 pub(crate) struct Global {
@@ -101,8 +104,10 @@ pub(crate) enum Format {
 pub(crate) enum Commands {
     Put(Put),
     Get(Get),
+    Touch(Touch),
     Delete(Delete),
     Keys(Keys),
+    Watch(watch::Watch),
     Update(typed::Update),
     Ring(Ring),
     Members(Members),
@@ -161,11 +166,16 @@ pub(crate) struct WriteQuorum {
 ///
 /// With --context, the new value replaces the values that the context covers. Without it, the put replaces
 /// nothing: if the key has values already, the new value becomes a sibling of them.
+///
+/// With --if-absent or --if-unchanged, one of several puts at the same time succeeds. The others end with
+/// exit code 4 and show what is there. While the network is split, each side may have a winner: it is no lock.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl put greeting hello
   dynamoctl put greeting hallo --context TOKEN    # replaces the values that the get showed with TOKEN
+  dynamoctl put name:alice account-7 --if-absent
+  dynamoctl put stock 41 --context TOKEN --if-unchanged
   dynamoctl put photo --value-file cat.jpg
   date | dynamoctl put now -                      # the value from standard input
   dynamoctl put --hex 00ff01 binary-key -w all
@@ -182,11 +192,33 @@ pub(crate) struct Put {
     /// Context that a get or put of this key printed: the put replaces the values that it covers
     #[arg(long, value_name = "TOKEN")]
     pub(crate) context: Option<String>,
+    /// Put only if the key has no value
+    #[arg(long, conflicts_with_all = ["context", "if_unchanged"])]
+    pub(crate) if_absent: bool,
+    /// Put only if nobody has written or deleted the key since the get or put that printed --context
+    #[arg(long, requires = "context")]
+    pub(crate) if_unchanged: bool,
     /// Time after which the value counts as deleted, such as 30s, 1h or 7d [default: the bucket's TTL]
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) quorum: WriteQuorum,
+}
+
+/// Give a value a new time to live
+///
+/// The value stays as it is. A key that somebody deletes at the same time stays deleted, if the last write wins
+/// in its bucket.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl touch session:7 --ttl 30m       # exit code 2 if the session has ended")]
+pub(crate) struct Touch {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    /// Time from now after which the value counts as deleted, such as 30s, 1h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Duration,
 }
 
 /// Get all values of a key
@@ -596,6 +628,7 @@ mod tests {
             "dynamoctl get k --endpoint a:1 --endpoint b:2 --output json --timeout 500ms",
             "dynamoctl put k v -w all --dw 2",
             "dynamoctl put k --value-file -",
+            "dynamoctl watch --prefix=",
             "dynamoctl put k - --context dG9rZW4",
             "dynamoctl delete k --force",
             "dynamoctl put k v --ttl 30s --zones 2 --pw 1",
@@ -622,6 +655,10 @@ mod tests {
             "dynamoctl",
             "dynamoctl put k",
             "dynamoctl put k v --value-file f",
+            "dynamoctl put k v --if-unchanged",
+            "dynamoctl put k v --if-absent --context t",
+            "dynamoctl watch",
+            "dynamoctl watch k --prefix p",
             "dynamoctl delete k",
             "dynamoctl delete k --force --context t",
             "dynamoctl get k -r some",

@@ -127,7 +127,16 @@ pub(crate) fn same_nodes(global: &Global, command: &str) -> String {
 
 /// A client for single operations: it uses the endpoints alone, since asking for the ring would cost a round trip.
 pub(crate) async fn single(global: &Global) -> Result<Client, Failure> {
-    let (builder, _) = known(global, Client::builder()).await?;
+    single_for(global, Purpose::Keys(&global.bucket)).await
+}
+
+/// The same for a call that takes the right `admin`.
+pub(crate) async fn administrator(global: &Global) -> Result<Client, Failure> {
+    single_for(global, Purpose::Administration).await
+}
+
+async fn single_for(global: &Global, purpose: Purpose<'_>) -> Result<Client, Failure> {
+    let (builder, _) = known(global, purpose, Client::builder()).await?;
     let client = builder
         .ring_aware(false)
         .deadline(global.timeout)
@@ -157,7 +166,7 @@ pub(crate) async fn bench(global: &Global, bench: &BenchLite) -> Result<Client, 
 }
 
 async fn connect(global: &Global, route: Route, builder: Builder) -> Result<Client, Failure> {
-    let (builder, endpoints) = known(global, builder).await?;
+    let (builder, endpoints) = known(global, Purpose::Keys(&global.bucket), builder).await?;
     let builder = builder.deadline(global.timeout);
     let client = builder.ring_aware(route == Route::Ring).connect().await;
     let attempted = || format!("cannot reach the cluster at {}", endpoints.join(", "));
@@ -166,12 +175,16 @@ async fn connect(global: &Global, route: Route, builder: Builder) -> Result<Clie
 }
 
 /// With where the nodes are, and who the caller is.
-async fn known(global: &Global, builder: Builder) -> Result<(Builder, Vec<String>), Failure> {
+async fn known(
+    global: &Global,
+    purpose: Purpose<'_>,
+    builder: Builder,
+) -> Result<(Builder, Vec<String>), Failure> {
     let (mut builder, mut endpoints) = (builder, global.endpoint.clone());
     if let Some(kubernetes) = on_kubernetes(global).await? {
         let who = match &global.credentials {
             Some(folder) => Some(read(folder)?),
-            None => kubernetes.credentials(Purpose::Keys(&global.bucket)).await?,
+            None => kubernetes.credentials(purpose).await?,
         };
         if endpoints.is_empty() {
             endpoints = kubernetes.addresses(CLIENT_PORT);

@@ -8,6 +8,8 @@ use dynamo_client::{Error, Outcome};
 pub(crate) const EXIT_NOT_FOUND: u8 = 2;
 /// The exit code of "several values are there, and one was asked for".
 pub(crate) const EXIT_SIBLINGS: u8 = 3;
+/// The exit code of "a conditional write has found something else".
+const EXIT_CONFLICT: u8 = 4;
 const EXIT_FAILED: u8 = 1;
 
 /// One failure of a command.
@@ -65,11 +67,12 @@ impl Failure {
         let mut failure = Self::new(attempted, error.to_string());
         error.reason().clone_into(&mut failure.reason);
         failure.hint = hint(error);
-        match error {
-            Error::NotFound { .. } => failure.code = EXIT_NOT_FOUND,
-            _ if error.outcome() != Outcome::NotApplied => failure.outcome = Some(error.outcome()),
-            _ => {}
-        }
+        failure.outcome = Some(error.outcome()).filter(|outcome| *outcome != Outcome::NotApplied);
+        failure.code = match error {
+            Error::NotFound { .. } => EXIT_NOT_FOUND,
+            Error::Conflict { .. } => EXIT_CONFLICT,
+            _ => EXIT_FAILED,
+        };
         failure
     }
 
@@ -239,7 +242,8 @@ fn of_identity(reason: &str) -> Option<&'static str> {
 fn hint(error: &Error) -> Option<String> {
     let unsure = matches!(error.outcome(), Outcome::Unknown | Outcome::Partial { .. });
     let hint = match (error, error.reason()) {
-        (Error::NotFound { .. }, _) => return None,
+        (Error::NotFound { .. } | Error::Conflict { .. }, _) => return None,
+        (_, "OTHER_POLICY") => "`dynamoctl bucket set` changes a policy",
         (_, "INVALID_CONTEXT") => {
             "the context is damaged or belongs to another key, bucket or cluster: get the key again and pass the token of that reply"
         }

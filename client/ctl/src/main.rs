@@ -1,7 +1,7 @@
 //! `dynamoctl`: reads and writes a Dynamo cluster, and shows what it is made of.
 //!
 //! Also installed as `kubectl-dynamo`, which makes it `kubectl dynamo`. Exit codes: 0 done, 1 failed, 2 key not found,
-//! 3 siblings where one value was asked for, 64 wrong usage.
+//! 3 siblings where one value was asked for, 4 the condition of a put does not hold, 64 wrong usage.
 //!
 //! Modules in reading order: `cli` says what can be asked, `commands` does it, `values` and `formats` read and write
 //! keys, values and records, `connect` reaches nodes, `kubernetes` those of a cluster there, `output` prints, `failure` explains errors.

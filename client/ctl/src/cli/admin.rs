@@ -177,6 +177,7 @@ pub(crate) struct Bucket {
 #[derive(Debug, Subcommand)]
 pub(crate) enum BucketAction {
     Set(BucketSet),
+    Ensure(BucketEnsure),
     /// List every bucket with its policy, its number of keys, and the size of one copy of them
     #[command(after_help = "\
 Examples:
@@ -209,6 +210,26 @@ pub(crate) struct BucketDrop {
     /// Delete the keys without asking
     #[arg(long)]
     pub(crate) yes: bool,
+}
+
+/// Give a bucket its policy if it has none; fail if it has another
+///
+/// This is for scripts that make the bucket they need: it never changes a policy. It uses the nodes' client
+/// port (--endpoint), as programs do.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl bucket ensure likes --conflict counter
+  dynamoctl bucket ensure sessions --conflict lww --ttl 1h")]
+pub(crate) struct BucketEnsure {
+    /// Name of the bucket: 1 to 63 characters of a-z, 0-9 and -
+    pub(crate) name: String,
+    /// What happens to concurrent writes of a key
+    #[arg(long, value_enum)]
+    pub(crate) conflict: Conflict,
+    /// Time after which values without their own TTL count as deleted, such as 30s, 1h or 7d; or never
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl_or_never, default_value = "never")]
+    pub(crate) ttl: values::Ttl,
 }
 
 /// Set the policy of a bucket; options that you leave out stay as they are

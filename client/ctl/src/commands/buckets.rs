@@ -16,19 +16,20 @@ use super::contents::{self, Contents};
 use crate::{
     cli::{
         Global,
-        admin::{Bucket, BucketAction, BucketSet, Conflict, Locate, ReadRepair, ttl_ms},
+        admin::{Bucket, BucketAction, BucketEnsure, BucketSet, Conflict, Locate, ReadRepair, ttl_ms},
     },
-    connect::Admin,
+    connect::{self, Admin},
     failure::Failure,
     output::{Columns, Output},
     values,
 };
 
 pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) -> Result<ExitCode, Failure> {
-    let admin = Admin::first(global).await?;
     match &options.action {
+        BucketAction::Ensure(wanted) => ensure(global, wanted, output).await,
         BucketAction::Drop(dropped) => return contents::drop(global, dropped, output).await,
         BucketAction::List { no_count } => {
+            let admin = Admin::first(global).await?;
             let policies = list(&admin).await?;
             let counted = if *no_count {
                 None
@@ -54,6 +55,7 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
             })
         }
         BucketAction::Set(set) => {
+            let admin = Admin::first(global).await?;
             let policies = list(&admin).await?;
             let current = policies.into_iter().find(|policy| policy.name == set.name);
             let bucket = Some(change(current.unwrap_or_default(), set));
@@ -76,6 +78,26 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
         }
     }
     .map(|()| ExitCode::SUCCESS)
+}
+
+async fn ensure(global: &Global, wanted: &BucketEnsure, output: Output) -> Result<(), Failure> {
+    use dynamo_client::Conflict as Rule;
+    let conflict = match wanted.conflict {
+        Conflict::Siblings => Rule::Siblings,
+        Conflict::Lww => Rule::LastWriteWins,
+        Conflict::Counter => Rule::Counter,
+        Conflict::Set => Rule::Set,
+        Conflict::Map => Rule::Map,
+        Conflict::Flag => Rule::Flag,
+        Conflict::Register => Rule::Register,
+    };
+    let name = &wanted.name;
+    let client = connect::administrator(global).await?.with_bucket(name);
+    let ensured = client.ensure_bucket(conflict, wanted.ttl.0).await;
+    ensured.map_err(|error| Failure::client(format!("cannot ensure the bucket {name:?}"), &error))?;
+    output.print(&json!({ "name": name }), |_| {
+        format!("the bucket {name:?} has this policy")
+    })
 }
 
 /// Every bucket that has a policy of its own, or keys.

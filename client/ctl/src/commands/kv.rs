@@ -1,4 +1,4 @@
-//! put, get, delete.
+//! put, get, touch, delete.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use dynamo_client::{Error, Found, Info, ReadOptions, Typed, WriteOptions, Writte
 use serde_json::{Map, Value, json};
 
 use crate::{
-    cli::{Delete, Get, Global, Key, Put, WriteQuorum},
+    cli::{Delete, Get, Global, Key, Put, Touch, WriteQuorum},
     connect,
     failure::{EXIT_SIBLINGS, Failure},
     formats::typed::{put_bytes, to_json, type_name},
@@ -16,6 +16,8 @@ use crate::{
 
 /// Of a value in a table.
 const SHOWN_CHARS_MAX: usize = 400;
+/// Of a touch that others get ahead of.
+const TOUCHES_MAX: u32 = 8;
 
 pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<(), Failure> {
     let key = put.key.bytes()?;
@@ -35,11 +37,43 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
         ttl: put.ttl,
         ..options(&put.quorum)
     };
-    let written = client.put_with(&key, value, &context, &options).await;
+    let written = if put.if_absent || put.if_unchanged {
+        client.put_if_until(&key, value, &context, &options, None).await
+    } else {
+        client.put_with(&key, value, &context, &options).await
+    };
+    if let Err(Error::Conflict { found }) = &written {
+        // The exit code is to tell of the conflict, also if nobody reads this.
+        let _ = output.print(&found_json(&key, found), |output| found_text(found, output));
+    }
     let written =
         written.map_err(|error| Failure::client(format!("cannot put {:?}", values::show(&key)), &error))?;
     output.print(&written_json(&key, &written), |output| {
         written_text("stored", &written, output)
+    })
+}
+
+pub(crate) async fn touch(global: &Global, touch: &Touch, output: Output) -> Result<(), Failure> {
+    let key = touch.key.bytes()?;
+    let attempted = format!("cannot touch {:?}", values::show(&key));
+    let failed = |error: &Error| Failure::client(&attempted, error);
+    let client = connect::single(global).await?;
+    let mut round = 1;
+    let written = loop {
+        let found = client.get(&key).await.map_err(|error| failed(&error))?;
+        if found.versions.len() > 1 {
+            let cause = format!("it has {} siblings", found.versions.len());
+            let failure = Failure::new(&attempted, cause).with_code(EXIT_SIBLINGS);
+            return Err(failure.hint("to keep one value, put it with --context and --ttl"));
+        }
+        match client.touch(&key, &found, touch.ttl).await {
+            // Whatever is there now is meant.
+            Err(Error::Conflict { .. }) if round < TOUCHES_MAX => round += 1,
+            touched => break touched.map_err(|error| failed(&error))?,
+        }
+    };
+    output.print(&written_json(&key, &written), |output| {
+        written_text("touched", &written, output)
     })
 }
 
@@ -153,6 +187,9 @@ fn found_text(found: &Found, output: Output) -> String {
     let versions = (!found.versions.is_empty()).then(|| versions_table(found));
     let tables = typed.chain(versions).map(|table| output.table(&table));
     let mut text = tables.collect::<Vec<_>>().join("\n");
+    if found.is_absent() {
+        text.push_str("no value: the key was deleted, or has expired");
+    }
     if found.typed.is_some() && !found.versions.is_empty() {
         text.push_str(
             "\nvalues of two types, because the bucket's policy was changed: a write with this context replaces them all",
@@ -245,7 +282,7 @@ pub(super) fn written_json(key: &[u8], written: &Written) -> Value {
     object.into()
 }
 
-fn found_json(key: &[u8], found: &Found) -> Value {
+pub(super) fn found_json(key: &[u8], found: &Found) -> Value {
     let versions = found.versions.iter().map(|version| {
         let mut object = Map::new();
         put_bytes(&mut object, "value", &version.value);

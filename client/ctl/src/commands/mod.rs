@@ -14,6 +14,8 @@ mod kv;
 
 mod update;
 
+mod watch;
+
 mod everyone;
 
 mod cluster;
@@ -88,11 +90,13 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
     match &cli.command {
         Commands::Put(put) => kv::put(global, put, output).await?,
         Commands::Get(get) => kv::get(global, get, output).await?,
+        Commands::Touch(touch) => kv::touch(global, touch, output).await?,
         Commands::Delete(delete) => match delete.target()? {
             Target::Key(key) => kv::delete(global, &key, delete, output).await?,
             Target::Prefix(prefix) => return keys::delete(global, &prefix, delete, output).await,
         },
         Commands::Keys(keys) => keys::list(global, keys, output).await?,
+        Commands::Watch(watch) => watch::watch(global, watch, output).await?,
         Commands::Update(update) => update::update(global, update, output).await?,
         Commands::Ring(ring) => cluster::ring(global, ring, output).await?,
         Commands::Members(_) => cluster::members(global, output).await?,

@@ -31,3 +31,5 @@ mod kubernetes;
 mod moving;
 
 mod upkeep;
+
+mod watch;

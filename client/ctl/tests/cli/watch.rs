@@ -1,0 +1,134 @@
+//! watch, and the writes that know what they replace.
+
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, BufReader, Lines},
+    process::{Child, ChildStdout, Command},
+    time::timeout,
+};
+use tonic::Code;
+
+use crate::{
+    rings::{LIMIT, ctl, ring},
+    runner::{command, has},
+    support::{Cluster, status},
+};
+
+fn start(mut command: Command, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
+    command
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    (child, lines)
+}
+
+async fn line(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> String {
+    timeout(LIMIT, lines.next_line()).await.unwrap().unwrap().unwrap()
+}
+
+/// Its exit code, and what it has said on standard error.
+async fn end(child: Child) -> (Option<i32>, String) {
+    let ended = timeout(LIMIT, child.wait_with_output()).await.unwrap().unwrap();
+    (ended.status.code(), String::from_utf8(ended.stderr).unwrap())
+}
+
+#[tokio::test]
+async fn d15_each_event_is_one_harmless_line_at_once_until_nobody_reads() {
+    let cluster = Cluster::start(1).await;
+    let (child, mut lines) = start(
+        command(&cluster.addresses()),
+        &["watch", "--prefix", "a", "-b", "flags"],
+    );
+    let watcher = cluster.watcher().await;
+    assert_eq!(watcher.request.bucket, "flags");
+    watcher.alive(1, 1).await;
+    watcher.changed(b"a\tb", 1, &[b"one\n\x1b[2J", b"\xff"]).await;
+    assert_eq!(
+        line(&mut lines).await,
+        "value\ta\\tb\tone\\n\\u{1b}[2J\tbase64:/w=="
+    );
+    watcher.ready().await;
+    assert_eq!(line(&mut lines).await, "ready");
+    watcher.changed(b"a\tb", 2, &[]).await;
+    assert_eq!(line(&mut lines).await, "absent\ta\\tb");
+    drop(lines);
+    assert_eq!(end(child).await, (Some(0), String::new()));
+}
+
+#[tokio::test]
+async fn d15_a_watch_says_when_it_hears_less_and_ends_quietly_at_ctrl_c() {
+    let cluster = Cluster::start(1).await;
+    let (mut child, mut lines) = start(command(&cluster.addresses()), &["watch", "flag", "-o", "json"]);
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    let watcher = cluster.watcher().await;
+    watcher.alive(2, 3).await;
+    watcher.changed(b"flag", 1, &[b"on"]).await;
+    let told: Value = serde_json::from_str(&line(&mut lines).await).unwrap();
+    assert_eq!(
+        [&told["event"], &told["key"], &told["versions"][0]["value"]],
+        ["value", "flag", "on"]
+    );
+    while !line(&mut notes).await.contains("2 of 3 replicas") {}
+    let pid = Pid::from_raw(child.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+    assert_eq!(end(child).await.0, Some(130));
+    assert_eq!(notes.next_line().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn d15_a_watch_that_is_refused_fails() {
+    let cluster = Cluster::start(1).await;
+    let (child, _lines) = start(command(&cluster.addresses()), &["watch", "flag"]);
+    let refusal = status(Code::PermissionDenied, "NOT_GRANTED", Vec::new());
+    cluster.watcher().await.fail(refusal).await;
+    let (code, said) = end(child).await;
+    assert!(
+        code == Some(1) && said.contains("cannot watch \"flag\"") && said.contains("NOT_GRANTED"),
+        "{said}"
+    );
+}
+
+#[tokio::test]
+async fn d12_a_script_makes_its_bucket_creates_a_key_once_and_touches_it() {
+    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
+    for _ in 0..2 {
+        run("bucket ensure sessions --conflict lww --ttl 1h").await.good();
+    }
+    let other = run("bucket ensure sessions --conflict counter").await;
+    assert!(
+        other.code == 1 && other.stderr.contains("OTHER_POLICY"),
+        "{other}"
+    );
+
+    let run = async |line: &str| run(&format!("-b sessions {line}")).await;
+    let first = run("put 7 alice --if-absent -o json").await.good().json();
+    let second = run("put 7 bob --if-absent").await;
+    assert!(second.code == 4 && has(&second.text(), "alice 5"), "{second}");
+
+    let version = async || run("get 7 -o json").await.good().json()["versions"][0].clone();
+    let before = version().await;
+    let touched = run("touch 7 --ttl 2h -o json").await.good().json();
+    let after = version().await;
+    assert_eq!(after["value"], "alice");
+    assert!(
+        after["expires_at_ms"].as_u64().unwrap() >= before["expires_at_ms"].as_u64().unwrap() + 3_600_000
+    );
+
+    let replace = |seen: &Value| {
+        format!(
+            "put 7 carol --if-unchanged --context={}",
+            seen["context"].as_str().unwrap()
+        )
+    };
+    assert_eq!(run(&replace(&first)).await.code, 4);
+    run(&replace(&touched)).await.good();
+    run("delete 7 --force").await.good();
+    assert_eq!(run("touch 7 --ttl 2h").await.code, 2);
+    run("put 7 dora --if-absent").await.good();
+}
