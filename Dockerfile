@@ -1,6 +1,9 @@
 # The images of nodes, operator and dynamoctl: one static set of files and one program each, no shell, not root.
+# The image dynamo-local is a whole ring in one container, for tests and trials:
 #
-# The first three stages take programs that were built before, from dist/: `make images` builds them, prepares a folder with
+#   docker run --rm -p 7700:7700 dynamo-local:dev
+#
+# The first four stages take programs that were built before, from dist/: `make images` builds them, prepares a folder with
 # dist/ and this file, and calls docker. That is what the tests run. The last stages build from source, for those who have
 # Docker and nothing else; the tests do not run them:
 #
@@ -56,6 +59,25 @@ COPY dist/dynamoctl /usr/local/bin/dynamoctl
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/dynamoctl"]
 
+FROM ${BASE} AS local
+ARG VERSION=dev
+ARG REVISION=unknown
+LABEL org.opencontainers.image.title="dynamo-local" \
+      org.opencontainers.image.description="A ring of Dynamo for Kubernetes in one container, for tests" \
+      org.opencontainers.image.url="https://dynamo.rs" \
+      org.opencontainers.image.licenses="Apache-2.0" \
+      org.opencontainers.image.version="${VERSION}" \
+      org.opencontainers.image.revision="${REVISION}"
+COPY dist/dynamo-local dist/dynamo-node dist/dynamoctl /usr/local/bin/
+COPY dist/lib/ /usr/lib/
+USER 65532:65532
+# Of the first node: clients, administrators; the page and metrics.
+EXPOSE 7700 7702 7703
+HEALTHCHECK --interval=2s --start-period=60s CMD ["/usr/local/bin/dynamoctl", "ring"]
+# The data are in the user's home, and last as long as the container.
+ENTRYPOINT ["/usr/local/bin/dynamo-local", "--expose"]
+CMD ["--nodes", "1"]
+
 # ---------------------------------------------------------------- from source, with Docker alone (BuildKit; not run by the tests)
 
 # The same Debian as the base, or its libc would be too new for it.
@@ -69,7 +91,7 @@ COPY . .
 ENV ROCKSDB_COMPILE=1
 RUN cargo build --profile dist --workspace --features dynamo-node/jemalloc --locked \
  && mkdir -p /dist \
- && for program in dynamo-node dynamo-operator dynamoctl; do strip -o "/dist/$program" "target/dist/$program"; done
+ && for program in dynamo-node dynamo-operator dynamoctl dynamo-local; do strip -o "/dist/$program" "target/dist/$program"; done
 
 FROM ${BASE} AS node-from-source
 COPY --from=builder /dist/dynamo-node /usr/local/bin/dynamo-node
@@ -86,3 +108,13 @@ FROM ${BASE} AS dynamoctl-from-source
 COPY --from=builder /dist/dynamoctl /usr/local/bin/dynamoctl
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/dynamoctl"]
+
+FROM ${BASE} AS local-from-source
+COPY --from=builder /dist/dynamo-local /dist/dynamo-node /dist/dynamoctl /usr/local/bin/
+USER 65532:65532
+# Of the first node: clients, administrators; the page and metrics.
+EXPOSE 7700 7702 7703
+HEALTHCHECK --interval=2s --start-period=60s CMD ["/usr/local/bin/dynamoctl", "ring"]
+# The data are in the user's home, and last as long as the container.
+ENTRYPOINT ["/usr/local/bin/dynamo-local", "--expose"]
+CMD ["--nodes", "1"]

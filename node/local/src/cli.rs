@@ -37,6 +37,11 @@ pub(crate) struct Cli {
     /// Let the nodes speak TLS, and serve only who has the credentials that the program prints
     #[arg(long)]
     tls: bool,
+    /// Listen on every address of this machine, as a container must, and not only on loopback
+    ///
+    /// Without --tls, whoever reaches the machine may then read, write and administer the ring.
+    #[arg(long)]
+    expose: bool,
     /// First port [default: the first free block from 7700]
     ///
     /// Node 1 uses four ports from here, node 2 uses four ports that begin ten higher, and so on.
@@ -132,6 +137,7 @@ impl Cli {
             write_quorum: self.write_quorum,
             durability,
             tls: self.tls,
+            expose: self.expose,
             log_level: self.log_level.clone(),
             ..Settings::new(dir, node_program)
         }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{File, OpenOptions},
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     path::PathBuf,
 };
 
@@ -75,6 +75,19 @@ pub enum PortError {
     /// Nothing is free.
     #[error("no block of {0} free ports between {BASE_FIRST} and {PORT_LAST}")]
     NoneFree(u32),
+}
+
+impl Addresses {
+    /// To listen at: `[::]` is every address to a node, of IPv4 too. Its peers are all on this machine.
+    pub(crate) fn exposed(self) -> Self {
+        let everywhere = |address: SocketAddr| (Ipv6Addr::UNSPECIFIED, address.port()).into();
+        Self {
+            client: everywhere(self.client),
+            peer: self.peer,
+            admin: everywhere(self.admin),
+            http: everywhere(self.http),
+        }
+    }
 }
 
 impl Block {

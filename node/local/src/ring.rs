@@ -329,7 +329,11 @@ impl LocalRing {
             binary: &self.settings.node_program,
             dir: &node.dir,
             place: &node.place,
-            addresses: node.addresses,
+            addresses: if self.settings.expose {
+                node.addresses.exposed()
+            } else {
+                node.addresses
+            },
             seeds: &seeds,
             options: &options,
         };

@@ -29,6 +29,8 @@ pub struct Settings {
     /// Whether the nodes speak TLS, and serve only who has
     /// [`LocalRing::credentials`](crate::LocalRing::credentials).
     pub tls: bool,
+    /// Whether clients, administrators and browsers reach the nodes at every address of the machine, and not only on loopback.
+    pub expose: bool,
     /// More flags for every node.
     pub options: Vec<String>,
     /// Where each node runs; left out, all on loopback.
@@ -69,6 +71,7 @@ impl Settings {
             durability: None,
             threads: None,
             tls: false,
+            expose: false,
             options: Vec::new(),
             places: Vec::new(),
             log_level: "info".to_owned(),

@@ -2,12 +2,12 @@
 //!
 //! A small shell waits on a pipe whose other end only we hold, and knows the nodes' process ids. The kernel closes the
 //! pipe however we end; the shell then stops what is left. (The kernel's own way, a parent-death signal, would need
-//! unsafe code between fork and exec.)
+//! unsafe code between fork and exec.) Our image has no shell and needs none: all processes end with their container.
 
 use std::{
     io::Write as _,
     os::unix::process::CommandExt as _,
-    process::{Child, ChildStdin, Command, Stdio},
+    process::{Child, Command, Stdio},
 };
 
 use crate::error::Error;
@@ -42,24 +42,25 @@ kill -KILL $pids 2>/dev/null
 /// Ends when it is dropped; by then every node must have been removed, or it is stopped.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    shell: Child,
-    /// None only while dropping.
-    pipe: Option<ChildStdin>,
+    /// With the pipe as its standard input. None where there is no shell.
+    shell: Option<Child>,
 }
 
 impl Watchdog {
     pub(crate) fn start() -> Result<Self, Error> {
-        let mut shell = Command::new("/bin/sh")
+        let shell = Command::new("/bin/sh")
             .args(["-c", SCRIPT, "dynamo-local-watchdog"])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             // Away from the terminal's Ctrl-C.
             .process_group(0)
-            .spawn()
-            .map_err(Error::process("start", "/bin/sh"))?;
-        let pipe = shell.stdin.take();
-        Ok(Self { shell, pipe })
+            .spawn();
+        let shell = match shell {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            shell => Some(shell.map_err(Error::process("start", "/bin/sh"))?),
+        };
+        Ok(Self { shell })
     }
 
     pub(crate) fn add(&mut self, pid: u32) -> Result<(), Error> {
@@ -74,7 +75,7 @@ impl Watchdog {
     }
 
     fn tell(&mut self, word: &str, pid: u32) -> std::io::Result<()> {
-        match &mut self.pipe {
+        match self.shell.as_mut().and_then(|shell| shell.stdin.as_mut()) {
             Some(pipe) => writeln!(pipe, "{word} {pid}"),
             None => Ok(()),
         }
@@ -83,8 +84,8 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.pipe = None;
-        let _ = self.shell.wait();
+        // Waiting closes the pipe first.
+        let _ = self.shell.as_mut().map(Child::wait);
     }
 }
 
@@ -104,7 +105,7 @@ mod tests {
             watchdog.add(child.id()).unwrap();
         }
         watchdog.remove(kept.id());
-        watchdog.pipe = None;
+        watchdog.shell.as_mut().unwrap().stdin = None;
         assert!(!stopped.wait().unwrap().success());
         drop(watchdog);
         assert!(kept.try_wait().unwrap().is_none());

@@ -409,3 +409,19 @@ async fn a_command_is_run_against_the_ring() {
         .unwrap();
     assert_eq!(status.code(), Some(7));
 }
+
+/// On Linux all of 127.0.0.0/8 leads to this machine, but not to who listens on 127.0.0.1 alone.
+#[tokio::test]
+async fn only_an_exposed_ring_listens_at_other_addresses_and_never_for_peers() {
+    let _alone = alone().await;
+    for expose in [false, true] {
+        let dir = folder();
+        let mut settings = settings(dir.path(), 1, 1);
+        settings.expose = expose;
+        let ring = LocalRing::start(settings).await.unwrap();
+        let at = ring.nodes()[0].addresses();
+        let listens = [at.client, at.admin, at.http, at.peer]
+            .map(|address| std::net::TcpStream::connect(("127.0.0.2", address.port())).is_ok());
+        assert_eq!(listens, [expose, expose, expose, false]);
+    }
+}
