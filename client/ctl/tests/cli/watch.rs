@@ -12,7 +12,7 @@ use tokio::{
 use tonic::Code;
 
 use crate::{
-    rings::{LIMIT, ctl, ring},
+    rings::{LIMIT, against, ctl, ring},
     runner::{command, has},
     support::{Cluster, status},
 };
@@ -91,6 +91,33 @@ async fn d15_a_watch_that_is_refused_fails() {
         code == Some(1) && said.contains("cannot watch \"flag\"") && said.contains("NOT_GRANTED"),
         "{said}"
     );
+}
+
+#[tokio::test]
+async fn d15_a_watch_of_real_nodes_goes_on_after_their_restart_and_tells_expiry() {
+    let (mut ring, _dir) = ring(3, 3, 3, 8).await;
+    ctl(&ring, &["put", "flag:a", "on", "-w", "all"]).await.good();
+    let (_child, mut lines) = start(against(&ring), &["watch", "--prefix", "flag:"]);
+    // A change may be told twice.
+    let mut told = Vec::new();
+    let mut expect = async |wanted: &str| {
+        let mut next = line(&mut lines).await;
+        while told.contains(&next) {
+            next = line(&mut lines).await;
+        }
+        assert_eq!(next, wanted);
+        told.push(next);
+    };
+    expect("value\tflag:a\ton").await;
+    expect("ready").await;
+    ctl(&ring, &["put", "other", "on"]).await.good();
+    ctl(&ring, &["put", "flag:b", "on", "--ttl", "3s"]).await.good();
+    expect("value\tflag:b\ton").await;
+    ring.kill("all").await.unwrap();
+    ring.start_again("all").await.unwrap();
+    expect("absent\tflag:b").await;
+    ctl(&ring, &["delete", "flag:a", "--force"]).await.good();
+    expect("absent\tflag:a").await;
 }
 
 #[tokio::test]
