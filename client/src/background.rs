@@ -13,7 +13,7 @@ use tonic::Code;
 use dynamo_proto::v1::GetRingRequest;
 use dynamo_tls::Credentials as Known;
 
-use crate::{call::Shared, credentials::Credentials, status::Failed};
+use crate::{call::Shared, status::Failed};
 
 /// Replies that show a newer ring cause one refresh per so much time at most.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
@@ -25,8 +25,8 @@ pub(crate) fn start(shared: &Arc<Shared>) {
     let (settings, runtime, weak) = (&shared.settings, &shared.runtime, Arc::downgrade(shared));
     let probes = probe(weak.clone(), settings.probe_interval);
     let mut tasks = vec![runtime.spawn(probes).abort_handle()];
-    if let Some(credentials) = &settings.credentials {
-        let renew = renew(weak.clone(), credentials.clone(), settings.probe_interval);
+    if settings.credentials.is_some() {
+        let renew = renew(weak.clone(), settings.probe_interval);
         tasks.push(runtime.spawn(renew).abort_handle());
     }
     if settings.ring_aware {
@@ -88,22 +88,28 @@ async fn probe(client: Weak<Shared>, every: Duration) {
     }
 }
 
-/// Takes up what the folder of the credentials holds, until the client is gone.
-async fn renew(client: Weak<Shared>, credentials: Credentials, every: Duration) {
+/// Looks for new credentials, until the client is gone.
+async fn renew(client: Weak<Shared>, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         let Some(client) = client.upgrade() else { return };
-        let Some(new) = credentials.changed() else {
-            continue;
-        };
-        if new.authorization() != credentials.now().authorization() && is_refused(&client, &new).await {
-            tracing::debug!("a node does not know yet who has signed the new token; keeping the last one");
-            continue;
-        }
-        tracing::debug!("taking up new credentials");
-        credentials.take(new);
-        client.router.nodes.connect_anew();
+        take_up_credentials(&client).await;
     }
+}
+
+/// Uses what the folder of the credentials holds now.
+pub(crate) async fn take_up_credentials(client: &Shared) {
+    let Some(credentials) = &client.settings.credentials else {
+        return;
+    };
+    let Some(new) = credentials.changed() else { return };
+    if new.authorization() != credentials.now().authorization() && is_refused(client, &new).await {
+        tracing::debug!("a node does not know yet who has signed the new token; keeping the last one");
+        return;
+    }
+    tracing::debug!("taking up new credentials");
+    credentials.take(new);
+    client.router.nodes.connect_anew();
 }
 
 /// Whether a node refuses a new token, as it may for minutes after its issuer has changed keys.

@@ -18,6 +18,7 @@ use tonic::Code;
 
 use crate::{
     attempts::{Attempts, Verdict},
+    background::take_up_credentials,
     client::Client,
     error::Error,
     nodes::Node,
@@ -162,6 +163,8 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
             if self.told.is_current() {
                 attempts = Attempts::endless();
                 older.clear();
+                // A node ends a stream when its token does, and the next token may be only a moment old.
+                take_up_credentials(&shared).await;
             }
             let is_older = failed.code == Code::Unimplemented;
             older.extend(is_older.then_some(node.id));
