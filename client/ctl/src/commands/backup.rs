@@ -14,6 +14,8 @@ mod put_back;
 
 mod restore;
 
+mod sources;
+
 mod take;
 
 use std::{fmt::Write as _, path::Path as FilePath, process::ExitCode, time::Duration};

@@ -241,7 +241,9 @@ async fn pull(node: &Arc<Node>, partition: PartitionId, member: &MemberId) -> Re
         let report = exchange::run(node, Task::Backup, partition, member, Mode::PullOnly).await;
         match report {
             Some(report) if report.complete => return Ok(()),
-            Some(report) if report.finished => return Err("it does not trust its own store"),
+            Some(report) if report.finished || report.peer_suspect => {
+                return Err("it does not trust its own store");
+            }
             _ => {}
         }
     }

@@ -14,6 +14,7 @@ use serde_json::json;
 use super::{
     cluster::Cluster,
     failed, freed, interrupted, lacking, new_id, shelf, shown,
+    sources::Sources,
     take::{Before, Taker},
     told,
 };
@@ -396,6 +397,7 @@ impl Making<'_> {
             id: &id,
             patience: self.options.give_up_after,
             output: self.output,
+            sources: Sources::default(),
         };
         let bar = self.output.progress(
             Some(left.len() as u64),

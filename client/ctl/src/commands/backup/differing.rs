@@ -49,10 +49,17 @@ pub(super) fn questions(span: &Span, sums: &[u64], known: &[Fingerprint]) -> Vec
     let (first, last) = (*span.hashes.start(), *span.hashes.end());
     // The number of sums is a power of two, as are all ranges of a ring.
     let width = ((u128::from(last - first) + 1) / sums.len().max(1) as u128) as u64;
+    // Nobody has a record from here on. Each range costs the node a seek, so empty parts do not end one.
+    let mut empty_from = None;
     for (part, sum) in (0..).zip(sums) {
         let start = first + part * width;
         let hashes = start..=start + (width - 1);
         let here = &known[within(known, &hashes)];
+        if here.is_empty() && *sum == 0 {
+            empty_from = empty_from.or(Some(start));
+            continue;
+        }
+        let after = empty_from.take().unwrap_or(start);
         if here
             .iter()
             .fold(0_u64, |sum, print| sum.wrapping_add(print.record))
@@ -67,7 +74,7 @@ pub(super) fn questions(span: &Span, sums: &[u64], known: &[Fingerprint]) -> Vec
             questions.push(Question::default());
         }
         if let Some(question) = questions.last_mut() {
-            question.add(&hashes, here);
+            question.add(&hashes, after, here);
         }
     }
     questions.retain(|question| !question.ranges.is_empty());
@@ -75,9 +82,10 @@ pub(super) fn questions(span: &Span, sums: &[u64], known: &[Fingerprint]) -> Vec
 }
 
 impl Question {
-    fn add(&mut self, hashes: &RangeInclusive<u64>, known: &[Fingerprint]) {
+    /// The last range grows if it ends right before `after`.
+    fn add(&mut self, hashes: &RangeInclusive<u64>, after: u64, known: &[Fingerprint]) {
         match self.ranges.last_mut() {
-            Some(last) if last.checked_add(1) == Some(*hashes.start()) => *last = *hashes.end(),
+            Some(last) if last.checked_add(1) == Some(after) => *last = *hashes.end(),
             _ => self.ranges.extend([hashes.start(), hashes.end()]),
         }
         self.known.keys.extend(known.iter().map(|print| print.key));
@@ -127,5 +135,9 @@ mod tests {
             [first, first + quarter - 1, first + 3 * quarter, last]
         );
         assert_eq!(asked[0].known.records, [1, 2, 4]);
+        // What is empty on both sides ends no range, and begins none.
+        assert_eq!(questions(&span, &[1, 0, 0, 2], &[])[0].ranges, [first, last]);
+        let asked = questions(&span, &[0, 1, 0, 0], &[]);
+        assert_eq!(asked[0].ranges, [first + quarter, first + 2 * quarter - 1]);
     }
 }

@@ -1,6 +1,9 @@
 //! Takes one slice from the cluster: hints of all members first, then what one primary has and the backup has not.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use dynamo_backup::{
     Error, FileEntry, FileWriter, Fingerprint, Kind, Place, Record, Slice,
@@ -16,6 +19,7 @@ use super::{
     cluster::{Cluster, Refused},
     differing::{Span, questions, spans, within},
     failed,
+    sources::Sources,
 };
 use crate::{failure::Failure, output::Output};
 
@@ -36,6 +40,7 @@ pub(super) struct Taker<'a> {
     /// How long no primary may answer.
     pub(super) patience: Duration,
     pub(super) output: Output,
+    pub(super) sources: Sources,
 }
 
 /// What an older backup has of a slice.
@@ -50,7 +55,9 @@ pub(super) struct Before {
 enum Trouble {
     Place(Error),
     /// Another primary, or the same one a little later, may do it.
-    Cluster(String),
+    Refused(String),
+    /// No primary of a partition is left to ask.
+    Nobody,
 }
 
 impl From<Error> for Trouble {
@@ -61,7 +68,7 @@ impl From<Error> for Trouble {
 
 impl From<Refused> for Trouble {
     fn from(refused: Refused) -> Self {
-        Self::Cluster(refused.why)
+        Self::Refused(refused.why)
     }
 }
 
@@ -87,34 +94,36 @@ impl Taker<'_> {
             Err(error) => return Err(failed(attempted, &error)),
         };
         let began = Instant::now();
-        let mut attempt = 0;
+        let mut refused = BTreeSet::new();
+        let mut why = "all of its primaries are gone for good".to_owned();
         loop {
-            let why = match self.attempt(number, before, &known, attempt).await {
+            match self.attempt(number, before, &known, &mut refused).await {
                 Ok(slice) => return Ok(slice),
                 Err(Trouble::Place(error)) => return Err(failed(attempted, &error)),
-                Err(Trouble::Cluster(why)) => why,
-            };
+                Err(Trouble::Refused(because)) => why = because,
+                Err(Trouble::Nobody) => {
+                    refused.clear();
+                    sleep(PAUSE).await;
+                    // If nobody can be asked, the old addresses are as good as any.
+                    let _ = self.cluster.look_again().await;
+                }
+            }
             if began.elapsed() > self.patience {
                 return Err(
                     Failure::new(attempted, format!("no node that has it gives it: {why}"))
                         .hint("`dynamoctl status` shows which members are missing"),
                 );
             }
-            attempt += 1;
-            if attempt % self.cluster.layout().factor.max(1) as usize == 0 {
-                sleep(PAUSE).await;
-                // If nobody can be asked, the old addresses are as good as any.
-                let _ = self.cluster.look_again().await;
-            }
         }
     }
 
+    /// A primary that fails is added to `refused`.
     async fn attempt(
         &self,
         number: u32,
         before: &Slice,
         known: &[Fingerprint],
-        attempt: usize,
+        refused: &mut BTreeSet<String>,
     ) -> Result<Slice, Trouble> {
         let layout = self.cluster.layout();
         let mut files = Files {
@@ -133,20 +142,15 @@ impl Taker<'_> {
             let primaries: Vec<&Holder> = primaries
                 .filter_map(|place| layout.holders.get(*place as usize))
                 .collect();
-            let Some(primary) = primaries.get(attempt % primaries.len().max(1)) else {
-                return Err(Trouble::Cluster(
-                    "all of its primaries are gone for good".to_owned(),
-                ));
-            };
+            let primary = self.sources.of(span.partition, &primaries, refused);
+            let primary = primary.ok_or(Trouble::Nobody)?;
             self.hints(&layout, &span, primary, &mut slice.lacks).await;
-            self.changes(
-                &span,
-                primary,
-                &known[within(known, &span.hashes)],
-                &mut slice,
-                &mut files,
-            )
-            .await?;
+            let known = &known[within(known, &span.hashes)];
+            let taken = self.changes(&span, primary, known, &mut slice, &mut files).await;
+            if taken.is_err() {
+                refused.insert(primary.member_id.clone());
+            }
+            taken?;
         }
         slice.files = files.finish().await?;
         Ok(slice)
@@ -208,7 +212,7 @@ impl Taker<'_> {
             let mut answers = self.cluster.call(primary, send).await?;
             loop {
                 let answer = answers.message().await.map_err(|status| Refused::of(&status))?;
-                let answer = answer.ok_or_else(|| Trouble::Cluster("it stopped early".to_owned()))?;
+                let answer = answer.ok_or_else(|| Trouble::Refused("it stopped early".to_owned()))?;
                 for StoredRecord { position, state } in answer.records {
                     let print = files.add(&Record { position, state }).await?;
                     slice.records += 1;

@@ -1,0 +1,85 @@
+//! Chooses which primary gives a partition to a backup. Each member gives at its own limited rate, so a backup takes as long
+//! as the member that gives most.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Mutex, PoisonError},
+};
+
+use dynamo_proto::admin::Holder;
+
+/// Who has been chosen so far.
+#[derive(Default)]
+pub(super) struct Sources(Mutex<Chosen>);
+
+#[derive(Default)]
+struct Chosen {
+    by_partition: HashMap<u32, String>,
+    /// Of each member.
+    partitions: HashMap<String, u32>,
+}
+
+impl Sources {
+    /// The primary with the fewest partitions, of those that have not `refused`. A partition stays with its source, because
+    /// peers let one member at a time compare it.
+    pub(super) fn of<'a>(
+        &self,
+        partition: u32,
+        primaries: &[&'a Holder],
+        refused: &BTreeSet<String>,
+    ) -> Option<&'a Holder> {
+        let mut chosen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = chosen.by_partition.remove(&partition);
+        if let Some(count) = before
+            .as_ref()
+            .and_then(|before| chosen.partitions.get_mut(before))
+        {
+            *count -= 1;
+        }
+        let willing = primaries
+            .iter()
+            .filter(|holder| !refused.contains(&holder.member_id));
+        let source = *willing.min_by_key(|holder| {
+            let count = chosen
+                .partitions
+                .get(&holder.member_id)
+                .copied()
+                .unwrap_or_default();
+            (before.as_ref() != Some(&holder.member_id), count)
+        })?;
+        chosen.by_partition.insert(partition, source.member_id.clone());
+        *chosen.partitions.entry(source.member_id.clone()).or_default() += 1;
+        Some(source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_others_share_alike_what_one_member_cannot_give() {
+        let holders = ["a", "b", "c"].map(|id| Holder {
+            member_id: id.to_owned(),
+            ..Holder::default()
+        });
+        for (away, shares) in [("nobody", [30, 30, 30]), ("a", [0, 45, 45])] {
+            let sources = Sources::default();
+            let source = |partition: u32| {
+                let primaries = [0, 1, 2].map(|rank| &holders[(partition as usize + rank) % 3]);
+                let mut refused = BTreeSet::new();
+                loop {
+                    let asked = &sources.of(partition, &primaries, &refused).unwrap().member_id;
+                    if asked != away {
+                        return asked.clone();
+                    }
+                    assert!(refused.insert(asked.clone()), "it is asked twice");
+                }
+            };
+            let given: Vec<String> = (0..90).map(source).collect();
+            let share = |id| given.iter().filter(|source| *source == id).count();
+            assert_eq!(["a", "b", "c"].map(share), shares);
+            assert_eq!((0..90).map(source).collect::<Vec<_>>(), given);
+        }
+    }
+}
