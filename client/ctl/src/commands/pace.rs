@@ -18,6 +18,8 @@ use tokio::{
 /// Between two tries; it doubles up to the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Within so much time the client reads the new token of one that has ended.
+const RENEWED: Duration = Duration::from_secs(15);
 
 /// What all batches of a load share.
 #[derive(Debug)]
@@ -30,6 +32,8 @@ pub(crate) struct Pace {
     good: AtomicU32,
     /// When something was done last.
     moved: Mutex<Instant>,
+    /// Since when the client's token is refused.
+    token_ended: Mutex<Option<Instant>>,
     patience: Duration,
     given_up: AtomicBool,
     /// The person knows that the load waits.
@@ -44,6 +48,7 @@ impl Pace {
             most,
             good: AtomicU32::new(0),
             moved: Mutex::new(Instant::now()),
+            token_ended: Mutex::default(),
             patience,
             given_up: AtomicBool::new(false),
             told: AtomicBool::new(false),
@@ -68,6 +73,7 @@ impl Pace {
             let mut moved = false;
             for (index, answer) in left.into_iter().zip(answers) {
                 match &answer {
+                    _ if self.awaits_token(answer.as_ref().err()) => again.push(index),
                     Err(error) if passes(error) => again.push(index),
                     _ => moved = true,
                 }
@@ -103,6 +109,15 @@ impl Pace {
     /// As [`has_given_up`](Self::has_given_up), and nothing has moved since either.
     pub(crate) fn is_stuck(&self) -> bool {
         self.has_given_up() && self.still_for() >= self.patience
+    }
+
+    /// Whether an answer refuses a token that has just ended. It was good when the client connected, so its file will have a new
+    /// one, or has already.
+    fn awaits_token(&self, error: Option<&Error>) -> bool {
+        let mut ended = self.token_ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let refused = error.is_some_and(|error| error.reason() == "INVALID_TOKEN");
+        *ended = refused.then(|| ended.unwrap_or_else(Instant::now));
+        ended.is_some_and(|since| since.elapsed() < RENEWED)
     }
 
     fn is_over(&self) -> bool {
@@ -154,5 +169,37 @@ pub(crate) fn passes(error: &Error) -> bool {
         Error::Unavailable { .. } | Error::DeadlineExceeded { .. } => true,
         Error::ResourceExhausted { .. } => matches!(error.reason(), "OVERLOADED" | "HINT_DECLINED"),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dynamo_client::{Detail, Outcome};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_that_has_ended_is_waited_for_once() {
+        let pace = Pace::new(1, Duration::from_mins(1));
+        let refusals = AtomicU32::new(1);
+        let ask = async |_: Vec<()>| {
+            if refusals.swap(0, Ordering::Relaxed) == 0 {
+                return vec![Ok(())];
+            }
+            let detail = Box::new(Detail {
+                code: tonic::Code::Unauthenticated,
+                reason: "INVALID_TOKEN".to_owned(),
+                message: String::new(),
+                node: String::new(),
+                attempts: 1,
+            });
+            let outcome = Outcome::NotApplied;
+            vec![Err(Error::Refused { outcome, detail })]
+        };
+        assert!(pace.persist(&[()], |_, _| {}, &ask).await[0].is_ok());
+        // No new one has come: the batches that follow fail at once.
+        *pace.token_ended.lock().unwrap() = Instant::now().checked_sub(RENEWED);
+        refusals.store(1, Ordering::Relaxed);
+        assert!(pace.persist(&[()], |_, _| {}, &ask).await[0].is_err());
     }
 }

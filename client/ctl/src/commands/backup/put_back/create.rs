@@ -1,9 +1,6 @@
 //! Creates keys as a backup has them, where the cluster has nothing. What clients write meanwhile is never overwritten.
 
-use std::{
-    cmp::Reverse,
-    time::{Duration, Instant},
-};
+use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, Typed, WriteOptions, Written};
@@ -11,10 +8,6 @@ use dynamo_core::{crdt::OPERATION_PARTS_MAX, types::KeyHash};
 
 use super::{Old, Plain, put_plain};
 use crate::{commands::pace::Pace, failure::Failure, values};
-
-/// Within so much time the client reads the new token of one that has ended.
-const RENEWED: Duration = Duration::from_secs(15);
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// What creating keys needs.
 pub(super) struct Creator<'a> {
@@ -115,21 +108,12 @@ impl Creator<'_> {
 
     /// Tries again, under the same name, as long as the cluster does not keep up, or the client has no new token yet.
     async fn persist(&self, write: impl AsyncFn() -> Result<Written, Error>) -> Result<Written, Error> {
-        let began = Instant::now();
-        loop {
-            let ask = async |_: Vec<()>| vec![write().await];
-            let mut written = self.pace.persist(&[()], self.waits, ask).await;
-            let written = written.pop().unwrap_or_else(|| {
-                let message = "the write was given up";
-                Err(Error::Configuration(message.to_owned()))
-            });
-            match written {
-                Err(error) if error.reason() == "INVALID_TOKEN" && began.elapsed() < RENEWED => {
-                    tokio::time::sleep(LOOK_AGAIN).await;
-                }
-                written => return written,
-            }
-        }
+        let ask = async |_: Vec<()>| vec![write().await];
+        let mut written = self.pace.persist(&[()], self.waits, ask).await;
+        written.pop().unwrap_or_else(|| {
+            let message = "the write was given up";
+            Err(Error::Configuration(message.to_owned()))
+        })
     }
 }
 
