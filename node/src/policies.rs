@@ -25,7 +25,8 @@ const TELL_PAUSE: Duration = Duration::from_millis(50);
 /// Least time between two rounds in which all members are asked for news, whatever versions clients name.
 const NEWS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Sets what holds for a bucket, and tells everybody. Gives the policy and those who could not be reached.
+/// Sets what holds for a bucket, and tells everybody. Gives the policy and those who could not be reached. `first`: only
+/// if it has no policy yet.
 ///
 /// # Errors
 /// As [`Membership::set_bucket`](crate::membership::Membership::set_bucket); ABORTED if another policy was set at the same
@@ -33,9 +34,13 @@ const NEWS_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) async fn set(
     node: &Arc<Node>,
     policy: BucketPolicy,
+    first: bool,
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
     let before = node.membership.buckets();
-    let set = node.membership.set_bucket(&node.records.writer, policy).await?;
+    let set = node
+        .membership
+        .set_bucket(&node.records.writer, policy, first)
+        .await?;
     node.policies_changed(&before).await;
     let unreached = tell_all(node).await;
     let holds = node.bucket(&set.name);

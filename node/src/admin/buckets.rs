@@ -29,7 +29,7 @@ pub(crate) async fn set(
             "replicas may be {factor} at most, the ring's factor"
         )));
     }
-    let (set, unreached) = policies::set(node, policy).await?;
+    let (set, unreached) = policies::set(node, policy, false).await?;
     tracing::info!(bucket = set.name, version = set.version, ?unreached, "bucket set");
     Ok(SetBucketResponse {
         bucket: Some(policy_to_proto(&set)),
@@ -55,7 +55,7 @@ pub(crate) async fn ensure(
     // This node may have missed the first policy, which its own would replace on all nodes.
     if policies::of(node, &wanted.name, 1, deadline).await.is_err() {
         in_use.quorum_of(&wanted)?;
-        match policies::set(node, wanted.clone()).await {
+        match policies::set(node, wanted.clone(), true).await {
             Err(failure) if failure.reason == Reason::BucketChanged => {}
             set => {
                 let (set, unreached) = set?;

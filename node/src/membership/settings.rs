@@ -21,7 +21,8 @@ impl Membership {
         self.state.lock().buckets.iter().cloned().collect()
     }
 
-    /// Takes an administrator's policy, once it is on the disk. The same one once more changes nothing.
+    /// Takes an administrator's policy, once it is on the disk. The same one once more changes nothing. With
+    /// `first`, neither does one for a bucket that has any: that may arrive from a peer until the last moment.
     ///
     /// # Errors
     /// INVALID_ARGUMENT if it is none; FAILED_PRECONDITION without a ring.
@@ -29,6 +30,7 @@ impl Membership {
         &self,
         writer: &Writer,
         mut policy: BucketPolicy,
+        first: bool,
     ) -> Result<BucketPolicy, Failure> {
         let mut buckets = self.state.lock().buckets.clone();
         let known = buckets.policy(&policy.name);
@@ -44,6 +46,9 @@ impl Membership {
             bytes: policy.encode(),
         };
         let put = |view: &mut View| {
+            if first && view.policy(&policy.name).is_some() {
+                return Ok(false);
+            }
             let put = view.put_policy(&policy.name, opaque.clone());
             put.map_err(|error| invalid(&error))
         };

@@ -135,10 +135,12 @@ async fn k27_programs_make_the_bucket_that_they_need() {
         let status = ensure(2, "visits", conflict, ttl_ms).await.unwrap_err();
         assert_eq!(why(&status), (Code::FailedPrecondition, "OTHER_POLICY".into()));
     }
-    // Of two that want different things at once, one is told at the latest when it asks again.
-    join_all([ensure(0, "tags", Set, 0), ensure(1, "tags", Counter, 0)]).await;
-    let again = join_all([ensure(0, "tags", Set, 0), ensure(1, "tags", Counter, 0)]).await;
-    assert_eq!(again.iter().filter(|made| made.is_ok()).count(), 1, "{again:?}");
+    // Of several that want different things at once, one succeeds.
+    for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        let wishes = [(0, Set, 0), (1, Counter, 0), (1, Set, 9000), (2, Counter, 9000)];
+        let all = join_all(wishes.map(|(at, conflict, ttl_ms)| ensure(at, name, conflict, ttl_ms))).await;
+        assert_eq!(all.iter().filter(|made| made.is_ok()).count(), 1, "{all:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
