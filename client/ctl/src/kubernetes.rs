@@ -1,11 +1,13 @@
 //! A cluster on Kubernetes, reached by nothing but the user's kubeconfig.
 //!
 //! Modules in reading order: `server` finds the API server and asks it, `forward` leads through it to the pods,
-//! `identity` finds out who the user may be for the nodes.
+//! `identity` finds out who the user may be for the nodes, `operator` whether anybody looks after them.
 
 mod forward;
 
 mod identity;
+
+mod operator;
 
 mod server;
 
@@ -31,6 +33,7 @@ pub(crate) struct Kubernetes {
     pub(crate) name: String,
     /// Of the pods that run, those that are ready first.
     hosts: Vec<String>,
+    server: Server,
     forward: Arc<Forward>,
     /// None: the nodes speak no TLS.
     identities: Option<Identities>,
@@ -85,7 +88,8 @@ impl Kubernetes {
                 .map(|pod| format!("{}.{domain}", pod.name_any()))
                 .collect(),
             forward: Arc::new(Forward::new(pods, namespace.clone(), &running)),
-            identities: trusted.map(|ca| Identities::new(server, namespace, name, ca, &object.data)),
+            identities: trusted.map(|ca| Identities::new(server.clone(), namespace, name, ca, &object.data)),
+            server,
             name: full,
             keys: OnceCell::new(),
             administration: OnceCell::new(),
@@ -103,6 +107,11 @@ impl Kubernetes {
         format!(
             "`kubectl -n {namespace} get pods -l app.kubernetes.io/instance={name}` shows how its pods are"
         )
+    }
+
+    /// What a person has to know if no operator looks after the cluster.
+    pub(crate) async fn without_operator(&self) -> Option<String> {
+        operator::missing(&self.server, self.name.split_once('/')?.0).await
     }
 
     /// Leads to every member.

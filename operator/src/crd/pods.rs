@@ -60,8 +60,8 @@ pub struct Resources {
     ).field_path(".memory"),
 )]
 pub struct ResourceAmounts {
-    /// Processors, more than 0, such as 500m (half a processor) or 2. For the default, and for when a change
-    /// takes effect, see requests and limits.
+    /// Processors, more than 0, such as 500m (half a processor) or 2. A fraction needs quotes: "0.5". For the
+    /// default, and for when a change takes effect, see requests and limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Quantity>,
     /// Bytes of memory, more than 0, such as 512Mi. For the default, and for when a change takes effect, see

@@ -50,18 +50,26 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let command = worst
         .map(|known| same_nodes(global, &known.command))
         .unwrap_or_default();
-    let json = json!({
+    let unattended = match global.kubernetes.get() {
+        Some(kubernetes) => kubernetes.without_operator().await,
+        None => None,
+    };
+    let mut json = json!({
         "ready": ready,
         "available": worst.map(is_available),
         "sentence": available_text(worst),
         "command": Some(&command).filter(|command| !command.is_empty()),
         "nodes": nodes.collect::<Vec<_>>(),
     });
+    if let Some(warning) = &unattended {
+        json["warning"] = warning.as_str().into();
+    }
     output.print(&json, |output| {
         let mut lines = vec![available_text(worst)];
         lines.extend((!command.is_empty()).then(|| format!("to go on: {command}")));
         lines.push(status_text(&answers, output));
         lines.extend(older_copies(&answers));
+        lines.extend(unattended.iter().map(|warning| format!("warning: {warning}")));
         lines.join("\n")
     })?;
     Ok(if ready {

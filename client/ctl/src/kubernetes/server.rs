@@ -1,6 +1,6 @@
 //! The API server that a kubeconfig names.
 
-use std::{env, net::IpAddr, path::PathBuf, time::Duration};
+use std::{env, fmt, net::IpAddr, path::PathBuf, time::Duration};
 
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::{
@@ -16,12 +16,20 @@ const NEEDED: &str = "to reach a cluster you need these rights in its namespace:
                       list pods, get and create pods/portforward";
 
 /// The API server, and what the kubeconfig says beside it.
+#[derive(Clone)]
 pub(super) struct Server {
     pub(super) client: Client,
     pub(super) address: String,
     /// Of the context.
     pub(super) namespace: String,
     limit: Duration,
+}
+
+/// Nothing secret.
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.address)
+    }
 }
 
 impl Server {

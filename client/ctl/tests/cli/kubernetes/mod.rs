@@ -83,6 +83,34 @@ async fn ran(kubeconfig: &Path, line: &str) -> Ran {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_status_tells_when_no_operator_looks_after_the_cluster() {
+    let (local, folder) = ring(1, 1, 1, 8).await;
+    let server = ApiServer::start(pods(&local), None).await;
+    let config = kubeconfig(folder.path(), &server);
+    let warning = async || {
+        let status = ran(&config, "--cluster demo status").await.good().text();
+        status.split_once("warning: ").unwrap_or_default().1.to_owned()
+    };
+    let (ours, nobody) = ("--node-image=dynamo-node", "no operator");
+    for (arguments, ready, told) in [
+        (&[ours][..], 1, ""),
+        (&[ours, "--watch-namespaces=cart,shop"], 1, ""),
+        (&[ours, "--watch-namespaces=cart,shops"], 1, nobody),
+        (&["--of-another-product"], 1, nobody),
+        (&[ours], 0, "the operator does not run"),
+    ] {
+        server.deploy(arguments, ready);
+        let warning = warning().await;
+        assert!(
+            warning.starts_with(told) && warning.is_empty() == told.is_empty(),
+            "{arguments:?}: {warning}"
+        );
+    }
+    server.forbid("deployments");
+    assert_eq!(warning().await, "", "it cannot know");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn all_commands_reach_a_cluster_by_its_name() {
     let (local, folder) = ring(3, 3, 3, 32).await;
     let server = ApiServer::start(pods(&local), None).await;

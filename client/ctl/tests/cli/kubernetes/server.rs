@@ -51,6 +51,7 @@ struct State {
     secured: Option<Secured>,
     forbidden: Mutex<BTreeSet<&'static str>>,
     asked: Mutex<Vec<String>>,
+    deployments: Mutex<Vec<Value>>,
     /// Counts how often all connections to pods were cut.
     cuts: watch::Sender<u32>,
     /// Bytes that went to pods.
@@ -66,6 +67,7 @@ impl ApiServer {
             secured,
             forbidden: Mutex::default(),
             asked: Mutex::default(),
+            deployments: Mutex::default(),
             cuts: watch::Sender::new(0),
             forwarded: AtomicU64::new(0),
         });
@@ -82,6 +84,15 @@ impl ApiServer {
     /// Refuses all paths from now on that have this in them.
     pub(crate) fn forbid(&self, part: &'static str) {
         self.state.forbidden.lock().unwrap().insert(part);
+    }
+
+    /// From now on the only Deployment is one with these arguments, and so many pods that are ready.
+    pub(crate) fn deploy(&self, arguments: &[&str], ready: u32) {
+        let pod = json!({"containers": [{"name": "operator", "args": arguments}]});
+        *self.state.deployments.lock().unwrap() = vec![json!({
+            "metadata": {"namespace": "dynamo-system", "name": "dynamo"},
+            "spec": {"selector": {}, "template": {"spec": pod}}, "status": {"readyReplicas": ready},
+        })];
     }
 
     /// As when the pods restart.
@@ -194,6 +205,7 @@ impl State {
         match path.split('?').next()? {
             "/apis/dynamo.rs/v1alpha1/namespaces/shop/dynamoclusters/demo" => Some(cluster()),
             "/apis/dynamo.rs/v1alpha1/dynamoclusters" => Some(list(vec![cluster()])),
+            "/apis/apps/v1/deployments" => Some(list(self.deployments.lock().unwrap().clone())),
             "/api/v1/namespaces/shop/pods" => {
                 let pods = self.pods.iter().map(|pod| {
                     json!({

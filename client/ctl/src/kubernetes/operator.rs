@@ -1,0 +1,45 @@
+//! Whether an operator looks after a namespace. Without one a `DynamoCluster` keeps its last status, and looks healthy for ever.
+
+use k8s_openapi::api::apps::v1::Deployment;
+use kube::{Api, ResourceExt as _, api::ListParams};
+
+use super::server::Server;
+
+/// What a person has to know if no operator of the Helm chart does. Nothing if the user may not list the Deployments of all
+/// namespaces.
+pub(super) async fn missing(server: &Server, namespace: &str) -> Option<String> {
+    let selected = ListParams::default().labels("app.kubernetes.io/component=operator");
+    let deployments = Api::<Deployment>::all(server.client.clone());
+    let found = server.ask("", deployments.list(&selected)).await.ok()?.items;
+    let watching: Vec<_> = found.iter().filter(|one| watches(one, namespace)).collect();
+    let runs = |one: &&Deployment| one.status.as_ref().and_then(|status| status.ready_replicas) > Some(0);
+    let why = match watching.first() {
+        _ if watching.iter().any(runs) => return None,
+        Some(one) => format!(
+            "the operator does not run (`kubectl -n {} describe deploy {}` says why)",
+            one.namespace().unwrap_or_default(),
+            one.name_any()
+        ),
+        None => format!(
+            "no operator of the Helm chart watches the namespace {namespace} (see its watchNamespaces)"
+        ),
+    };
+    Some(format!(
+        "{why}: what `kubectl get dync` shows may be old, and nobody replaces lost volumes or renews certificates"
+    ))
+}
+
+/// By the arguments that the chart gives; its name and labels can be overridden.
+fn watches(deployment: &Deployment, namespace: &str) -> bool {
+    let pod = deployment
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.template.spec.as_ref());
+    let containers = pod.into_iter().flat_map(|pod| &pod.containers);
+    let arguments: Vec<&String> = containers
+        .flat_map(|container| container.args.iter().flatten())
+        .collect();
+    let value = |flag: &str| arguments.iter().find_map(|argument| argument.strip_prefix(flag));
+    value("--node-image=").is_some()
+        && value("--watch-namespaces=").is_none_or(|watched| watched.split(',').any(|one| one == namespace))
+}
