@@ -1,13 +1,28 @@
 //! Backups in buckets that refuse, with credentials as people have them.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use axum::http::Method;
 use dynamo_client::Context;
-use dynamo_local::LocalRing;
+use dynamo_local::{
+    LocalRing,
+    certificates::{Authority, of_hosts},
+};
+use dynamo_tls::{
+    rustls::{
+        ServerConfig,
+        crypto::ring::default_provider,
+        pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    },
+    tokio_rustls::TlsAcceptor,
+};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
     rings::{against, client, ctl, put, ring},
@@ -162,6 +177,91 @@ async fn identities_go_with_the_variables_that_they_need() {
         refused.stderr.contains("--identity"),
         "nobody was asked for one: {refused}"
     );
+}
+
+/// The address at which a bucket speaks TLS, too.
+async fn with_tls(bucket: &s3::Bucket, authority: &Authority) -> String {
+    let pair = authority.sign(&of_hosts(&["127.0.0.1"]).unwrap()).unwrap();
+    let certificate = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(vec![certificate], key).unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("https://{}", listener.local_addr().unwrap());
+    let plain = bucket.endpoint.replace("http://", "");
+    tokio::spawn(async move {
+        while let Ok((line, _)) = listener.accept().await {
+            let (accepted, plain) = (acceptor.accept(line), TcpStream::connect(plain.clone()));
+            tokio::spawn(async move {
+                tokio::io::copy_bidirectional(&mut accepted.await?, &mut plain.await?).await
+            });
+        }
+    });
+    address
+}
+
+/// The request is that of `web_identity` in <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/aws/credential.rs>.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_web_identity_gets_its_role_and_its_token_is_shown_to_nobody() {
+    let role = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>role</AccessKeyId>\
+                <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>\
+                </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>";
+    let denied = "<ErrorResponse><Error><Type>Sender</Type><Code>AccessDenied</Code><Message>Not authorized to perform \
+                  sts:AssumeRoleWithWebIdentity</Message></Error></ErrorResponse>";
+    let invalid = "<ErrorResponse><Error><Type>Sender</Type><Code>InvalidIdentityToken</Code><Message>Incorrect token \
+                   audience</Message></Error></ErrorResponse>";
+    let bucket = s3::start(move |asked| {
+        let has = |parameter| asked.query.split('&').any(|one| one == parameter);
+        let signed = asked
+            .headers
+            .get("authorization")
+            .and_then(|value| value.to_str().ok());
+        match signed {
+            Some(signed) if signed.contains("Credential=role/") => None,
+            _ if !has("WebIdentityToken=of-the-pod") => Some((400, invalid)),
+            _ if has("RoleArn=backups") => Some((200, role)),
+            _ => Some((403, denied)),
+        }
+    })
+    .await;
+    let authority = Authority::new("cloud").unwrap();
+    let service = with_tls(&bucket, &authority).await;
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name: &str, text: &str| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let (ca, another_ca) = (
+        file("ca", authority.pem()),
+        file("another", Authority::new("other").unwrap().pem()),
+    );
+    let (token, wrong_token) = (file("token", "of-the-pod"), file("wrong", "of-the-pod-next-door"));
+    for (role, token, ca, told) in [
+        ("backups", token.as_str(), &ca, ""),
+        ("admins", &token, &ca, "Not authorized"),
+        ("backups", &wrong_token, &ca, "Incorrect token audience"),
+        ("backups", "/nowhere", &ca, "/nowhere"),
+        ("backups", &token, &another_ca, "SSL_CERT_FILE"),
+    ] {
+        let variables = [
+            ("AWS_ENDPOINT", bucket.endpoint.as_str()),
+            ("AWS_ENDPOINT_URL_STS", &service),
+            ("AWS_ROLE_ARN", role),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", token),
+            ("SSL_CERT_FILE", ca),
+        ];
+        let ran = alone(&variables, &["backup", "list", "s3://acme/demo"]).await;
+        assert!(
+            (ran.code == 0) == told.is_empty() && ran.stderr.contains(told),
+            "{told}: {ran}"
+        );
+        assert!(!ran.stderr.contains("of-the-pod"), "{ran}");
+    }
 }
 
 /// As buckets against ransomware do: nothing is replaced or deleted, and nothing is taken without a checksum.

@@ -21,6 +21,7 @@ pub(crate) struct Asked<'a> {
     pub(crate) request: u32,
     pub(crate) method: &'a Method,
     pub(crate) path: &'a str,
+    pub(crate) query: &'a str,
     pub(crate) headers: &'a HeaderMap,
     /// There is an object of that name.
     pub(crate) is_there: bool,
@@ -77,6 +78,7 @@ async fn answer(
         request: served.requests.fetch_add(1, Ordering::Relaxed),
         method: &method,
         path: &path,
+        query: uri.query().unwrap_or_default(),
         headers: &headers,
         is_there: objects.contains_key(&path),
     };
