@@ -181,7 +181,8 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         past,
         last.map(|last| last.incarnation),
         incarnation,
-        confirmed,
+        // At home its starts would show that it is old, however young it is. Here only the life before can.
+        confirmed || life == Life::Moved,
         recovered,
     );
     let started = Started {

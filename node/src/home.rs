@@ -14,8 +14,10 @@ use futures::future::join_all;
 use crate::{
     clock,
     failure::{Failure, Reason, not_ready},
+    lives::copies,
     membership::Away,
     node::Node,
+    policies,
 };
 
 /// Until a node that may have moved asks again.
@@ -147,6 +149,8 @@ pub(crate) async fn begin_cluster(
             return Err(Failure::new(Reason::AlreadyAssigned, message));
         }
         membership.add_seeds(&node.records.writer, seeds).await?;
+        // Whoever has given the word reads the status next.
+        copies::heard(node).await;
         return Ok((known, false));
     }
     let speaks = membership.cluster_id().is_some();
@@ -159,6 +163,7 @@ pub(crate) async fn begin_cluster(
             .end("the node begins anew, as a member of another cluster");
     } else {
         node.arrived();
+        node.trust.copies.begin(policies::others(node));
     }
     Ok((cluster, true))
 }

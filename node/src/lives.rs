@@ -20,6 +20,8 @@ use crate::{
     node::Node,
 };
 
+pub(crate) mod copies;
+
 pub(crate) mod kept;
 
 /// A peer has answered, and has told all that it remembers of this member. If its word counts, the store is compared from now on. A
@@ -68,9 +70,31 @@ pub(crate) fn copy(node: &Node) -> Copy {
     }
 }
 
+/// Of which moment this node's data are for a copy that compares its own with them; 0: not known, or of the present.
+pub(crate) fn as_of_ms(node: &Node) -> u64 {
+    match node.trust.recovery(|recovery| recovery.older()) {
+        Some(older) => older.map_or(0, |older| older.as_of_ms),
+        None if node.trust.has_removed() => 0,
+        None => node.trust.as_of_ms(),
+    }
+}
+
+/// This node is about to agree that deleted keys are removed for good. Its disk has to show that to an older copy that still
+/// holds them. False if it cannot.
+pub(crate) async fn removes(node: &Node) -> bool {
+    node.trust.removes();
+    let kept = node
+        .records
+        .writer
+        .meta(kept::as_of(clock::wall_ms()), true)
+        .await;
+    kept.inspect_err(|error| tracing::warn!(%error, "cannot keep of which moment the data are"))
+        .is_ok()
+}
+
 /// Peers remember a life of this member that its disk does not, or more of it. A node whose volume was emptied goes on as
 /// another incarnation, and gets back what it lost. Otherwise the volume was put back in time: its store is suspect, and gives
-/// way if the others are whole.
+/// way or is merged.
 pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
     match node.trust.exposed(node.membership.incarnation(), remembered) {
         Exposed::Emptied => {
@@ -132,7 +156,11 @@ pub(crate) async fn decide(node: &Arc<Node>) {
     });
     let standings: BTreeMap<_, _> = join_all(standings).await.into_iter().collect();
     let asked = node.trust.asked_by_older().load(Relaxed);
-    match node.trust.recovery(|recovery| recovery.fate(&standings, asked)) {
+    let grace_ms = node.config.background.reap_grace_ms;
+    match node
+        .trust
+        .recovery(|recovery| recovery.fate(&standings, asked, grace_ms))
+    {
         Some(Fate::SetAside) => {
             hints::give_up_old(node).await;
             node.set_data_aside("peers remember more of this member than its disk does, and have all data");
@@ -146,7 +174,7 @@ pub(crate) async fn decide(node: &Arc<Node>) {
             recovery::keep(node).await;
             tracing::warn!(
                 as_of = kept::moment(older.flatten().map_or(0, |older| older.as_of_ms)),
-                "other members' volumes were put back to older states as well: all copies are merged. Writes that were acknowledged \
+                "the older copy is merged with the others. If their volumes were put back as well, writes that were acknowledged \
                  after that moment may be missing"
             );
         }
@@ -173,11 +201,15 @@ async fn standing(node: &Node, member: &MemberId) -> Standing {
     let Ok(answer) = node.peers.tree_hashes(&to, root).await else {
         return Standing::Silent;
     };
+    let whole = |compared| Standing::Whole {
+        compared,
+        as_of_ms: answer.as_of_ms,
+    };
     match answer.copy() {
         // An older release: it would have set its store aside at once.
         Copy::Unspecified if answer.suspect => Standing::Emptied,
-        Copy::Unspecified | Copy::Whole => Standing::Whole { compared: true },
-        Copy::Uncompared => Standing::Whole { compared: false },
+        Copy::Unspecified | Copy::Whole => whole(true),
+        Copy::Uncompared => whole(false),
         Copy::Older => Standing::Older,
         Copy::Emptied => Standing::Emptied,
     }

@@ -32,7 +32,7 @@ use bytes::Bytes;
 
 mod older;
 
-pub use older::{Fate, Older, Standing, has_returned};
+pub use older::{Fate, Older, Standing, has_returned, lie_apart};
 
 use crate::entropy::{ExchangeReport, Mode};
 use crate::ring::{PARTITIONS_MAX, Placement};

@@ -70,6 +70,10 @@ pub struct Disk {
     corrupt: BTreeSet<Place>,
     /// Batches written since the disk was new.
     pub sequence: u64,
+    /// The disk has synced all that had arrived by then, in true milliseconds; 0: never said.
+    pub as_of_ms: u64,
+    /// When its node last agreed that deleted keys are removed.
+    pub removed_ms: u64,
     /// Every read fails.
     pub read_errors: bool,
     /// The next sync fails.

@@ -12,6 +12,7 @@ use dynamo_proto::admin::{
 use super::{set_aside, upkeep};
 use crate::{
     clock,
+    lives::copies,
     node::{InUse, Node},
     see,
 };
@@ -72,7 +73,12 @@ pub(crate) fn of(node: &Node) -> StatusResponse {
         hints: hints.iter().map(|owner| owner.hints).sum(),
         partitions_suspect: node.trust.partitions_suspect(),
         confirming: node.trust.waits() || !node.trust.may_coordinate(),
-        warning: node.trust.names.warning().unwrap_or_default(),
+        warning: node
+            .trust
+            .names
+            .warning()
+            .or_else(|| copies::warning(node))
+            .unwrap_or_default(),
         get_p99_us,
         put_p99_us,
         disk_free_bytes: disk.map(|disk| disk.free_bytes),

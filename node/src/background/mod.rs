@@ -21,6 +21,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     clock,
+    lives::copies,
     node::Node,
     storage::{ScanLimit, writer::has_room},
 };
@@ -83,6 +84,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     spawn(Box::pin(reap_loop(Arc::clone(node))));
     spawn(Box::pin(refetch::serve(Arc::clone(node))));
     spawn(Box::pin(checks::serve(Arc::clone(node))));
+    spawn(Box::pin(copies::compare(Arc::clone(node))));
 }
 
 /// Until a task that had nothing to do looks again.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use dynamo_core::{
-    entropy::ExchangeReport,
+    entropy::{ExchangeReport, Mode},
     recovery::Recovery,
     types::{MemberId, PartitionId},
 };
@@ -49,6 +49,10 @@ pub(crate) async fn step(node: &Arc<Node>) -> bool {
         not_ready: true,
         ..ExchangeReport::default()
     });
+    // Reads count on every copy that calls itself whole: it gets at once what only this one has.
+    if mode == Mode::PullFromAny && report.complete && report.keys_compared > 0 {
+        exchange::run(node, Task::Recovery, partition, &source, Mode::Both).await;
+    }
     // What was equal may have come by a write that is not synced yet.
     let synced = !report.merged || node.records.sync().await;
     let report = if synced { report } else { ExchangeReport::default() };

@@ -1,7 +1,8 @@
 //! What is kept on the disk of comparisons with peers, and of the moment of the data.
 //!
 //! ```text
-//!   as-of   milliseconds since 1970, a varint: the store is no older. Written with the gossip view
+//!   as-of   milliseconds since 1970, a varint: the store is no older. Written with the gossip view, and before
+//!           the node agrees that deleted keys are removed
 //! ```
 
 use bytes::Bytes;

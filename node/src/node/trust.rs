@@ -13,7 +13,7 @@ use dynamo_core::{
 use parking_lot::Mutex;
 
 use super::names::Names;
-use crate::clock;
+use crate::{clock, lives::copies::Copies};
 
 /// Deleted keys that came back are counted up to here.
 const RETURNED_KEYS_MAX: usize = 100_000;
@@ -34,12 +34,16 @@ pub(crate) struct Trust {
     asked_by_older: AtomicBool,
     /// Of which moment the data were at the start, in milliseconds since 1970; 0: not known.
     as_of_ms: AtomicU64,
+    /// It has agreed since then that deleted keys are removed for good.
+    removed: AtomicBool,
     /// Deleted keys that may have come back with this store, by their hashes.
     returned_keys: Mutex<BTreeSet<KeyHash>>,
     /// While the store may have lost writes.
     recovery: Mutex<Option<Recovery>>,
     /// What it knows of others that go by its name.
     pub(crate) names: Names,
+    /// What it knows of the copies with which it has begun a cluster.
+    pub(crate) copies: Copies,
 }
 
 impl Trust {
@@ -54,9 +58,11 @@ impl Trust {
             old: AtomicBool::new(recovery.as_ref().is_some_and(Recovery::is_undecided)),
             asked_by_older: AtomicBool::new(false),
             as_of_ms: AtomicU64::new(0),
+            removed: AtomicBool::new(false),
             returned_keys: Mutex::default(),
             recovery: Mutex::new(recovery),
             names: Names::default(),
+            copies: Copies::default(),
         }
     }
 
@@ -162,6 +168,16 @@ impl Trust {
     /// What the disk says of that, before this process writes to it.
     pub(crate) fn data_are_of(&self, as_of_ms: u64) {
         self.as_of_ms.store(as_of_ms, Relaxed);
+    }
+
+    /// The node agrees that deleted keys are removed for good.
+    pub(crate) fn removes(&self) {
+        self.removed.store(true, Relaxed);
+    }
+
+    /// Whether it has since its start.
+    pub(crate) fn has_removed(&self) -> bool {
+        self.removed.load(Relaxed)
     }
 
     /// Deleted keys that may have come back with this store.

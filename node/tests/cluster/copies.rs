@@ -7,7 +7,10 @@ use tempfile::TempDir;
 use tokio::sync::Mutex;
 use tonic::Code;
 
-use crate::harness::{Cluster, Shape, put, until, why};
+use crate::{
+    harness::{Cluster, Shape, put, quick, until, why},
+    rebuilds::copied_before_a_removal,
+};
 
 /// A cluster with a value, and copies of its volumes, taken while it was down.
 async fn copied() -> (Cluster, Vec<TempDir>) {
@@ -60,7 +63,14 @@ async fn unharmed(cluster: &Cluster) {
 async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_own() {
     let (mut cluster, volumes) = copied().await;
     cluster.accepted(0, put("after", "original", &Bytes::new())).await;
-    let mut copies = Cluster::on(Shape::quick(3, 3), volumes).await;
+    let shape = Shape {
+        configure: |config| {
+            quick(config);
+            config.background.reap_grace_ms = 600_000;
+        },
+        ..Shape::new(3, 3)
+    };
+    let mut copies = Cluster::on(shape, volumes).await;
     know_it(&copies, &[0, 1, 2]).await;
     unharmed(&cluster).await;
     // The original may be restarted, or be away; the copies, too.
@@ -92,6 +102,7 @@ async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_
     copies.all_valid().await;
     let again = copies.admin(2).new_cluster(word).await.unwrap().into_inner();
     assert_eq!((again.cluster_id, again.created), (new.cluster_id, false));
+    assert_eq!(copies.status(2).await.warning, "", "they lie within the grace");
     assert_eq!(copies.read(1, "before").await.unwrap(), ["copied"]);
     assert_eq!(copies.read(1, "after").await, None);
     copies.accepted(2, put("after", "copy", &Bytes::new())).await;
@@ -99,6 +110,30 @@ async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_
     copies.all_valid().await;
     assert_eq!(copies.read(0, "after").await.unwrap(), ["copy"]);
     unharmed(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_of_copies_that_lie_far_apart_warns_and_counts_the_deleted_keys_that_come_back() {
+    let (mut cluster, oldest) = copied_before_a_removal().await;
+    let mut volumes = stopped(&mut cluster).await;
+    volumes[0] = oldest;
+    for index in 0..3 {
+        cluster.start_node(index).await;
+    }
+    let copies = Cluster::on(cluster.shape.clone(), volumes).await;
+    know_it(&copies, &[0, 1, 2]).await;
+    let word = NewClusterRequest::default();
+    copies.admin(1).new_cluster(word).await.unwrap();
+    until("all warn, and the key is counted", || async {
+        let (mut warn, mut returned) = (true, 0);
+        for index in 0..3 {
+            let status = copies.status(index).await;
+            warn &= status.warning.contains("keys that were deleted between 20");
+            returned = returned.max(status.data.unwrap().returned_keys);
+        }
+        warn && returned == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dynamo_history::assert_read;
 use dynamo_proto::{
     admin::{AcceptLossRequest, AcceptLossResponse, DataStatus, ExchangesRequest},
-    peer::{GossipDigest, GossipRequest, MemberEntry},
+    peer::{GossipDigest, GossipRequest, GossipResponse, MemberEntry},
     v1,
 };
 use tempfile::TempDir;
@@ -146,16 +146,20 @@ async fn an_accepted_loss_names_who_was_not_told_and_does_not_wait_for_it() {
     assert_read!(cluster.local_values(2, "key").await, ["value"]);
 }
 
-/// What a member remembers of a node.
-async fn known(cluster: &Cluster, at: usize, of: usize) -> MemberEntry {
+/// What a member tells one that knows nothing.
+async fn gossip(cluster: &Cluster, at: usize) -> GossipResponse {
     let (mut peer, header) = cluster.peer(at, 0);
     let knows_nothing = GossipRequest {
         header: Some(header),
         digest: Some(GossipDigest::default()),
         ..GossipRequest::default()
     };
-    let answer = peer.gossip(knows_nothing).await.unwrap().into_inner();
-    let mut known = answer.delta.unwrap().members.into_iter();
+    peer.gossip(knows_nothing).await.unwrap().into_inner()
+}
+
+/// What a member remembers of a node.
+async fn known(cluster: &Cluster, at: usize, of: usize) -> MemberEntry {
+    let mut known = gossip(cluster, at).await.delta.unwrap().members.into_iter();
     known
         .find(|entry| entry.member_id == Cluster::id(of))
         .unwrap_or_default()
@@ -281,11 +285,72 @@ async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand
     }
 }
 
-/// A key was deleted, and removed for good, after the first volume was copied: merged with the others, that one brings it back. This is
-/// told.
+/// Only the oldest copy is found to be old: the other two are too close to each other for that. It alone has a write.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
-    // The newest copy takes nothing from the others before they have compared theirs with it.
+async fn an_older_copy_is_merged_where_no_deleted_key_can_come_back_with_it() {
+    let shape = Shape {
+        configure: |config| {
+            apart(config);
+            config.background.reap_grace_ms = 600_000;
+        },
+        ..Shape::new(3, 3)
+    };
+    let run = async |clean: bool, oldest_at: usize| {
+        let mut cluster = Cluster::start(shape.clone()).await;
+        until("a copy of it could be found old", || async {
+            clean || !gossip(&cluster, 0).await.fresh
+        })
+        .await;
+        for index in [1, 2] {
+            cluster.stop_node(index).await;
+        }
+        cluster.accepted(0, with_w("on 0", "value", 1)).await;
+        let running = cluster.snapshot(0);
+        for index in [1, 2] {
+            cluster.start_node(index).await;
+        }
+        let stopped = copied(&mut cluster, 0).await;
+        for index in 0..3 {
+            cluster.stop_node(index).await;
+        }
+        let mut volumes = vec![cluster.snapshot(1), cluster.snapshot(2)];
+        volumes.insert(oldest_at, if clean { stopped } else { running });
+        let restored = serve_again(Cluster::on(shape.clone(), volumes).await, &[]).await;
+        // It may have served for a moment before it heard of its later starts.
+        until("every copy has the write", || async {
+            let mut everywhere = true;
+            for index in 0..3 {
+                everywhere &= restored.present(index, "on 0").await;
+            }
+            everywhere
+        })
+        .await;
+        assert_read!(restored.read(1, "on 0").await.unwrap(), ["value"]);
+        assert_eq!(data(&restored.status(oldest_at).await).returned_keys, 0);
+    };
+    tokio::join!(run(true, 0), run(false, 2));
+}
+
+/// Deletes a key, and waits until nothing shows that it was there.
+pub(crate) async fn remove_for_good(cluster: &Cluster, key: &str) {
+    let request = v1::DeleteRequest {
+        key: key.to_owned().into(),
+        force: true,
+        ..v1::DeleteRequest::default()
+    };
+    cluster.kv(1).delete(request).await.unwrap();
+    until("the tombstone is gone everywhere", || async {
+        let mut present = false;
+        for index in 0..3 {
+            present |= cluster.present(index, key).await;
+        }
+        !present
+    })
+    .await;
+}
+
+/// A cluster that has removed the key `deleted` for good, and a copy of the first volume that still has it.
+pub(crate) async fn copied_before_a_removal() -> (Cluster, TempDir) {
     let mut cluster = Cluster::start(Shape {
         configure: apart,
         ..Shape::new(3, 3)
@@ -294,21 +359,33 @@ async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
     for key in ["deleted", "kept"] {
         cluster.accepted(0, with_w(key, "value", 3)).await;
     }
-    let mut copies = vec![copied(&mut cluster, 0).await];
-    let request = v1::DeleteRequest {
-        key: "deleted".into(),
-        force: true,
-        ..v1::DeleteRequest::default()
-    };
-    cluster.kv(1).delete(request).await.unwrap();
-    until("the tombstone is gone everywhere", || async {
-        let mut present = false;
-        for index in 0..3 {
-            present |= cluster.present(index, "deleted").await;
-        }
-        !present
-    })
-    .await;
+    let copy = copied(&mut cluster, 0).await;
+    remove_for_good(&cluster, "deleted").await;
+    (cluster, copy)
+}
+
+/// The others know it from their disks alone.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_volume_that_is_put_back_while_all_are_stopped_brings_no_deleted_key_back() {
+    let (mut cluster, copy) = copied_before_a_removal().await;
+    for index in 0..3 {
+        cluster.stop_node(index).await;
+    }
+    cluster.put_back(0, copy);
+    for index in [1, 2, 0] {
+        cluster.start_node(index).await;
+    }
+    cluster.ended(0).await;
+    cluster.start_node(0).await;
+    let cluster = serve_again(cluster, &["kept"]).await;
+    assert_read!(cluster.read(0, "deleted").await, None);
+}
+
+/// Merged with the others, the first copy brings a deleted key back. This is told.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
+    let (mut cluster, copy) = copied_before_a_removal().await;
+    let mut copies = vec![copy];
     for index in [1, 2] {
         copies.push(copied(&mut cluster, index).await);
     }
@@ -320,7 +397,9 @@ async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
         cluster.start_node(index).await;
     }
     let cluster = serve_again(cluster, &["kept"]).await;
-    assert_eq!(data(&cluster.status(0).await).returned_keys, 1);
+    // By whichever of the older two has met the newest one first.
+    let (first, second) = (cluster.status(0).await, cluster.status(1).await);
+    assert_eq!(data(&first).returned_keys.max(data(&second).returned_keys), 1);
     assert_eq!(data(&cluster.status(2).await).returned_keys, 0);
     assert_read!(cluster.read(1, "kept").await, Some(vec!["value".to_owned()]));
 }

@@ -298,6 +298,9 @@ async fn a_write_that_only_an_old_copy_of_a_volume_took_is_not_set_aside_with_it
         })
         .await;
     }
+    // Otherwise the copy would be merged.
+    cluster.accepted(0, put("deleted", "value", &Bytes::new())).await;
+    crate::rebuilds::remove_for_good(&cluster, "deleted").await;
     for index in [2, 0, 1] {
         cluster.stop_node(index).await;
     }

@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use dynamo_proto::admin::{MovedRequest, NewClusterRequest, NewClusterResponse, admin_client::AdminClient};
+use dynamo_proto::admin::{
+    MovedRequest, NewClusterRequest, NewClusterResponse, StatusRequest, admin_client::AdminClient,
+};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -44,15 +46,17 @@ pub(crate) async fn new_cluster(
             said,
         });
     }
-    // The first ones have not heard of the last ones.
-    for answer in answers
-        .iter()
-        .filter(|answer| answer.said.is_ok())
-        .take(addresses.len() - 1)
-    {
-        say(global, &answer.address, &request).await?;
+    // The first ones have not heard of the last ones. A node answers a second word when it has heard from the other copies.
+    let mut warning = None;
+    for answer in answers.iter().filter(|answer| answer.said.is_ok()) {
+        match say(global, &answer.address, &request).await {
+            Ok(_) if warning.is_none() => warning = warning_of(global, &answer.address).await,
+            // The last one knows all seeds. It may have ended its process to begin anew.
+            Err(failure) if Some(&answer.address) != addresses.last() => return Err(failure),
+            _ => {}
+        }
     }
-    let json = everyone::nodes_json(&answers, |said: &NewClusterResponse| {
+    let mut json = everyone::nodes_json(&answers, |said: &NewClusterResponse| {
         Map::from_iter([
             (
                 "cluster_id".to_owned(),
@@ -61,6 +65,10 @@ pub(crate) async fn new_cluster(
             ("created".to_owned(), said.created.into()),
         ])
     });
+    if let Some(warning) = warning {
+        output.note(&format!("warning: {warning}"));
+        json["warning"] = warning.into();
+    }
     output.print(&json, |_| {
         let told = answers.iter().filter_map(|answer| {
             let said = answer.said.as_ref().ok()?;
@@ -91,6 +99,14 @@ async fn say(
             send,
         )
         .await
+}
+
+/// What the node has found out about the copies, if deleted keys can come back with them.
+async fn warning_of(global: &Global, address: &str) -> Option<String> {
+    let admin = Admin::at(address, global).await.ok()?;
+    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
+    let status = admin.call("cannot read the status", StatusRequest {}, send).await;
+    Some(status.ok()?.warning).filter(|warning| !warning.is_empty())
 }
 
 pub(crate) async fn moved(global: &Global, output: Output) -> Result<(), Failure> {

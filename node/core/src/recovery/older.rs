@@ -1,5 +1,6 @@
-//! What becomes of a store that was put back to an older state. What it holds may have been removed everywhere since, so it
-//! gives way to the other copies; but only where these can give everything back. Else it is one of the best that are left.
+//! What becomes of a store that was put back to an older state. It may hold acknowledged writes that no other copy has, and
+//! keys that were removed everywhere since. It gives way only if the second is possible and the other copies can give
+//! everything back. Else it is merged with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,8 @@ pub enum Standing {
     Whole {
         /// All others have compared it since its start, so that it will not turn out to be an older one itself.
         compared: bool,
+        /// It has helped to remove no key for good after this moment, in milliseconds since 1970; 0: not known.
+        as_of_ms: u64,
     },
     /// It is an older one, too.
     Older,
@@ -39,10 +42,16 @@ pub enum Standing {
 pub enum Fate {
     /// All others are whole and can give everything back, or this node has no part in the ring: it begins anew with an empty store.
     SetAside,
-    /// Others are older copies as well: together they are all that there is.
+    /// Others are older copies as well, so together they are all that there is; or no deleted key can come back with this one.
     Merge,
     /// It is not known yet who of them has what.
     Open,
+}
+
+/// Whether a key that the older of two copies holds can have been deleted, and removed for good, by the moment of the newer one.
+/// Moments are in milliseconds since 1970; 0: not known.
+pub fn lie_apart(older_ms: u64, newer_ms: u64, grace_ms: u64) -> bool {
+    older_ms == 0 || newer_ms == 0 || older_ms.saturating_add(grace_ms) < newer_ms
 }
 
 /// Whether a record that an older copy has, and a newer one of that moment has not, was most likely deleted in between: deleted keys
@@ -84,7 +93,10 @@ impl Recovery {
 
     /// Decides on an older store, by what all [others](Self::others) say. `asked`: since its start another older one has asked this
     /// member the same. That one may be whole by now, having merged what is here.
-    pub fn fate(&self, standings: &BTreeMap<MemberId, Standing>, asked: bool) -> Fate {
+    ///
+    /// A copy that calls itself whole may have been put back too, by less than its peers can tell. So this one does not give way
+    /// without need.
+    pub fn fate(&self, standings: &BTreeMap<MemberId, Standing>, asked: bool, grace_ms: u64) -> Fate {
         if !self.placed {
             return Fate::Open;
         }
@@ -94,17 +106,26 @@ impl Recovery {
         let others = self.others();
         let of = |member| standings.get(member).copied().unwrap_or(Standing::Silent);
         let any = |standing| others.iter().any(|member| of(member) == standing);
-        let compared = Standing::Whole { compared: true };
+        let mine_ms = self.older.map_or(0, |older| older.as_of_ms);
+        let apart = others.iter().map(|member| match of(member) {
+            Standing::Whole {
+                compared: true,
+                as_of_ms,
+            } => Some(lie_apart(mine_ms, as_of_ms, grace_ms)),
+            _ => None,
+        });
         if asked {
             Fate::Merge
         } else if any(Standing::Silent) {
             Fate::Open
-        } else if others.is_empty() || any(Standing::Older) {
+        } else if any(Standing::Older) {
             Fate::Merge
-        } else if others.iter().all(|member| of(member) == compared) {
-            Fate::SetAside
         } else {
-            Fate::Open
+            match apart.collect::<Option<Vec<bool>>>() {
+                Some(apart) if apart.contains(&true) => Fate::SetAside,
+                Some(_) => Fate::Merge,
+                None => Fate::Open,
+            }
         }
     }
 

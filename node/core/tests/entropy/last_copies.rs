@@ -8,6 +8,8 @@ use dynamo_core::types::{MemberId, PartitionId};
 
 use super::support::{PARTITION, Replica, exchange, keys, member};
 
+const GRACE_MS: u64 = 600_000;
+
 const EARLIEST_MS: u64 = 1000;
 
 fn others_of(me: usize) -> BTreeSet<MemberId> {
@@ -201,13 +203,16 @@ fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
                 "it may have to give way"
             );
             let standing = |other: &MemberId| match other.as_str() {
-                "m2" => Standing::Whole { compared: false },
+                "m2" => Standing::Whole {
+                    compared: false,
+                    as_of_ms: 0,
+                },
                 _ => Standing::Older,
             };
             let standings = others_of(me)
                 .into_iter()
                 .map(|other| (other.clone(), standing(&other)));
-            assert_eq!(recovery.fate(&standings.collect(), false), Fate::Merge);
+            assert_eq!(recovery.fate(&standings.collect(), false, GRACE_MS), Fate::Merge);
             assert!(recovery.merges() && !recovery.merges());
             let again = Recovery::decode(recovery.encode(), 0, EARLIEST_MS).unwrap();
             assert_eq!(again.older(), recovery.older());
@@ -263,11 +268,18 @@ fn an_older_copy_beside_an_emptied_one_waits_for_a_person() {
 }
 
 #[test]
-fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain() {
+fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_have_removed_keys() {
     let recovery = placed(0, Recovery::of_older(5, false, 0, EARLIEST_MS));
-    let whole = |compared| Standing::Whole { compared };
+    let of = |as_of_ms, compared| Standing::Whole { compared, as_of_ms };
+    let whole = |compared| of(0, compared);
+    let near = of(5 + GRACE_MS, true);
     for (one, other, fate) in [
         (whole(true), whole(true), Fate::SetAside),
+        (near, whole(true), Fate::SetAside),
+        (near, of(6 + GRACE_MS, true), Fate::SetAside),
+        (near, near, Fate::Merge),
+        (near, of(1, true), Fate::Merge),
+        (near, of(5, false), Fate::Open),
         (whole(true), whole(false), Fate::Open),
         (whole(true), Standing::Emptied, Fate::Open),
         (whole(true), Standing::Silent, Fate::Open),
@@ -277,17 +289,37 @@ fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain() {
     ] {
         for (one, other) in [(one, other), (other, one)] {
             let standings = BTreeMap::from([(member("m1"), one), (member("m2"), other)]);
-            assert_eq!(recovery.fate(&standings, false), fate, "{one:?}, {other:?}");
-            assert_eq!(recovery.fate(&standings, true), Fate::Merge, "{one:?}, {other:?}");
+            assert_eq!(
+                recovery.fate(&standings, false, GRACE_MS),
+                fate,
+                "{one:?}, {other:?}"
+            );
+            assert_eq!(
+                recovery.fate(&standings, true, GRACE_MS),
+                Fate::Merge,
+                "{one:?}, {other:?}"
+            );
         }
     }
     let none = BTreeMap::new();
     let mut alone = Recovery::of_older(5, false, 0, EARLIEST_MS);
-    assert_eq!(alone.fate(&none, false), Fate::Open, "its ring is not known yet");
+    assert_eq!(
+        alone.fate(&none, false, GRACE_MS),
+        Fate::Open,
+        "its ring is not known yet"
+    );
     alone.set_partitions(BTreeMap::from([(PartitionId(0), BTreeSet::new())]), 1);
-    assert_eq!(alone.fate(&none, false), Fate::Merge, "nobody else has anything");
+    assert_eq!(
+        alone.fate(&none, false, GRACE_MS),
+        Fate::Merge,
+        "nobody else has anything"
+    );
     assert!(!alone.is_whole() && alone.merges() && alone.is_whole());
     alone = Recovery::of_older(5, false, 0, EARLIEST_MS);
     alone.set_partitions(BTreeMap::new(), 1);
-    assert_eq!(alone.fate(&none, false), Fate::SetAside, "no ring lists it");
+    assert_eq!(
+        alone.fate(&none, false, GRACE_MS),
+        Fate::SetAside,
+        "no ring lists it"
+    );
 }

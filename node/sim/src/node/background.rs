@@ -37,6 +37,9 @@ impl Live<'_> {
         if !self.unconfirmed() {
             let now_ms = self.sh.now_us / 1000;
             self.p.announcer.announce(&mut self.p.view, synced, now_ms);
+            if synced == self.disk.sequence && self.p.writers[0].idle() {
+                self.disk.as_of_ms = now_ms;
+            }
         }
         let random = self.sh.rng.bits();
         let target = self.p.gossip.next_target(&self.p.view, &self.p.detector, random);
@@ -221,7 +224,7 @@ impl Live<'_> {
         if known.is_none() || (is_old && known == Some(false)) {
             let (now_ms, after_ms) = (self.now_ms(), self.sh.knobs.recovery_after_ms());
             let mut recovery = if is_old {
-                Recovery::of_older(0, known.is_some(), now_ms, after_ms)
+                Recovery::of_older(self.p.as_of_ms, known.is_some(), now_ms, after_ms)
             } else {
                 Recovery::begin(now_ms, after_ms)
             };

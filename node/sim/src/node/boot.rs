@@ -156,6 +156,8 @@ impl Node {
             trust,
             standings: BTreeMap::new(),
             asked_by_older: false,
+            as_of_ms: self.disk.as_of_ms,
+            removed: false,
             ask_standings_ms: 0,
             whole_again: false,
             doubled: false,

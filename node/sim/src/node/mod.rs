@@ -160,6 +160,10 @@ pub struct Process {
     pub standings: BTreeMap<MemberId, Standing>,
     /// An older one has asked what this one is worth.
     pub asked_by_older: bool,
+    /// Of which moment the disk was at the start; 0: not known.
+    pub as_of_ms: u64,
+    /// It has agreed since then that deleted keys are removed.
+    pub removed: bool,
     /// When they are asked again.
     pub ask_standings_ms: u64,
     /// What a disk fault took is back.

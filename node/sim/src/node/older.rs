@@ -29,6 +29,11 @@ impl Live<'_> {
             Some(_) => Standing::Emptied,
             None => Standing::Whole {
                 compared: !self.unconfirmed() && self.not_heard_from().is_none(),
+                as_of_ms: if self.p.removed || self.p.as_of_ms == 0 {
+                    0
+                } else {
+                    self.p.as_of_ms.max(self.disk.removed_ms)
+                },
             },
         }
     }
@@ -67,7 +72,7 @@ impl Live<'_> {
         let Some(recovery) = &mut self.p.recovery else {
             return;
         };
-        match recovery.fate(&standings, self.p.asked_by_older) {
+        match recovery.fate(&standings, self.p.asked_by_older, self.sh.knobs.grace_ms) {
             Fate::SetAside => self.p.exit = Some(Exit::SetAside),
             Fate::Merge => {
                 recovery.merges();

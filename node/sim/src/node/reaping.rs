@@ -275,7 +275,7 @@ impl Live<'_> {
     }
 
     /// Answers `Clear`.
-    pub fn is_clear(&self, round: Round, partition: PartitionId) -> Result<(), Refusal> {
+    pub fn is_clear(&mut self, round: Round, partition: PartitionId) -> Result<(), Refusal> {
         let of_partition = |key: KeyIx| self.partition_of(key) == Some(partition);
         let hints = self
             .hints
@@ -294,7 +294,10 @@ impl Live<'_> {
             strays,
             handoff: false,
         };
-        clear(self.standing(partition), round, holdings)
+        clear(self.standing(partition), round, holdings)?;
+        self.p.removed = true;
+        self.disk.removed_ms = self.sh.now_us / 1000;
+        Ok(())
     }
 
     /// Answers `Prepare` once the marks are synced.

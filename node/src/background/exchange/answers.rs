@@ -33,9 +33,7 @@ pub(crate) fn tree_hashes(node: &Node, request: &TreeHashesRequest) -> Result<Tr
     if request.nodes.is_empty() {
         node.trust.asked_by_older().store(true, Relaxed);
     }
-    let copy = lives::copy(node).into();
-    let older = node.trust.recovery(|recovery| recovery.older()).flatten();
-    let as_of_ms = older.map_or(0, |older| older.as_of_ms);
+    let (copy, as_of_ms) = (lives::copy(node).into(), lives::as_of_ms(node));
     let tree = node.records.tree(partition);
     let Some(tree) = tree.filter(|_| request.level == 0 || lets_in(node, request, partition)) else {
         return Ok(TreeHashesResponse {

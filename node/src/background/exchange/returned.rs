@@ -3,7 +3,10 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{listing::Position, recovery::has_returned};
+use dynamo_core::{
+    listing::Position,
+    recovery::{has_returned, lie_apart},
+};
 use dynamo_proto::peer::{Copy, TreeHashesResponse};
 
 use crate::{clock, node::Node, storage::DataKey};
@@ -11,15 +14,33 @@ use crate::{clock, node::Node, storage::DataKey};
 /// So many are named in the log.
 const NAMED_MAX: usize = 100;
 
-/// The moment of a peer's data, if this node's are an older copy of theirs, and that of this node's, if it is the other way round; else
-/// 0. Of two whole copies neither is older.
+/// The moment of a peer's data, if this node's are so much older that deleted keys can come back with them; and that of this
+/// node's, if it is the other way round; else 0. Of two whole copies neither is older, unless they have just begun a cluster.
 pub(super) fn moments(node: &Node, peer: &TreeHashesResponse) -> (u64, u64) {
-    let older = node.trust.recovery(|recovery| recovery.older()).flatten();
-    let Some(older) = older else { return (0, 0) };
+    let grace_ms = node.config.background.reap_grace_ms;
+    let newer = |older_ms, newer_ms| {
+        if lie_apart(older_ms, newer_ms, grace_ms) {
+            newer_ms
+        } else {
+            0
+        }
+    };
+    let theirs_ms = peer.as_of_ms;
+    let Some(older) = node.trust.recovery(|recovery| recovery.older()).flatten() else {
+        let are_copies = node.trust.copies.have_begun() && theirs_ms > 0;
+        return (
+            0,
+            if are_copies {
+                newer(theirs_ms, node.trust.as_of_ms())
+            } else {
+                0
+            },
+        );
+    };
     match peer.copy() {
-        Copy::Whole | Copy::Uncompared => (clock::wall_ms(), 0),
-        Copy::Older if peer.as_of_ms > older.as_of_ms => (peer.as_of_ms, 0),
-        Copy::Older if peer.as_of_ms > 0 => (0, older.as_of_ms),
+        Copy::Whole | Copy::Uncompared if theirs_ms == 0 => (clock::wall_ms(), 0),
+        Copy::Whole | Copy::Uncompared => (newer(older.as_of_ms, theirs_ms), 0),
+        Copy::Older if theirs_ms > 0 => (newer(older.as_of_ms, theirs_ms), newer(theirs_ms, older.as_of_ms)),
         _ => (0, 0),
     }
 }

@@ -14,6 +14,7 @@ use dynamo_proto::peer::{
 
 use crate::{
     failure::Failure,
+    lives,
     node::Node,
     storage::{
         DataKey,
@@ -82,7 +83,8 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
 async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result<ReapResponse, Failure> {
     let opinion = match node.holdings(partition).await {
         Ok(holdings) => match reap::clear(node.standing(partition), round, holdings) {
-            Ok(()) => ReapOpinion::Yes,
+            Ok(()) if lives::removes(node).await => ReapOpinion::Yes,
+            Ok(()) => ReapOpinion::Unspecified,
             Err(refusal) => refusal_to_proto(refusal),
         },
         Err(error) => {

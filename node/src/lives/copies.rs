@@ -1,0 +1,120 @@
+//! Copies of volumes that have begun a cluster of their own. They have forgotten what their members had announced, so none of
+//! them is found to be old, and all are merged. Where their moments lie further apart than the grace of tombstones, deleted
+//! keys can come back: the node warns, and names them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use dynamo_core::{entropy::Mode, recovery::lie_apart, types::MemberId};
+use dynamo_proto::peer::TreeHashesRequest;
+use futures::future::join_all;
+use tokio::{sync::watch, time::timeout};
+
+use super::kept;
+use crate::{
+    background::{Task, exchange},
+    node::Node,
+};
+
+/// Until a copy that has not answered is asked again.
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+/// Of an exchange, while trees are being made. Afterwards it is left to those that run all the time.
+const TRIES: u32 = 50;
+/// So long an administrator's word waits for the others.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The other members, each with the moment of its data once it has told that. Empty unless this process has begun the cluster.
+#[derive(Default)]
+pub(crate) struct Copies(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
+
+impl Copies {
+    /// This node has begun a cluster with these.
+    pub(crate) fn begin(&self, others: BTreeSet<MemberId>) {
+        self.0
+            .send_replace(others.into_iter().map(|member| (member, None)).collect());
+    }
+
+    /// Whether it has.
+    pub(crate) fn have_begun(&self) -> bool {
+        !self.0.borrow().is_empty()
+    }
+}
+
+/// Completes when all other copies have told their moments, or after a short time.
+pub(crate) async fn heard(node: &Node) {
+    let mut others = node.trust.copies.0.subscribe();
+    let all = others.wait_for(|others| others.values().all(Option::is_some));
+    let _ = timeout(PATIENCE, all).await;
+}
+
+/// What an administrator has to know if deleted keys can have come back.
+pub(crate) fn warning(node: &Node) -> Option<String> {
+    let others = node.trust.copies.0.borrow();
+    let moments = others.values().flatten().copied().chain([node.trust.as_of_ms()]);
+    let moments: BTreeSet<u64> = moments.filter(|as_of_ms| *as_of_ms > 0).collect();
+    let (oldest_ms, newest_ms) = (*moments.first()?, *moments.last()?);
+    lie_apart(oldest_ms, newest_ms, node.config.background.reap_grace_ms).then(|| {
+        format!(
+            "keys that were deleted between {} and {} may be back: the copies of this cluster lie further apart than \
+             background.reapGraceMs",
+            kept::moment(oldest_ms),
+            kept::moment(newest_ms)
+        )
+    })
+}
+
+/// Waits until this node has begun a cluster, and then compares its copy with the others.
+pub(crate) async fn compare(node: Arc<Node>) {
+    let mut others = node.trust.copies.0.subscribe();
+    let begun = others.wait_for(|others| !others.is_empty()).await;
+    let others = begun.map(|others| others.clone()).unwrap_or_default();
+    join_all(others.keys().map(|member| compare_with(&node, member))).await;
+}
+
+async fn compare_with(node: &Arc<Node>, member: &MemberId) {
+    let theirs_ms = loop {
+        match moment_of(node, member).await {
+            Some(as_of_ms) => break as_of_ms,
+            None => tokio::time::sleep(ASK_INTERVAL).await,
+        }
+    };
+    let before = warning(node);
+    node.trust.copies.0.send_modify(|others| {
+        others.insert(member.clone(), Some(theirs_ms));
+    });
+    if let Some(warning) = warning(node).filter(|warning| Some(warning) != before.as_ref()) {
+        tracing::warn!("{warning}");
+    }
+    let mine_ms = node.trust.as_of_ms();
+    if theirs_ms == 0 || !lie_apart(theirs_ms, mine_ms, node.config.background.reap_grace_ms) {
+        return;
+    }
+    // Only an exchange names what comes back, so it has to be quicker than the repairs of reads.
+    let shared: Vec<_> = node.upkeep.with_schedule(|schedule| {
+        let pairs = schedule.pairs().filter(|(other, ..)| *other == member);
+        pairs.map(|(_, partition, _)| partition).collect()
+    });
+    for partition in shared {
+        for _ in 0..TRIES {
+            let report = exchange::run(node, Task::Exchange, partition, member, Mode::PullOnly).await;
+            if report.is_some_and(|report| !report.not_ready) {
+                break;
+            }
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    }
+}
+
+/// Any answer about hashes has it.
+async fn moment_of(node: &Node, member: &MemberId) -> Option<u64> {
+    let to = node.membership.to(member)?;
+    let root = TreeHashesRequest {
+        header: Some(to.header()),
+        nodes: vec![0],
+        ..TreeHashesRequest::default()
+    };
+    Some(node.peers.tree_hashes(&to, root).await.ok()?.as_of_ms)
+}
