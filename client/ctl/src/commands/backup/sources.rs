@@ -48,7 +48,17 @@ impl Sources {
             (before.as_ref() != Some(&holder.member_id), count)
         })?;
         chosen.by_partition.insert(partition, source.member_id.clone());
-        *chosen.partitions.entry(source.member_id.clone()).or_default() += 1;
+        let level = chosen
+            .partitions
+            .get(&source.member_id)
+            .copied()
+            .unwrap_or_default();
+        chosen.partitions.insert(source.member_id.clone(), level + 1);
+        // A member that is back must not get all the rest to catch up.
+        for member in refused {
+            let count = chosen.partitions.entry(member.clone()).or_default();
+            *count = level.max(*count);
+        }
         Some(source)
     }
 }
@@ -63,22 +73,25 @@ mod tests {
             member_id: id.to_owned(),
             ..Holder::default()
         });
-        for (away, shares) in [("nobody", [30, 30, 30]), ("a", [0, 45, 45])] {
+        // "a" refuses the partitions before this one.
+        for (back_at, shares) in [(0, [30, 30, 30]), (90, [0, 45, 45]), (60, [10, 40, 40])] {
             let sources = Sources::default();
             let source = |partition: u32| {
                 let primaries = [0, 1, 2].map(|rank| &holders[(partition as usize + rank) % 3]);
                 let mut refused = BTreeSet::new();
                 loop {
                     let asked = &sources.of(partition, &primaries, &refused).unwrap().member_id;
-                    if asked != away {
+                    if asked != "a" || partition >= back_at {
                         return asked.clone();
                     }
                     assert!(refused.insert(asked.clone()), "it is asked twice");
                 }
             };
             let given: Vec<String> = (0..90).map(source).collect();
-            let share = |id| given.iter().filter(|source| *source == id).count();
-            assert_eq!(["a", "b", "c"].map(share), shares);
+            for (holder, share) in holders.iter().zip(shares) {
+                let count = given.iter().filter(|source| **source == holder.member_id).count();
+                assert!(count.abs_diff(share) <= 1, "{back_at}: {given:?}");
+            }
             assert_eq!((0..90).map(source).collect::<Vec<_>>(), given);
         }
     }
