@@ -55,3 +55,5 @@ mod upgrade;
 mod upkeep;
 
 mod versions;
+
+mod watches;
