@@ -11,8 +11,8 @@
 //! [`storage`] and [`durable`], what survives a restart; [`Host`], what the node runs on; `messages`;
 //! `membership`, the node's identity and the members that it knows; `peers`; `node`, its parts; `gate`, which
 //! peers it serves; `home`, whether it speaks for its member; `lives`; `request`; `watch`; `background`;
-//! `admin`; `grpc`; `tasks`; `policies`; `telemetry`; `see`, the page for people; `security`, who may do
-//! what; `server`, the order of start and stop.
+//! `admin`; `grpc`; `web`, HTTP for clients; `tasks`; `policies`; `telemetry`; `see`, the page for people;
+//! `security`, who may do what; `server`, the order of start and stop.
 
 pub mod config;
 
@@ -49,6 +49,8 @@ mod background;
 mod admin;
 
 mod grpc;
+
+mod web;
 
 mod tasks;
 

@@ -37,6 +37,8 @@ const FIRST_BYTES: usize = 24;
 /// How long it may take to say that: pings find dead connections only after it. A node that stops waits as
 /// long for the answer to its farewell, which is GOAWAY with a ping: dead clients must not hold it up.
 const WORD_WAIT: Duration = Duration::from_secs(5);
+/// How long the other end may take nothing of what is written. HTTP/1 has no pings that would find that out.
+const STUCK_MAX: Duration = Duration::from_secs(30);
 
 /// A port with a bound on its connections. Beyond it a new one is closed at once: its client sees a reset and goes
 /// elsewhere, where waiting in the backlog would look like a slow node.
@@ -60,6 +62,8 @@ pub(crate) struct Connection<S> {
     /// The address of the other end.
     from: IpAddr,
     line: Line,
+    /// While a write waits: until when.
+    stuck: Option<Pin<Box<Sleep>>>,
     /// None if what it goes over has one.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -145,6 +149,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for Bounded<L> {
                     seen: Bytes::new(),
                     from,
                     line: Line::default(),
+                    stuck: None,
                     permit: Some(permit),
                 };
                 return (connection, peer);
@@ -178,12 +183,17 @@ impl<S> Connection<S> {
         self.line.other.clone()
     }
 
-    /// Ends a write that waits on a connection that was cut.
-    fn unless_stuck<T>(&self, cx: &Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if written.is_pending() && self.line.is_cut(cx) {
+    /// Ends a write that has waited for too long, or on a connection that was cut.
+    fn unless_stuck<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.stuck = None;
+            return written;
+        }
+        let stuck = self.stuck.get_or_insert_with(|| Box::pin(sleep(STUCK_MAX)));
+        if stuck.as_mut().poll(cx).is_ready() || self.line.is_cut(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        written
+        Poll::Pending
     }
 
     fn map<T>(self, wrap: impl FnOnce(S) -> T) -> Connection<T> {
@@ -194,6 +204,7 @@ impl<S> Connection<S> {
             seen: self.seen,
             from: self.from,
             line: self.line,
+            stuck: self.stuck,
             permit: self.permit,
         }
     }

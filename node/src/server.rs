@@ -7,7 +7,7 @@
 //! Then it takes no more connections, and requests in flight finish within the grace. The writer finishes its
 //! queue and syncs. Only then the node writes the marker of a clean stop.
 
-use std::{future::Future, io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use axum::serve::Listener;
@@ -18,18 +18,14 @@ use dynamo_proto::{
     peer::peer_server::PeerServer,
     v1::key_value_server::{self, KeyValueServer},
 };
-use futures::Stream;
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    sync::watch,
-    task::JoinHandle,
-};
+use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{
     service::interceptor::InterceptedService,
-    transport::{Server, server::Router},
+    transport::{self, Server},
 };
+use tower::layer::layer_fn;
 
 use crate::{
     background, clock,
@@ -65,6 +61,7 @@ use crate::{
     tasks,
     telemetry::http,
     watch::Watches,
+    web::Web,
 };
 
 /// Streams that one connection may have open.
@@ -369,7 +366,15 @@ impl Running {
             ready,
             stops: parts.clone(),
         };
-        let mut clients = ageing(config.limits.connection_age_s);
+        let (served, room) = (Arc::clone(node), kv.room());
+        let web = layer_fn(move |grpc| Web {
+            grpc,
+            node: Arc::clone(&served),
+            room: Arc::clone(&room),
+        });
+        let mut clients = ageing(config.limits.connection_age_s)
+            .accept_http1(true)
+            .layer(web);
         let clients = tools.add(clients.add_service(kv), key_value_server::SERVICE_NAME)?;
         let for_admins = Lets::Administrators;
         let admins = server()
@@ -379,7 +384,8 @@ impl Running {
         let admins = tools.add(admins, admin_server::SERVICE_NAME)?;
         let security = || Arc::clone(&node.security);
         let incoming = self.bounded(Port::Clients.name(), listeners.client, &parts);
-        let served = self.spawn(clients, incoming.incoming(security(), Port::Clients), parts);
+        let incoming = incoming.incoming(security(), Port::Clients);
+        let served = self.spawn(clients.serve_with_incoming_shutdown(incoming, parts.cancelled_owned()));
         let parted = node.process.parted();
         self.tracker.spawn(async move {
             let _ = served.await;
@@ -397,10 +403,11 @@ impl Running {
         let stops = &self.shutdown;
         let incoming = self.bounded(Port::Peers.name(), listeners.peer, stops);
         let incoming = incoming.incoming_but(security(), Port::Peers, &link::PREFACE, take);
-        self.spawn(peers.add_service(peer), incoming, stops.clone());
+        let peers = peers.add_service(peer);
+        self.spawn(peers.serve_with_incoming_shutdown(incoming, stops.clone().cancelled_owned()));
         let incoming = self.bounded(Port::Administrators.name(), listeners.admin, stops);
         let incoming = incoming.incoming(security(), Port::Administrators);
-        self.spawn(admins, incoming, stops.clone());
+        self.spawn(admins.serve_with_incoming_shutdown(incoming, stops.clone().cancelled_owned()));
 
         let http = self.bounded("probes and metrics", listeners.http, stops);
         let probes = http::serve(http, Arc::clone(node), self.shutdown.clone());
@@ -424,13 +431,10 @@ impl Running {
         Bounded::new(listener, name, connections_max, stops.clone())
     }
 
-    fn spawn<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    fn spawn(
         &self,
-        router: Router,
-        incoming: impl Stream<Item = io::Result<Connection<S>>> + Send + 'static,
-        stops: CancellationToken,
+        ended: impl Future<Output = Result<(), transport::Error>> + Send + 'static,
     ) -> JoinHandle<()> {
-        let ended = router.serve_with_incoming_shutdown(incoming, stops.cancelled_owned());
         self.tracker.spawn(async move {
             if let Err(error) = ended.await {
                 tracing::error!(%error, "a gRPC server ended");

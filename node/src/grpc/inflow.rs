@@ -33,9 +33,9 @@ use super::is_rust;
 use crate::failure::{Failure, Reason};
 
 /// Messages of fewer bytes do not count, so that large ones do not hold them up.
-const SMALL_BYTES: u64 = 64 << 10;
+pub(crate) const SMALL_BYTES: u64 = 64 << 10;
 /// A message that has room must be whole in so long: who sends a head and no more would keep it from others.
-const ARRIVAL: Duration = Duration::from_secs(5);
+pub(crate) const ARRIVAL: Duration = Duration::from_secs(5);
 /// Room is counted in KiB.
 const UNIT: u64 = 1 << 10;
 
@@ -46,7 +46,8 @@ pub(crate) struct Inflow<S> {
     room: Arc<Room>,
 }
 
-struct Room {
+/// For the bytes of large requests.
+pub(crate) struct Room {
     free: Arc<Semaphore>,
     most: u32,
     /// Longer messages are refused as soon as their head is read.
@@ -83,6 +84,10 @@ impl<S> Inflow<S> {
             service,
             room: Arc::new(room),
         }
+    }
+
+    pub(crate) fn room(&self) -> Arc<Room> {
+        Arc::clone(&self.room)
     }
 }
 
@@ -170,6 +175,14 @@ enum State {
 }
 
 impl Room {
+    /// Waits for room for a request that is not gRPC.
+    pub(crate) async fn take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.free)
+            .acquire_many_owned(self.needed(bytes))
+            .await
+            .ok()
+    }
+
     /// The bytes of a message that begins with this frame.
     fn bytes(&self, first: &Frame<Bytes>) -> u64 {
         let Some(mut data) = first.data_ref().map(Bytes::as_ref) else {

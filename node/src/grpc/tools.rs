@@ -48,7 +48,7 @@ impl Tools {
     ///
     /// # Errors
     /// If the descriptors cannot be read.
-    pub(crate) fn add(&self, router: Router, service: &str) -> anyhow::Result<Router> {
+    pub(crate) fn add<L>(&self, router: Router<L>, service: &str) -> anyhow::Result<Router<L>> {
         let described = || {
             Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)

@@ -138,6 +138,7 @@ impl Door {
             seen: Bytes::new(),
             from,
             line: Line::to(self.security.meets(chain)),
+            stuck: None,
             permit: None,
         })
     }

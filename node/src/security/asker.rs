@@ -55,6 +55,10 @@ pub(crate) struct Asker {
 }
 
 impl Other {
+    pub(crate) fn is_tls(&self) -> bool {
+        self.tls
+    }
+
     fn new(
         tls: bool,
         chain: Vec<CertificateDer<'static>>,

@@ -11,13 +11,13 @@ const RESERVED: [&str; 3] = [".localhost", ".svc", ".svc.cluster.local"];
 
 /// What a browser says of a request, in its headers.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Sender<'a> {
+pub(crate) struct Sender<'a> {
     /// `Host`: which name was asked for.
-    pub(super) host: Option<&'a str>,
+    pub(crate) host: Option<&'a str>,
     /// `Origin`: whose page asks. Browsers leave it out where a page reads from its own origin.
-    pub(super) origin: Option<&'a str>,
+    pub(crate) origin: Option<&'a str>,
     /// `Sec-Fetch-Site`: what the two have to do with each other. No page can change it.
-    pub(super) fetch_site: Option<&'a str>,
+    pub(crate) fetch_site: Option<&'a str>,
 }
 
 /// Checks who asks. `hosts`: names that are allowed besides the reserved ones.
@@ -25,27 +25,34 @@ pub(super) struct Sender<'a> {
 /// # Errors
 /// Why the request is refused, and what to do, in words for people.
 pub(super) fn check<'a>(sender: Sender<'_>, hosts: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
-    let host = sender.host.unwrap_or_default();
-    let name = name_of(host);
-    if !is_reserved(&name) && !hosts.into_iter().any(|known| known.eq_ignore_ascii_case(&name)) {
+    let name = name_of(sender.host.unwrap_or_default());
+    if !is_known(&name, hosts) {
         return Err(format!(
             "This node does not serve its page as {name:?}. If that is its name, add it to `ui.hosts` in the \
              configuration of the nodes."
         ));
     }
-    let Some(origin) = sender.origin else {
-        return Ok(());
-    };
-    let asks = origin.split_once("://").map_or(origin, |(_, asks)| asks);
-    // A proxy in between may have changed `Host`; the browser knows better.
-    if asks.eq_ignore_ascii_case(host) || sender.fetch_site == Some("same-origin") {
+    if sender.is_own_page() {
         return Ok(());
     }
     Err("Only the page of this node may ask this.".to_owned())
 }
 
+impl Sender<'_> {
+    /// False if the request names the page of another site.
+    pub(crate) fn is_own_page(&self) -> bool {
+        let Some(origin) = self.origin else {
+            return true;
+        };
+        let asks = origin.split_once("://").map_or(origin, |(_, asks)| asks);
+        // A proxy in between may have changed `Host`; the browser knows better.
+        self.host.is_some_and(|host| asks.eq_ignore_ascii_case(host))
+            || self.fetch_site == Some("same-origin")
+    }
+}
+
 /// A host without its port.
-fn name_of(host: &str) -> String {
+pub(crate) fn name_of(host: &str) -> String {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.split(':').next().unwrap_or_default(),
@@ -53,10 +60,12 @@ fn name_of(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn is_reserved(name: &str) -> bool {
+/// Whether a name is reserved, or one of `hosts`.
+pub(crate) fn is_known<'a>(name: &str, hosts: impl IntoIterator<Item = &'a str>) -> bool {
     name == "localhost"
         || name.parse::<IpAddr>().is_ok()
         || RESERVED.iter().any(|domain| name.ends_with(domain))
+        || hosts.into_iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]

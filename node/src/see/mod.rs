@@ -8,7 +8,7 @@
 
 mod cluster;
 
-mod host;
+pub(crate) mod host;
 
 mod json;
 

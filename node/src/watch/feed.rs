@@ -40,6 +40,9 @@ pub(super) struct Feed {
     members: watch::Sender<BTreeMap<MemberId, Heard>>,
 }
 
+/// A feed, and the handle that ends it when it is dropped.
+pub(super) type Running = (Arc<Feed>, AbortOnDropHandle<()>);
+
 #[derive(Default)]
 pub(super) struct Topics {
     keys: BTreeMap<Bytes, Arc<Topic>>,
@@ -63,8 +66,7 @@ pub(super) struct Hearing {
 }
 
 impl Feed {
-    /// It runs until the handle is dropped.
-    pub(super) fn start(node: &Arc<Node>, bucket: &str) -> (Arc<Self>, AbortOnDropHandle<()>) {
+    pub(super) fn start(node: &Arc<Node>, bucket: &str) -> Running {
         let unasked = members(node).into_iter().map(|member| (member, Heard::Round(0)));
         let feed = Arc::new(Self {
             bucket: bucket.to_owned(),

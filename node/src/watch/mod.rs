@@ -33,11 +33,10 @@ use bytes::Bytes;
 use dynamo_proto::peer::{ChangesRequest, ChangesResponse};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::watcher::open;
 use self::{
-    feed::Feed,
+    feed::{Feed, Running},
     journal::Journal,
     picture::Lens,
     topic::{Keeper, Topic},
@@ -73,7 +72,7 @@ enum What {
 /// The watches of one node, and what it notes for those of others.
 pub(crate) struct Watches {
     journal: Arc<Journal>,
-    feeds: Mutex<BTreeMap<String, (Arc<Feed>, AbortOnDropHandle<()>)>>,
+    feeds: Mutex<BTreeMap<String, Running>>,
     places: Arc<Semaphore>,
     reads: Semaphore,
     listings: Semaphore,

@@ -379,8 +379,6 @@ impl Keeper {
         let (in_use, policy) = (node.reading()?, node.bucket(&self.feed.bucket));
         let key = convert::record_key(&self.feed.bucket, key)?;
         let quorum = in_use.quorum_of(&policy)?;
-        // As many as a listing asks: with a lower R it could miss an acknowledged write for good.
-        let primaries = primaries.or(Some(ReplicaCount::Count(quorum.absence())));
         let overrides = QuorumOverrides {
             r: primaries,
             pr: primaries,

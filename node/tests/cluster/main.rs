@@ -22,6 +22,8 @@ mod full_disks;
 
 mod handoff;
 
+mod http;
+
 mod interface;
 
 mod limits;

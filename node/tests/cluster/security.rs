@@ -37,6 +37,8 @@ use crate::harness::{Cluster, Shape, channel, detail, until, why};
 #[path = "../support/issuer.rs"]
 mod issuer;
 
+mod http;
+
 mod watches;
 
 use issuer::Issuer;

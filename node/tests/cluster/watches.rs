@@ -305,7 +305,7 @@ async fn d15_in_a_split_each_side_hears_its_own_changes_and_the_others_after_hea
     write(&cluster, primaries[1], &key, "many", &mut Bytes::new()).await;
     few.shows(&format!("{key}=few")).await;
     many.shows(&format!("{key}=many")).await;
-    let refused = Watch::open(cluster.kv(fallbacks[0]), request(Key(key.clone().into()))).await;
+    let refused = Watch::open(cluster.kv(fallbacks[0]), request(Prefix("k".into()))).await;
     assert_eq!(
         refused.err().unwrap().code(),
         Code::Unavailable,

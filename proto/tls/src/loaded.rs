@@ -97,8 +97,8 @@ impl Loaded {
             revision: revision(files),
             policy,
             certificate: chain[0].clone(),
-            everybody: served(everybody, names(public), clock)?,
-            peers: served(Arc::clone(&signs_peers), names(None), clock)?,
+            everybody: served(everybody, names(public), &HTTP_1, clock)?,
+            peers: served(Arc::clone(&signs_peers), names(None), &[], clock)?,
             dial: without_resumption(dial),
             signs_peers,
             signs_clients,
@@ -174,9 +174,13 @@ fn dialled(signers: &Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, Un
     builder.build().map_err(|error| Unusable::new(PEERS_CA, error))
 }
 
+/// rustls refuses a client that names protocols and none of the server's (RFC 7301, 3.2).
+const HTTP_1: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
+
 fn served(
     callers: Arc<dyn ClientCertVerifier>,
     names: Arc<ByName>,
+    besides_grpc: &[&[u8]],
     clock: &Arc<dyn TimeProvider>,
 ) -> Result<Arc<ServerConfig>, Unusable> {
     let mut config = ServerConfig::builder_with_details(provider(), Arc::clone(clock))
@@ -185,6 +189,9 @@ fn served(
         .with_client_cert_verifier(callers)
         .with_cert_resolver(names);
     config.alpn_protocols = protocols();
+    config
+        .alpn_protocols
+        .extend(besides_grpc.iter().map(|name| name.to_vec()));
     // As at the other end: see `without_resumption`.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

@@ -336,7 +336,7 @@ impl KvService {
 }
 
 /// Refuses a request about a bucket that its sender may not make.
-fn may(node: &Node, asker: &Asker, right: Right, bucket: &str) -> Result<(), Failure> {
+pub(crate) fn may(node: &Node, asker: &Asker, right: Right, bucket: &str) -> Result<(), Failure> {
     if !node.security.is_on() {
         return Ok(());
     }

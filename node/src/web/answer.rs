@@ -1,0 +1,265 @@
+//! Writes answers: values, refusals and the events of watches.
+
+use axum::body::Body as Content;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use dynamo_proto::v1::{self, typed_value::Value as Typed, watch_event::Event};
+use serde_json::{Value, json};
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{HeaderValue, Response, StatusCode},
+};
+
+use super::asked::token;
+use crate::failure::{Failure, reason_word};
+
+pub(super) const REASON: &str = "dynamo-reason";
+pub(super) const CONTEXT: &str = "dynamo-context";
+const OUTCOME: &str = "dynamo-outcome";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+const JSON: &str = "application/json";
+
+pub(super) type Answer = Response<Body>;
+
+/// A request that has failed.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    status: StatusCode,
+    pub(super) reason: &'static str,
+    message: String,
+    /// If it was a write.
+    outcome: &'static str,
+}
+
+impl Refusal {
+    /// Nothing was written.
+    pub(super) fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            status,
+            reason,
+            message: message.into(),
+            outcome: "not_applied",
+        }
+    }
+
+    /// Of the call that was to write.
+    pub(super) fn of_write(status: Status) -> Self {
+        let outcome = match status
+            .metadata()
+            .get(OUTCOME)
+            .and_then(|outcome| outcome.to_str().ok())
+        {
+            Some("not_applied") => "not_applied",
+            Some("partial") => "partial",
+            _ => "unknown",
+        };
+        Self {
+            outcome,
+            ..status.into()
+        }
+    }
+
+    pub(super) fn into_response(self, is_write: bool) -> Answer {
+        let mut answer = with_body(self.status, TEXT, format!("{}: {}\n", self.reason, self.message));
+        set(&mut answer, REASON, self.reason);
+        if is_write {
+            set(&mut answer, OUTCOME, self.outcome);
+        }
+        match self.status {
+            StatusCode::UNAUTHORIZED => set(&mut answer, "www-authenticate", "Bearer"),
+            StatusCode::METHOD_NOT_ALLOWED => set(&mut answer, "allow", "GET, HEAD, PUT, POST, DELETE"),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                set(&mut answer, "retry-after", "1");
+            }
+            _ => {}
+        }
+        answer
+    }
+}
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Self {
+        let reason = reason_word(&status);
+        let code = match (reason, status.code()) {
+            ("VALUE_TOO_LARGE" | "WATCH_TOO_LARGE", _) => StatusCode::PAYLOAD_TOO_LARGE,
+            ("DISK_FULL", _) => StatusCode::INSUFFICIENT_STORAGE,
+            ("TLS_REQUIRED", _) | (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,
+            ("WRONG_KIND" | "TOO_MANY_SIBLINGS" | "OTHER_POLICY", _) | (_, Code::Aborted) => {
+                StatusCode::CONFLICT
+            }
+            (_, Code::InvalidArgument) => StatusCode::BAD_REQUEST,
+            (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
+            (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
+            (_, Code::Unavailable | Code::FailedPrecondition) => StatusCode::SERVICE_UNAVAILABLE,
+            (_, Code::DeadlineExceeded) => StatusCode::GATEWAY_TIMEOUT,
+            (_, Code::Unimplemented) => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(code, reason, status.message())
+    }
+}
+
+impl From<Failure> for Refusal {
+    fn from(failure: Failure) -> Self {
+        Status::from(failure).into()
+    }
+}
+
+pub(super) fn with_body(status: StatusCode, kind: &str, content: impl Into<Content>) -> Answer {
+    let mut answer = Response::new(Body::new(content.into()));
+    *answer.status_mut() = status;
+    set(&mut answer, "content-type", kind);
+    answer
+}
+
+pub(super) fn empty(status: StatusCode) -> Answer {
+    let mut answer = Answer::default();
+    *answer.status_mut() = status;
+    answer
+}
+
+pub(super) fn set(answer: &mut Answer, name: &'static str, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        answer.headers_mut().insert(name, value);
+    }
+}
+
+pub(super) fn values(found: &v1::GetResponse) -> usize {
+    found.versions.len() + usize::from(found.typed.is_some())
+}
+
+/// The answer to a get: one value as it is, unless JSON is wanted, and several as JSON.
+pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> Answer {
+    let status = match values(found) {
+        0 => StatusCode::NOT_FOUND,
+        1 => StatusCode::OK,
+        _ if as_json => StatusCode::OK,
+        _ => StatusCode::MULTIPLE_CHOICES,
+    };
+    let mut answer = match (found.versions.as_slice(), &found.typed) {
+        ([], None) if !as_json => with_body(status, TEXT, "KEY_NOT_FOUND: this key has no value\n"),
+        ([version], None) if !as_json => raw(&version.value),
+        ([], Some(typed)) if !as_json => self::typed(typed),
+        _ => with_body(status, JSON, format!("{}\n", found_json(found))),
+    };
+    if status == StatusCode::NOT_FOUND {
+        set(&mut answer, REASON, "KEY_NOT_FOUND");
+    }
+    describe(&mut answer, found);
+    answer
+}
+
+/// A condition does not hold. The answer shows what is there, as a get would.
+pub(super) fn in_the_way(there: &v1::GetResponse) -> Answer {
+    let mut answer = found(there, false);
+    *answer.status_mut() = StatusCode::PRECONDITION_FAILED;
+    set(&mut answer, REASON, "CONDITION_FAILED");
+    set(&mut answer, OUTCOME, "not_applied");
+    answer
+}
+
+pub(super) fn describe(answer: &mut Answer, found: &v1::GetResponse) {
+    name_context(answer, &found.context, values(found) > 0);
+    if let Some(at_ms) = expires_at_ms(found) {
+        set(answer, "dynamo-expires", &at_ms.to_string());
+    }
+    if found.deleted_concurrently {
+        set(answer, "dynamo-deleted-concurrently", "true");
+    }
+}
+
+pub(super) fn name_context(answer: &mut Answer, context: &[u8], has_value: bool) {
+    let context = token(context);
+    if has_value {
+        set(answer, "etag", &format!("\"{context}\""));
+    }
+    if !context.is_empty() {
+        set(answer, CONTEXT, &context);
+    }
+}
+
+pub(super) fn typed(typed: &v1::TypedValue) -> Answer {
+    match &typed.value {
+        Some(Typed::Register(register)) => raw(&register.value),
+        _ => with_body(StatusCode::OK, JSON, format!("{}\n", typed_json(typed))),
+    }
+}
+
+/// One server-sent event: <https://html.spec.whatwg.org/multipage/server-sent-events.html>. JSON has no line
+/// break, so no key or value can end it.
+pub(super) fn event(event: Result<v1::WatchEvent, Status>) -> String {
+    let (name, data) = match event.map(|event| event.event) {
+        Ok(Some(Event::Changed(changed))) => {
+            let mut data = found_json(&changed.found.unwrap_or_default());
+            data["key"] = bytes_json(&changed.key);
+            data["digest"] = format!("{:016x}", changed.digest).into();
+            ("changed", data)
+        }
+        Ok(Some(Event::Ready(_))) => ("ready", json!({})),
+        Ok(Some(Event::Alive(alive))) => (
+            "alive",
+            json!({"followed": alive.followed, "replicas": alive.replicas}),
+        ),
+        Ok(None) => return String::new(),
+        Err(status) => (
+            "end",
+            json!({"reason": reason_word(&status), "message": status.message()}),
+        ),
+    };
+    format!("event: {name}\ndata: {data}\n\n")
+}
+
+fn raw(value: &Bytes) -> Answer {
+    let is_text = str::from_utf8(value).is_ok();
+    with_body(
+        StatusCode::OK,
+        if is_text { TEXT } else { "application/octet-stream" },
+        value.clone(),
+    )
+}
+
+/// The soonest.
+fn expires_at_ms(found: &v1::GetResponse) -> Option<u64> {
+    let all = found.versions.iter().map(|version| version.expires_at_ms);
+    all.chain([found.typed_expires_at_ms])
+        .filter(|at_ms| *at_ms > 0)
+        .min()
+}
+
+fn found_json(found: &v1::GetResponse) -> Value {
+    let plain = found.versions.iter().map(|version| bytes_json(&version.value));
+    let values: Vec<Value> = plain.chain(found.typed.iter().map(typed_json)).collect();
+    let mut json = json!({"context": token(&found.context)});
+    json["values"] = values.into();
+    if let Some(at_ms) = expires_at_ms(found) {
+        json["expires"] = at_ms.into();
+    }
+    if found.deleted_concurrently {
+        json["deleted_concurrently"] = true.into();
+    }
+    json
+}
+
+fn typed_json(typed: &v1::TypedValue) -> Value {
+    match &typed.value {
+        Some(Typed::Counter(sum)) => (*sum).into(),
+        Some(Typed::Set(set)) => set.members.iter().map(|member| bytes_json(member)).collect(),
+        Some(Typed::Flag(on)) => (*on).into(),
+        Some(Typed::Register(register)) => bytes_json(&register.value),
+        Some(Typed::Map(map)) => {
+            let field = |field: &v1::MapField| {
+                (
+                    String::from_utf8_lossy(&field.name).into_owned(),
+                    field.value.as_ref().map(typed_json),
+                )
+            };
+            map.fields.iter().map(field).collect()
+        }
+        None => Value::Null,
+    }
+}
+
+fn bytes_json(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| json!({"base64": STANDARD.encode(bytes)}), Value::from)
+}

@@ -1,0 +1,246 @@
+//! Reads what a request says: its path, its parameters and its headers.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use dynamo_proto::v1::{
+    Replicas,
+    replicas::{Amount, Level},
+};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+use ring::digest::{SHA256, digest};
+use tonic::codegen::http::{HeaderMap, StatusCode, request::Parts};
+
+use super::answer::Refusal;
+use crate::{failure::Failure, messages::convert};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b':');
+const ESCAPED_BUT_SLASH: &AsciiSet = &ESCAPED.remove(b'/');
+const UNITS: [(&str, u64); 6] = [
+    ("ms", 1),
+    ("", 1000),
+    ("s", 1000),
+    ("m", 60_000),
+    ("h", 3_600_000),
+    ("d", 86_400_000),
+];
+
+pub(super) struct Asked {
+    pub(super) bucket: String,
+    /// None: the request is about the bucket.
+    pub(super) key: Option<Bytes>,
+    /// Those that nobody has taken yet.
+    parameters: Vec<(Bytes, Bytes)>,
+}
+
+/// What `If-Match` or `If-None-Match` names.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Tag {
+    Any,
+    Context(Bytes),
+}
+
+impl Asked {
+    pub(super) fn of(head: &Parts) -> Result<Self, Refusal> {
+        let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
+        let (bucket, key) = path
+            .split_once('/')
+            .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
+        if bucket.is_empty() {
+            let message = "this is the port for clients of a Dynamo node; keys are at /v1/BUCKET/KEY";
+            return Err(Refusal::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", message));
+        }
+        let decode = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
+        let key = key.map(decode);
+        if let Some(key) = &key {
+            convert::record_key(bucket, key)?;
+        }
+        // As forms and the libraries of all languages write them.
+        let query = head.uri.query().unwrap_or_default().replace('+', " ");
+        let parameters = query.split('&').filter(|part| !part.is_empty()).map(|part| {
+            let (name, value) = part.split_once('=').unwrap_or((part, ""));
+            (decode(name), decode(value))
+        });
+        Ok(Self {
+            bucket: convert::bucket_name(bucket)?.to_owned(),
+            key,
+            parameters: parameters.collect(),
+        })
+    }
+
+    /// Every value of a parameter.
+    pub(super) fn all(&mut self, name: &str) -> Vec<Bytes> {
+        let taken = self.parameters.extract_if(.., |(given, _)| given == name);
+        taken.map(|(_, value)| value).collect()
+    }
+
+    pub(super) fn one(&mut self, name: &str) -> Result<Option<Bytes>, Failure> {
+        let mut all = self.all(name);
+        if all.len() > 1 {
+            return Err(Failure::invalid(format!(
+                "the parameter {name} may be given only once"
+            )));
+        }
+        Ok(all.pop())
+    }
+
+    /// `must_be` tells people what `parse` takes.
+    pub(super) fn parsed<T>(
+        &mut self,
+        name: &str,
+        must_be: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, Failure> {
+        let Some(value) = self.one(name)? else {
+            return Ok(None);
+        };
+        let parsed = str::from_utf8(&value).ok().and_then(parse);
+        parsed
+            .map(Some)
+            .ok_or_else(|| Failure::invalid(format!("the parameter {name} must be {must_be}")))
+    }
+
+    pub(super) fn flag(&mut self, name: &str) -> Result<bool, Failure> {
+        let on = self.parsed(name, "true, false, or without a value", |text| match text {
+            "" | "1" | "true" => Some(true),
+            "0" | "false" => Some(false),
+            _ => None,
+        });
+        Ok(on?.unwrap_or(false))
+    }
+
+    /// 0 if there is none.
+    pub(super) fn ttl_ms(&mut self) -> Result<u64, Failure> {
+        let ttl = self.parsed("ttl", "a time such as 500ms, 30s, 15m, 2h or 7d", milliseconds);
+        Ok(ttl?.unwrap_or(0))
+    }
+
+    pub(super) fn replicas(&mut self, name: &str) -> Result<Option<Replicas>, Failure> {
+        self.parsed(name, "a number, one, quorum or all", |text| {
+            let amount = match text {
+                "one" => Amount::Level(Level::One.into()),
+                "quorum" => Amount::Level(Level::Quorum.into()),
+                "all" => Amount::Level(Level::All.into()),
+                count => Amount::Count(count.parse().ok()?),
+            };
+            Some(Replicas { amount: Some(amount) })
+        })
+    }
+
+    /// Refuses the parameters that are left: a mistyped `ttl` must not store a session for ever.
+    pub(super) fn finish(&self) -> Result<(), Failure> {
+        let Some((name, _)) = self.parameters.first() else {
+            return Ok(());
+        };
+        let name = escape(&name[..name.len().min(64)]);
+        Err(Failure::invalid(format!(
+            "this request takes no parameter \"{name}\""
+        )))
+    }
+}
+
+/// A key as it can be appended to the address of its bucket.
+pub(super) fn escape(key: &[u8]) -> String {
+    // Clients resolve these parts of a path before they send it.
+    let has_dots = key
+        .split(|byte| *byte == b'/')
+        .any(|part| part == b"." || part == b"..");
+    percent_encode(key, if has_dots { ESCAPED } else { ESCAPED_BUT_SLASH }).to_string()
+}
+
+/// A context or a page token, for headers and addresses.
+pub(super) fn token(bytes: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+pub(super) fn from_token(text: &str) -> Option<Bytes> {
+    URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
+}
+
+/// A header that names one context, as an `ETag` or without its quotation marks.
+pub(super) fn tag(headers: &HeaderMap, name: &str) -> Result<Option<Tag>, Failure> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
+    let text = value
+        .to_str()
+        .ok()
+        .filter(|_| values.next().is_none())
+        .map(str::trim);
+    if text == Some("*") {
+        return Ok(Some(Tag::Any));
+    }
+    // Proxies that compress make an ETag weak.
+    let context = text.and_then(|text| from_token(text.trim_start_matches("W/").trim_matches('"')));
+    let context = context
+        .ok_or_else(|| Failure::invalid(format!("{name} must hold one context as a reply gave it")))?;
+    Ok(Some(Tag::Context(context)))
+}
+
+/// The op id for an `Idempotency-Key`, which may be any text; empty without one.
+pub(super) fn op_id(headers: &HeaderMap) -> Bytes {
+    let key = headers.get("idempotency-key").filter(|key| !key.is_empty());
+    key.map_or_else(Bytes::new, |key| {
+        Bytes::copy_from_slice(&digest(&SHA256, key.as_bytes()).as_ref()[..16])
+    })
+}
+
+/// Without a unit: seconds. Never 0.
+fn milliseconds(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (_, unit_ms) = UNITS.iter().find(|(name, _)| *name == unit)?;
+    number
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(*unit_ms)
+        .filter(|ms| *ms > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
+    use tonic::codegen::http::Request;
+
+    use super::*;
+
+    #[test]
+    fn times_have_a_unit_or_are_seconds() {
+        let read = ["30", "30s", "5ms", "2h", "7d"].map(milliseconds);
+        assert_eq!(read, [30_000, 30_000, 5, 7_200_000, 604_800_000].map(Some));
+        for bad in [
+            "",
+            "s",
+            "0",
+            "0s",
+            "-1",
+            "1.5s",
+            "1 s",
+            "1w",
+            "1\u{e9}",
+            "99999999999999999d",
+        ] {
+            assert_eq!(milliseconds(bad), None, "{bad:?}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(40), ..ProptestConfig::default() })]
+        #[test]
+        fn an_escaped_key_is_read_back_from_path_and_query(
+            key in vec(prop_oneof![any::<u8>(), select(&b"./%+&=?#"[..])], 1..12),
+        ) {
+            let escaped = escape(&key);
+            prop_assert!(!format!("/{escaped}/").contains("/../") || key == b"..");
+            let request = Request::get(format!("/v1/carts/{escaped}?add={escaped}&add=a+b")).body(());
+            let mut asked = Asked::of(&request.unwrap().into_parts().0).unwrap();
+            prop_assert!(asked.finish().is_err());
+            prop_assert_eq!(asked.all("add"), [&key[..], b"a b"]);
+            prop_assert_eq!(asked.key.unwrap(), key);
+        }
+    }
+}

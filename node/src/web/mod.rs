@@ -1,0 +1,117 @@
+//! HTTP for clients, on the port of gRPC. `docs/http.md` is the contract.
+//!
+//! ```text
+//!   request ─▶ gRPC? ─▶ grpc
+//!                └─▶ origin: may a browser send it? ─▶ asked: what does it say? ─▶ call ─▶ grpc::kv
+//!                                                                    answer ◀──────┘
+//! ```
+//!
+//! Each request becomes calls of the gRPC service. So rights, limits, overload and metrics have one home.
+
+mod answer;
+
+mod asked;
+
+mod body;
+
+mod call;
+
+mod origin;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::future::{BoxFuture, Either};
+use http_body::Body as _;
+use tonic::{
+    body::Body,
+    codegen::{
+        Service,
+        http::{HeaderValue, Method, Request, Response, Version, header},
+    },
+};
+
+use self::{answer::Refusal, asked::Asked, call::Call};
+use crate::{grpc::inflow::Room, node::Node, telemetry::traces};
+
+/// What every answer says to browsers: a stored value is never a page, a script or a picture of another site.
+const HEADERS: [(&str, &str); 4] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; frame-ancestors 'none'; sandbox",
+    ),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+    ("cache-control", "no-store"),
+];
+
+/// Serves what is not gRPC, and passes the rest on.
+#[derive(Clone)]
+pub(crate) struct Web<S> {
+    pub(crate) grpc: S,
+    pub(crate) node: Arc<Node>,
+    /// Large bodies share it with large messages of gRPC.
+    pub(crate) room: Arc<Room>,
+}
+
+impl<S> Service<Request<Body>> for Web<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.grpc.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // tonic looks at neither. Any website can make a browser post a message of gRPC as text.
+        let kind = request.headers().get(header::CONTENT_TYPE);
+        if request.version() == Version::HTTP_2
+            && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        {
+            return Either::Left(self.grpc.call(request));
+        }
+        let parent = request
+            .headers()
+            .get("traceparent")
+            .and_then(|parent| parent.to_str().ok());
+        let parent = parent.unwrap_or_default().to_owned();
+        let name = request.method().to_string();
+        let served = serve(Arc::clone(&self.node), Arc::clone(&self.room), request);
+        let served = traces::served(name, parent, served, |response| {
+            let reason = response.headers().get(answer::REASON)?;
+            reason.to_str().ok().map(ToOwned::to_owned)
+        });
+        Either::Right(Box::pin(async move { Ok(served.await) }))
+    }
+}
+
+async fn serve(node: Arc<Node>, room: Arc<Room>, request: Request<Body>) -> Response<Body> {
+    let (head, mut body) = request.into_parts();
+    let served = async {
+        origin::check(&node.config, &head)?;
+        let asked = Asked::of(&head)?;
+        Box::pin(Call::new(&node, &head, asked).serve(&mut body, &room)).await
+    };
+    let served: Result<_, Refusal> = served.await;
+    let mut response = served.unwrap_or_else(|refusal| refusal.into_response(!head.method.is_safe()));
+    body::discard(&head, &mut body).await;
+    for (name, value) in HEADERS {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    if head.method == Method::HEAD {
+        let length = std::mem::take(response.body_mut()).size_hint().exact();
+        response
+            .headers_mut()
+            .extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
+    }
+    response
+}

@@ -1,0 +1,390 @@
+//! HTTP on the port for clients, spoken byte by byte.
+
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
+    net::TcpStream,
+    time::timeout,
+};
+
+use crate::harness::{Cluster, Shape, deadline, get, until};
+
+/// An answer; a body in chunks still has their sizes.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) status: u16,
+    head: String,
+    body: Vec<u8>,
+}
+
+impl Answer {
+    pub(crate) fn header(&self, name: &str) -> &str {
+        let mut lines = self.head.lines();
+        lines
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn said(&self) -> (u16, &str) {
+        (self.status, str::from_utf8(&self.body).unwrap().trim_end())
+    }
+
+    pub(crate) fn why(&self) -> (u16, &str) {
+        (self.status, self.header("dynamo-reason"))
+    }
+
+    fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap()
+    }
+}
+
+/// `line`: method and path, then headers, one a line.
+pub(crate) async fn ask_on(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    line: &str,
+    body: &[u8],
+) -> Answer {
+    let (first, headers) = line.split_once('\n').unwrap_or((line, ""));
+    let mut head = vec![format!("{first} HTTP/1.1"), "connection: close".to_owned()];
+    head.extend(headers.lines().map(ToOwned::to_owned));
+    if !headers.contains("host:") {
+        head.push("host: localhost:7700".to_owned());
+    }
+    if !headers.contains("content-length") && !headers.contains("chunked") {
+        head.push(format!("content-length: {}", body.len()));
+    }
+    let request = [(head.join("\r\n") + "\r\n\r\n").as_bytes(), body].concat();
+    stream.write_all(&request).await.unwrap();
+    let mut all = Vec::new();
+    timeout(deadline(), stream.read_to_end(&mut all))
+        .await
+        .unwrap()
+        .unwrap();
+    let end = all.windows(4).position(|part| part == b"\r\n\r\n").unwrap();
+    let head = String::from_utf8(all[..end].to_vec()).unwrap();
+    Answer {
+        status: head[9..12].parse().unwrap(),
+        head,
+        body: all.split_off(end + 4),
+    }
+}
+
+async fn ask(at: SocketAddr, line: &str, body: &str) -> Answer {
+    ask_on(TcpStream::connect(at).await.unwrap(), line, body.as_bytes()).await
+}
+
+async fn alone() -> (Cluster, SocketAddr) {
+    let cluster = Cluster::start(Shape::quick(1, 0).with_factor(1)).await;
+    let at = cluster.node(0).client;
+    (cluster, at)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_made_renewed_and_ended_and_a_logout_wins() {
+    let cluster = Cluster::start(Shape::quick(3, 0)).await;
+    let [a, b] = [0, 1].map(|index| cluster.node(index).client);
+    let path = "/v1/sessions/alice";
+    assert_eq!(
+        ask(a, &format!("GET {path}"), "").await.why(),
+        (404, "KEY_NOT_FOUND")
+    );
+    let create = format!("PUT {path}?ttl=1h\nif-none-match: *");
+    let made = ask(a, &create, "one").await;
+    assert_eq!(made.status, 204);
+    assert_eq!(ask(b, &create, "other").await.said(), (412, "one"));
+    let head = ask(b, &format!("HEAD {path}"), "").await;
+    assert_eq!((head.said(), head.header("content-length")), ((200, ""), "3"));
+    assert!(head.header("dynamo-expires").parse::<u64>().is_ok());
+    let first = made.header("etag");
+    assert_eq!(
+        ask(b, &format!("GET {path}\nif-none-match: {first}"), "")
+            .await
+            .status,
+        304
+    );
+
+    let renew = format!("PUT {path}?ttl=1h\nif-match: {first}\nidempotency-key: renewal 1");
+    for _ in 0..2 {
+        assert_eq!(
+            ask(b, &renew, "two").await.status,
+            204,
+            "a retry is told of its success"
+        );
+    }
+    for method in ["PUT", "DELETE"] {
+        for stale in [first, "\"\"", "\"AAAA\""] {
+            let refused = ask(a, &format!("{method} {path}\nif-match: {stale}"), "").await;
+            assert_eq!(refused.said(), (412, "two"), "{method} {stale}");
+        }
+    }
+    let second = ask(a, &format!("GET {path}\nif-none-match: {first}"), "").await;
+    assert_eq!(second.said(), (200, "two"));
+    let second = second.header("etag");
+    assert_eq!(
+        ask(a, &format!("DELETE {path}\nif-match: {second}"), "")
+            .await
+            .status,
+        204
+    );
+    for tag in [second, "*"] {
+        assert_eq!(
+            ask(b, &format!("PUT {path}\nif-match: {tag}"), "back")
+                .await
+                .status,
+            412
+        );
+    }
+    assert_eq!(ask(b, &format!("DELETE {path}"), "").await.status, 204);
+
+    let brief = ask(a, &format!("PUT {path}?ttl=50ms"), "brief").await;
+    until("it expires", || async {
+        ask(a, &format!("GET {path}"), "").await.status == 404
+    })
+    .await;
+    let late = format!("PUT {path}\nif-match: {}", brief.header("etag"));
+    assert_eq!(ask(b, &late, "late").await.status, 412);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_are_replaced_or_stay_side_by_side_under_any_key() {
+    let (cluster, at) = alone().await;
+    for value in ["old", "<script>"] {
+        assert_eq!(ask(at, "PUT /v1/default/a/b%20c+d", value).await.status, 204);
+    }
+    let found = cluster.kv(0).get(get("a/b c+d")).await.unwrap().into_inner();
+    assert_eq!(crate::harness::values(&found), ["<script>"]);
+    let one = ask(at, "GET /v1/default/a%2Fb%20c%2Bd", "").await;
+    assert_eq!(one.header("content-type"), "text/plain; charset=utf-8");
+    assert_eq!(one.header("x-content-type-options"), "nosniff");
+    assert!(one.header("content-security-policy").contains("sandbox"));
+
+    let path = "/v1/default/%00%FF%0A";
+    ask(at, &format!("PUT {path}"), "text").await;
+    ask_on(
+        TcpStream::connect(at).await.unwrap(),
+        &format!("PUT {path}?blind"),
+        &[0xff],
+    )
+    .await;
+    let both = ask(at, &format!("GET {path}"), "").await;
+    assert_eq!(
+        (both.status, &both.json()["values"]),
+        (300, &json!(["text", {"base64": "/w=="}]))
+    );
+    ask(at, &format!("PUT {path}?blind"), "unseen").await;
+    ask(
+        at,
+        &format!("PUT {path}\ndynamo-context: {}", both.header("dynamo-context")),
+        "merged",
+    )
+    .await;
+    let left = ask(at, &format!("GET {path}?json"), "").await;
+    assert_eq!(
+        (left.status, &left.json()["values"]),
+        (200, &json!(["unseen", "merged"]))
+    );
+
+    assert_eq!(
+        ask(at, "GET /v1/default?prefix=a/b+", "").await.said(),
+        (200, "a/b%20c%2Bd")
+    );
+    let (mut keys, mut after) = (Vec::new(), String::new());
+    for _ in 0..3 {
+        let page = ask(at, &format!("GET /v1/default?limit=1&after={after}"), "").await;
+        keys.extend(page.said().1.lines().map(ToOwned::to_owned));
+        page.header("dynamo-after").clone_into(&mut after);
+    }
+    keys.sort();
+    assert_eq!(
+        (keys.join(" ").as_str(), after.as_str()),
+        ("%00%FF%0A a/b%20c%2Bd", "")
+    );
+    // More than is collected before the answer begins.
+    for number in 0..30 {
+        ask(at, &format!("PUT /v1/long/{}{number}", "k".repeat(4000)), "").await;
+    }
+    let long = ask(at, "GET /v1/long", "").await;
+    assert_eq!(
+        long.said().1.lines().filter(|line| line.starts_with('k')).count(),
+        30
+    );
+
+    for invalid in [
+        "PUT /v1/default/a?tll=1s",
+        "PUT /v1/default/a?ttl=0",
+        "PUT /v1/default",
+        "DELETE /v1/default/",
+        "GET /v1/Upper/a",
+        "POST /v1/default/a",
+    ] {
+        assert_eq!(
+            ask(at, invalid, "").await.why(),
+            (400, "INVALID_ARGUMENT"),
+            "{invalid}"
+        );
+    }
+    let failed = ask(at, "PUT /v1/default/a?w=2", "").await;
+    assert_eq!(
+        (failed.status, failed.header("dynamo-outcome")),
+        (400, "not_applied")
+    );
+    assert_eq!(ask(at, "GET /", "").await.why(), (404, "UNKNOWN_PATH"));
+    assert_eq!(ask(at, "PATCH /v1/default/a", "").await.status, 405);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn carts_counters_and_flags_merge_by_themselves() {
+    let (_cluster, at) = alone().await;
+    let wrong = ask(at, "POST /v1/counter/home?add=1", "").await;
+    assert_eq!(wrong.why(), (409, "WRONG_KIND"));
+    for kind in ["counter", "set", "map", "flag", "register", "set"] {
+        assert_eq!(
+            ask(at, &format!("PUT /v1/{kind}?conflict={kind}"), "")
+                .await
+                .status,
+            204
+        );
+    }
+    assert_eq!(
+        ask(at, "PUT /v1/set?conflict=lww", "").await.why(),
+        (409, "OTHER_POLICY")
+    );
+    for (request, body, expected) in [
+        ("POST /v1/counter/home?add=5\nidempotency-key: a", "", "5"),
+        ("POST /v1/counter/home?add=5\nidempotency-key: a", "", "5"),
+        ("POST /v1/counter/home?add=-2", "", "3"),
+        ("GET /v1/counter/home", "", "3"),
+        (
+            "POST /v1/set/alice?add=milk&add=7&add=brown+eggs",
+            "",
+            r#"["7","brown eggs","milk"]"#,
+        ),
+        ("POST /v1/set/alice?remove=milk", "", r#"["7","brown eggs"]"#),
+        ("POST /v1/map/alice?field=eggs&add=6", "", r#"{"eggs":6}"#),
+        (
+            "PUT /v1/map/alice?field=note",
+            "soon",
+            r#"{"eggs":6,"note":"soon"}"#,
+        ),
+        ("DELETE /v1/map/alice?field=eggs", "", r#"{"note":"soon"}"#),
+        ("PUT /v1/flag/dark", "true", "true"),
+        ("PUT /v1/flag/dark", "false", "false"),
+        ("PUT /v1/register/motto", "hello", "hello"),
+    ] {
+        assert_eq!(ask(at, request, body).await.said(), (200, expected), "{request}");
+    }
+    assert_eq!(
+        ask(at, "POST /v1/set/alice?add=x\nif-none-match: *", "")
+            .await
+            .status,
+        412
+    );
+    assert_eq!(ask(at, "DELETE /v1/set/alice", "").await.status, 204);
+    assert_eq!(ask(at, "POST /v1/set/alice?remove=milk", "").await.status, 204);
+    assert_eq!(ask(at, "GET /v1/set/alice", "").await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d16_bodies_come_in_chunks_and_have_bounds_in_size_and_time() {
+    let (_cluster, at) = alone().await;
+    let chunked = "PUT /v1/default/a\ntransfer-encoding: chunked";
+    assert_eq!(
+        ask(at, chunked, "2\r\nab\r\n1\r\nc\r\n0\r\n\r\n").await.status,
+        204
+    );
+    let large = "x".repeat((1 << 20) + 1);
+    let too_large = (413, "VALUE_TOO_LARGE");
+    assert_eq!(ask(at, "PUT /v1/default/a", &large).await.why(), too_large);
+    assert_eq!(
+        ask(at, chunked, &format!("100001\r\n{large}\r\n0\r\n\r\n"))
+            .await
+            .why(),
+        too_large
+    );
+    let expects = "PUT /v1/default/a\nexpect: 100-continue\ncontent-length:";
+    assert_eq!(
+        ask(at, &format!("{expects} 9999999999"), "").await.why(),
+        too_large
+    );
+    let endless = format!("{:x}\r\n{}\r\n0\r\n\r\n", 8 * large.len(), large.repeat(8));
+    let begun = ask(at, &format!("{chunked}\nexpect: 100-continue"), &endless).await;
+    assert!(begun.said().1.starts_with("HTTP/1.1 413"), "{begun:?}");
+    let slow = ask(at, &format!("{expects} 100000"), "").await;
+    assert!(
+        slow.status == 100 && slow.said().1.starts_with("HTTP/1.1 408"),
+        "{slow:?}"
+    );
+    assert_eq!(ask(at, "GET /v1/default/a", "").await.said(), (200, "abc"));
+    assert_eq!(ask(at, "PUT /v1/default/a", &large[1..]).await.status, 204);
+    assert_eq!(ask(at, "GET /v1/default/a", "").await.body.len(), 1 << 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_foreign_website_would_send_is_refused() {
+    let (_cluster, at) = alone().await;
+    ask(at, "PUT /v1/visits?conflict=counter", "").await;
+    let add = async |headers: &str| ask(at, &format!("POST /v1/visits/home?add=1\n{headers}"), "").await;
+    for foreign in [
+        "origin: http://elsewhere.example",
+        "origin: null",
+        "origin: http://localhost:8080\nsec-fetch-site: same-site",
+        "sec-fetch-site: cross-site",
+        "content-type: application/x-www-form-urlencoded",
+        "content-type: Text/Plain",
+    ] {
+        assert_eq!(add(foreign).await.why(), (403, "FOREIGN_SITE"), "{foreign}");
+    }
+    let rebound = add("host: elsewhere.example:7700\norigin: http://elsewhere.example:7700").await;
+    assert_eq!(rebound.why(), (403, "UNKNOWN_HOST"));
+    // A put of the key "k" as gRPC frames it.
+    let posted = ask(
+        at,
+        "POST /dynamo.v1.KeyValue/Put\ncontent-type: application/grpc",
+        "\0\0\0\0\x03\x12\x01k",
+    )
+    .await;
+    assert_eq!(posted.why(), (404, "UNKNOWN_PATH"));
+    let own = [
+        "host: demo:7700",
+        "host: demo.shop.svc",
+        "host: [::1]:7700",
+        "origin: https://shop.example\nsec-fetch-site: same-origin",
+    ];
+    for (before, own) in own.into_iter().enumerate() {
+        assert_eq!(add(own).await.json(), json!(before + 1), "{own}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d15_a_watch_is_a_stream_of_server_sent_events() {
+    let (mut cluster, at) = alone().await;
+    ask(at, "PUT /v1/flags/a", "on").await;
+    let mut stream = TcpStream::connect(at).await.unwrap();
+    stream
+        .write_all(b"GET /v1/flags?watch HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
+    let mut lines = BufReader::new(stream).lines();
+    let mut next = async || loop {
+        let line = timeout(deadline(), lines.next_line())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        if let Some(name) = line.strip_prefix("event: ").filter(|name| *name != "alive") {
+            let data = lines.next_line().await.unwrap().unwrap();
+            let data: Value = serde_json::from_str(data.strip_prefix("data: ").unwrap()).unwrap();
+            break json!([name, data["key"], data["values"], data["reason"]]);
+        }
+    };
+    assert_eq!(next().await, json!(["changed", "a", ["on"], null]));
+    assert_eq!(next().await[0], "ready");
+    ask(at, "PUT /v1/flags/a", "x\n\nevent: end").await;
+    assert_eq!(next().await, json!(["changed", "a", ["x\n\nevent: end"], null]));
+    ask(at, "DELETE /v1/flags/a", "").await;
+    assert_eq!(next().await, json!(["changed", "a", [], null]));
+    cluster.stop_node(0).await;
+    assert_eq!(next().await, json!(["end", null, null, "NOT_READY"]));
+}

@@ -1,0 +1,68 @@
+//! HTTP has the TLS, the tokens and the grants of gRPC.
+
+use std::{path::Path, sync::Arc};
+
+use dynamo_local::certificates::Authority;
+use dynamo_tls::Credentials;
+use serde_json::json;
+use tokio::net::TcpStream;
+
+use super::{Operator, alone};
+use crate::http::ask_on;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d69_http_knows_callers_by_token_and_by_certificate() {
+    let peers = Authority::new("peers").unwrap();
+    let grants = [json!({"serviceAccount": "writer", "write": ["carts"]})];
+    let operator = Operator::new(&[&peers], &grants);
+    let cluster = alone(&operator, &peers).await;
+    let connect = || async { TcpStream::connect(cluster.node(0).client).await.unwrap() };
+    let ask = async |folder: &Path, line: &str, body: &str| {
+        let mut tls = Arc::unwrap_or_clone(Arc::clone(Credentials::read(folder).unwrap().tls()));
+        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let stream = dynamo_tls::connect(&Arc::new(tls), "localhost", connect().await).await;
+        ask_on(stream.unwrap(), line, body.as_bytes()).await
+    };
+    let nobody = operator.credentials("nobody", &[&peers], None, "");
+    let user = operator.path().join("user");
+    let plain = ask_on(connect().await, "GET /v1/carts/alice", b"").await;
+    assert_eq!(plain.why(), (403, "TLS_REQUIRED"));
+    for line in [
+        "GET /v1/carts/alice",
+        "GET /v1/carts",
+        "GET /v1/carts?watch",
+        "PUT /v1/carts/alice",
+        "DELETE /v1/carts/alice",
+        "PUT /v1/carts?conflict=lww",
+    ] {
+        assert_eq!(ask(&nobody, line, "").await.why(), (401, "NO_IDENTITY"), "{line}");
+    }
+    let token = format!("authorization: Bearer {}", operator.token("writer", 3600));
+    for value in ["old", "new"] {
+        assert_eq!(
+            ask(&nobody, &format!("PUT /v1/carts/alice\n{token}"), value)
+                .await
+                .status,
+            204
+        );
+    }
+    // A condition that fails would show the value.
+    for line in [
+        "GET /v1/carts/alice",
+        "PUT /v1/carts/alice\nif-none-match: *",
+        "DELETE /v1/carts/alice\nif-match: AAAA",
+        "PUT /v1/other/alice",
+    ] {
+        let refused = ask(&nobody, &format!("{line}\n{token}"), "").await;
+        assert_eq!(refused.why(), (403, "NOT_GRANTED"), "{line}");
+    }
+    let named = ask(&user, "GET /v1/carts/alice\nhost: store.example.net", "").await;
+    assert_eq!(named.said(), (200, "new"));
+    let foreign = ask(
+        &user,
+        "GET /v1/carts/alice\norigin: https://elsewhere.example",
+        "",
+    )
+    .await;
+    assert_eq!(foreign.why(), (403, "FOREIGN_SITE"));
+}
