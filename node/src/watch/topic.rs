@@ -49,7 +49,8 @@ const CHANGED_BYTES_MAX: usize = 1 << 20;
 const GONE_KEPT: Duration = Duration::from_secs(30);
 /// After it has woken its watchers a topic pauses so long for each. Changes that come meanwhile are sent
 /// together, so that a busy key with many watchers leaves the processor to writes.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(500);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// After a comparison of all keys, the next one waits so many times as long as it took.
 const COMPARE_PAUSES: u32 = 4;
 
@@ -195,7 +196,7 @@ impl Keeper {
             });
             if std::mem::replace(&mut told, last) != last {
                 self.topic.told.send_modify(|_| ());
-                sleep(TICK.min(PAUSE_PER_WATCHER * self.topic.told.receiver_count() as u32)).await;
+                sleep(PAUSE_MAX.min(PAUSE_PER_WATCHER * self.topic.told.receiver_count() as u32)).await;
             }
             let expires_in =
                 expiry_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(clock::wall_ms())));
