@@ -279,3 +279,80 @@ impl Picture {
 fn decode(stored: &Bytes) -> KeyState {
     KeyState::decode(stored.clone()).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use dynamo_core::version::{Actor, Content, Dot, Sibling, Stamp};
+
+    use super::*;
+
+    /// Replaces what the picture has of a key. An empty value is a delete.
+    fn write(picture: &mut Picture, key: &str, value: &'static str) {
+        let held = picture
+            .get(key.as_bytes())
+            .map(|entry| entry.state())
+            .unwrap_or_default();
+        let dot = Dot {
+            actor: Actor {
+                incarnation: 1,
+                epoch: 1,
+            },
+            counter: picture.last + 1,
+        };
+        let sibling = Sibling {
+            stamp: Stamp::from_ms(1),
+            expires_at_ms: None,
+            op_id: None,
+            content: if value.is_empty() {
+                Content::Tombstone
+            } else {
+                Content::Value(value.into())
+            },
+        };
+        picture.advance(
+            key.as_bytes(),
+            &KeyState::from_write(held.seen(), dot, sibling),
+            0,
+        );
+    }
+
+    fn told(picture: &Picture, cursor: &mut Cursor, events: usize) -> String {
+        let words = (0..events).map(|_| match picture.next(cursor) {
+            Next::Changed(entry) => {
+                let value = entry
+                    .found
+                    .versions
+                    .first()
+                    .map_or(&[][..], |version| &version.value);
+                format!("{}={}", entry.key.escape_ascii(), value.escape_ascii())
+            }
+            Next::Ready => "ready".to_owned(),
+            Next::Nothing => "nothing".to_owned(),
+            Next::TooSlow => "slow".to_owned(),
+        });
+        words.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_watcher_that_lags_gets_the_latest_values_and_never_misses_a_delete() {
+        let mut picture = Picture::new(Lens {
+            cluster: ClusterId([7; 16]),
+            bucket: "flags".to_owned(),
+            conflict: Conflict::Siblings,
+        });
+        for (key, value) in [("a", "1"), ("b", ""), ("c", "1")] {
+            write(&mut picture, key, value);
+        }
+        let (mut quick, mut slow) = (picture.cursor(), picture.cursor());
+        assert_eq!(told(&picture, &mut quick, 1), "a=1");
+        assert_eq!(told(&picture, &mut slow, 4), "a=1 c=1 ready nothing");
+        for (key, value) in [("c", "2"), ("a", ""), ("c", "3")] {
+            write(&mut picture, key, value);
+        }
+        assert_eq!(told(&picture, &mut quick, 5), "c=3 ready a= c=3 nothing");
+        picture.forget_gone(picture.last);
+        assert_eq!(told(&picture, &mut quick, 1), "nothing");
+        assert_eq!(told(&picture, &mut slow, 1), "slow");
+        assert_eq!(picture.bytes, picture.get(b"c").unwrap().bytes());
+    }
+}

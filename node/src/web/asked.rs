@@ -235,7 +235,8 @@ mod tests {
             key in vec(prop_oneof![any::<u8>(), select(&b"./%+&=?#"[..])], 1..12),
         ) {
             let escaped = escape(&key);
-            prop_assert!(!format!("/{escaped}/").contains("/../") || key == b"..");
+            let resolved = format!("/{escaped}/").contains("/../");
+            prop_assert!(!resolved || key == b"..");
             let request = Request::get(format!("/v1/carts/{escaped}?add={escaped}&add=a+b")).body(());
             let mut asked = Asked::of(&request.unwrap().into_parts().0).unwrap();
             prop_assert!(asked.finish().is_err());
