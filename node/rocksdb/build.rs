@@ -33,6 +33,21 @@ fn main() -> Result<(), Box<dyn Error>> {
         "its own release".to_owned()
     };
     println!("cargo:rustc-env=DYNAMO_ROCKSDB_BUILD={version}, {build}");
+    replace("without_disk", &[])
+}
+
+/// Links a file of C whose functions take the place of others that RocksDB calls.
+fn replace(name: &str, flags: &[&str]) -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-changed={name}.c");
+    cc::Build::new()
+        .file(format!("{name}.c"))
+        .flags(flags)
+        .opt_level(3)
+        .cargo_metadata(false)
+        .compile(&format!("dynamo_{name}"));
+    println!("cargo:rustc-link-search=native={}", env::var("OUT_DIR")?);
+    // Whole, since nothing in Rust names these functions.
+    println!("cargo:rustc-link-lib=static:+whole-archive=dynamo_{name}");
     Ok(())
 }
 
@@ -59,16 +74,7 @@ fn link(version: &str) -> Result<(), Box<dyn Error>> {
     println!("cargo:folder={}", folder.display());
     println!("cargo:rustc-link-arg=-Wl,-rpath,{}", folder.display());
     if env::var("CARGO_CFG_TARGET_ARCH")? == "x86_64" {
-        println!("cargo:rerun-if-changed=crc32c.c");
-        cc::Build::new()
-            .file("crc32c.c")
-            .flag("-msse4.2")
-            .opt_level(3)
-            .cargo_metadata(false)
-            .compile("dynamo_crc32c");
-        println!("cargo:rustc-link-search=native={}", env::var("OUT_DIR")?);
-        // Whole, since nothing in Rust names it.
-        println!("cargo:rustc-link-lib=static:+whole-archive=dynamo_crc32c");
+        replace("crc32c", &["-msse4.2"])?;
     }
     Ok(())
 }

@@ -67,6 +67,9 @@ pub struct Flags {
     /// Number of threads that serve requests, 1..=1024 [default: one for each processor it may use].
     #[arg(long, env = "DYNAMO_THREADS", value_name = "COUNT")]
     pub threads: Option<usize>,
+    /// Number of nodes that share this memory, 1..=1024; each takes so much less for its caches [default: 1].
+    #[arg(long, env = "DYNAMO_NODES_SHARING_MEMORY", value_name = "COUNT")]
+    pub nodes_sharing_memory: Option<u32>,
     /// Format of the log on standard error [default: json].
     #[arg(long, env = "DYNAMO_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -253,9 +256,11 @@ pub struct Limits {
     pub peer_timeout_ms: u64,
     /// Threads that serve requests, 1..=1024; the disk has its own. Left out: one for each processor that the process may use.
     pub threads: Option<usize>,
-    /// Bytes of memory for what is read often, half for records and half for RocksDB's blocks, 1 MiB..=1 TiB; never more than a quarter of
-    /// the memory that the process may use.
-    pub block_cache_bytes: usize,
+    /// Bytes of memory for what is read often, 1 MiB..=1 TiB; never more than a quarter of the memory limit of the process. Left out:
+    /// it grows with the memory.
+    pub block_cache_bytes: Option<usize>,
+    /// Nodes that share the memory of the container or the machine, this one included, 1..=1024.
+    pub nodes_sharing_memory: u32,
 }
 
 /// Logging.
@@ -341,7 +346,8 @@ impl Default for Limits {
             connection_age_s: 600,
             peer_timeout_ms: 500,
             threads: None,
-            block_cache_bytes: 128 << 20,
+            block_cache_bytes: None,
+            nodes_sharing_memory: 1,
         }
     }
 }
@@ -427,6 +433,10 @@ impl Config {
         set(&mut self.leave_s, flags.leave_s.as_ref());
         self.security_dir.clone_from(&flags.security_dir);
         self.limits.threads = flags.threads.or(self.limits.threads);
+        set(
+            &mut self.limits.nodes_sharing_memory,
+            flags.nodes_sharing_memory.as_ref(),
+        );
         self.replication.read_quorum = flags.read_quorum.or(self.replication.read_quorum);
         self.replication.write_quorum = flags.write_quorum.or(self.replication.write_quorum);
         if !flags.seeds.is_empty() {
@@ -493,9 +503,15 @@ impl Config {
         );
         range(
             "limits.blockCacheBytes",
-            self.limits.block_cache_bytes as u64,
+            self.limits.block_cache_bytes.unwrap_or(1 << 20) as u64,
             1 << 20,
             1 << 40,
+        );
+        range(
+            "limits.nodesSharingMemory",
+            self.limits.nodes_sharing_memory.into(),
+            1,
+            1024,
         );
         range("limits.threads", self.limits.threads.unwrap_or(1) as u64, 1, 1024);
         range("shutdownGraceS", self.shutdown_grace_s, 0, 600);

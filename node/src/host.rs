@@ -24,12 +24,16 @@ use crate::{
 
 pub(crate) mod limits;
 
+mod memory;
+
+use memory::Memory;
+
 /// Connections that wait for the node to take them.
 const BACKLOG: u32 = 1024;
 /// Caches for hints, which are mostly read once, in order.
 const HINT_CACHE_BYTES: usize = 4 << 20;
-/// The least that any cache or buffer of the data gets, however small the memory is.
-const CACHE_BYTES_MIN: usize = 8 << 20;
+/// A terabyte of files. A get from one that is not open has to be made by another thread, and costs ten times as much.
+const OPEN_TABLES_MAX: usize = 16_384;
 /// RocksDB's write buffers for hints.
 const HINT_BUFFER_BYTES: usize = 8 << 20;
 
@@ -120,14 +124,6 @@ fn without_delay(stream: &mut TcpStream) {
     }
 }
 
-/// So many bytes, but never more than that part of the memory that the process may use.
-fn within_memory(bytes: usize, max: Option<u64>, part: u64) -> usize {
-    let share = max.map_or(usize::MAX, |max| {
-        usize::try_from(max / part).unwrap_or(usize::MAX)
-    });
-    bytes.min(share.max(CACHE_BYTES_MIN))
-}
-
 fn open(config: &Config) -> anyhow::Result<Stores> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("cannot create the data directory {}", config.data_dir.display()))?;
@@ -138,19 +134,18 @@ fn open(config: &Config) -> anyhow::Result<Stores> {
 }
 
 fn open_part(config: &Config, part: Part) -> anyhow::Result<Arc<dyn Store>> {
-    let files = i32::try_from(limits::files_each()).unwrap_or(i32::MAX);
     let common = RocksOptions {
-        open_files_max: RocksOptions::default().open_files_max.min(files),
+        open_files_max: i32::try_from(limits::files_each().min(OPEN_TABLES_MAX))?,
         ..RocksOptions::default()
     };
     let options = match part {
         Part::Data => {
-            let memory_max = limits::memory();
-            let cache_bytes = within_memory(config.limits.block_cache_bytes, memory_max, 4);
+            let memory = Memory::of_this_process();
+            let cache_bytes = memory.cache_bytes(&config.limits);
             RocksOptions {
-                record_cache_bytes: cache_bytes / 2,
-                block_cache_bytes: cache_bytes / 2,
-                write_buffer_bytes: within_memory(common.write_buffer_bytes, memory_max, 8),
+                record_cache_bytes: cache_bytes / 4 * 3,
+                block_cache_bytes: cache_bytes / 4,
+                write_buffer_bytes: memory.within(common.write_buffer_bytes, 8),
                 ..common
             }
         }
@@ -214,14 +209,5 @@ mod tests {
             assert_eq!(listener.local_addr().unwrap().ip(), address.ip());
             assert_eq!(reached_at(&listener).unwrap().ip(), address.ip());
         }
-    }
-
-    #[test]
-    fn caches_leave_room_in_a_small_memory() {
-        let (mib, wanted) = (1 << 20, 128 << 20);
-        assert_eq!(within_memory(wanted, None, 4), wanted);
-        assert_eq!(within_memory(wanted, Some(1 << 30), 4), wanted);
-        assert_eq!(within_memory(wanted, Some(256 << 20), 4), 64 * mib);
-        assert_eq!(within_memory(wanted, Some(16 << 20), 4), 8 * mib);
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Start<'a> {
     pub(crate) addresses: Addresses,
     pub(crate) seeds: &'a [String],
     pub(crate) options: &'a [String],
+    /// Of the whole ring.
+    pub(crate) nodes: usize,
 }
 
 /// A running child; dropped, it is killed.
@@ -70,6 +72,8 @@ impl Process {
             }
         }
         command
+            // No flag, which nodes of earlier releases would refuse.
+            .env("DYNAMO_NODES_SHARING_MEMORY", start.nodes.to_string())
             .arg("--data-dir")
             .arg(dir.join("data"))
             .args([

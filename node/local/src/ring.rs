@@ -323,7 +323,7 @@ impl LocalRing {
     }
 
     fn launch_node(&mut self, index: usize) -> Result<(), Error> {
-        let (seeds, options) = (self.seeds(index), self.options());
+        let (seeds, options, nodes) = (self.seeds(index), self.options(), self.nodes.len());
         let node = &mut self.nodes[index];
         let start = Start {
             binary: &self.settings.node_program,
@@ -336,6 +336,7 @@ impl LocalRing {
             },
             seeds: &seeds,
             options: &options,
+            nodes,
         };
         let process = Process::start(&node.member, &start)?;
         self.watchdog.add(process.id)?;

@@ -1,6 +1,4 @@
-//! What the system lets this process have: memory, and open files.
-
-use std::{fs, path::Path};
+//! How many files this process may have open, and who gets them.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -48,62 +46,9 @@ fn open_files() -> u64 {
     most.unwrap_or(u64::MAX)
 }
 
-/// Bytes of memory that the process may use, as in a container or a systemd unit; none without a limit.
-pub(super) fn memory() -> Option<u64> {
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    memory_of(&groups, Path::new("/sys/fs/cgroup"))
-}
-
-/// The smallest limit among the control groups of the process and all their parents.
-///
-/// A line is `0::PATH` in version 2, and `4:memory:PATH` in version 1: cgroups(7). A container may be told a
-/// path that only the machine has. Then its own group is the root.
-fn memory_of(groups: &str, root: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        let group = root.join(path.trim_start_matches('/'));
-        let with_parents = group.ancestors().take_while(|group| group.starts_with(&root));
-        // "max" is no number.
-        let limit = |group: &Path| {
-            let text = fs::read_to_string(group.join(file)).ok()?;
-            text.trim().parse::<u64>().ok()
-        };
-        with_parents.filter_map(limit).min()
-    });
-    limits.min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_smallest_memory_limit_of_a_group_and_its_parents_counts() {
-        let root = tempfile::tempdir().unwrap();
-        let set = |file: &str, limit: &str| {
-            let path = root.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, limit).unwrap();
-        };
-        let found = |groups: &str| memory_of(groups, root.path());
-        set("system.slice/dynamo.service/memory.max", "max\n");
-        assert_eq!(found("0::/system.slice/dynamo.service\n"), None);
-        set("system.slice/memory.max", "500\n");
-        set("other.slice/memory.max", "1\n");
-        assert_eq!(found("0::/system.slice/dynamo.service\n"), Some(500));
-        // In a container.
-        set("memory.max", "700\n");
-        assert_eq!(found("0::/kubepods/pod/container\n"), Some(700));
-        // Version 1.
-        set("memory/memory.limit_in_bytes", "900\n");
-        set("memory/docker/container/memory.limit_in_bytes", "300\n");
-        assert_eq!(found("7:cpu,cpuacct:/\n4:memory:/docker/container\n"), Some(300));
-    }
 
     #[test]
     fn the_process_may_open_as_many_files_as_the_hard_limit_allows() {

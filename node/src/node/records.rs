@@ -74,7 +74,7 @@ impl Records {
         }
     }
 
-    /// The record of a key in this node's own data. What the block cache holds is read in place; the disk only by a
+    /// The record of a key in this node's own data. What is in memory is read in place; the disk only by a
     /// thread that may wait.
     ///
     /// # Errors

@@ -76,7 +76,7 @@ pub trait Store: Send + Sync + 'static {
     /// The value of a key, or none.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Like [`Store::get`] without touching the disk, so that it may be called from an async task.
+    /// Like [`Store::get`] without waiting for the disk, so that it may be called from an async task.
     fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError>;
 
     /// Writes a batch; with `sync`, makes it and everything before it durable.

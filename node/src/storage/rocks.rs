@@ -11,8 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::{
-    CStrLike, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, Env, ErrorKind, IteratorMode,
-    Options, ReadOptions, WriteBatch, WriteOptions, properties, statistics::Ticker,
+    CStrLike, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBPinnableSlice, Direction, Env, ErrorKind,
+    IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions, get_without_disk, properties,
+    statistics::Ticker,
 };
 
 use super::{
@@ -36,9 +37,7 @@ pub use open::{OpenError, Remains};
 pub use options::RocksOptions;
 
 use open::{directory_error, open_error, prepare_directory, refuse_unknown_spaces};
-use options::{
-    Sizes, database_options, family_name, family_options, memory_only, without_waiting, write_options,
-};
+use options::{Sizes, database_options, family_name, family_options, without_waiting, write_options};
 use recent::Recent;
 use runs::Runs;
 
@@ -52,8 +51,7 @@ pub struct RocksStore {
     options: Options,
     blocks: Cache,
     recent: Recent,
-    from_disk: ReadOptions,
-    from_memory: ReadOptions,
+    reads: ReadOptions,
     synced: WriteOptions,
     unsynced: WriteOptions,
     at_once: WriteOptions,
@@ -110,8 +108,7 @@ impl RocksStore {
             options: database,
             blocks,
             recent: Recent::new(options.record_cache_bytes),
-            from_disk: ReadOptions::default(),
-            from_memory: memory_only(),
+            reads: ReadOptions::default(),
             synced: write_options(true),
             unsynced: write_options(false),
             at_once: without_waiting(),
@@ -133,19 +130,6 @@ impl RocksStore {
                 attempted: format!("using space {}", space.name()),
                 reason: "its column family is not open".to_owned(),
             })
-    }
-
-    fn look_up(
-        &self,
-        family: &ColumnFamily,
-        space: Space,
-        key: &[u8],
-        options: &ReadOptions,
-    ) -> Result<Option<Bytes>, rocksdb::Error> {
-        self.recent.get(space, key, || {
-            let value = self.db.get_pinned_cf_opt(family, key, options)?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-        })
     }
 
     fn encode(&self, batch: &Batch) -> Result<WriteBatch, StoreError> {
@@ -171,15 +155,23 @@ impl RocksStore {
 
 impl Store for RocksStore {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self.look_up(self.family(space)?, space, key, &self.from_disk);
-        found.map_err(|error| store_error(reading(space, key), &error))
+        let family = self.family(space)?;
+        self.recent.get(space, key, || {
+            copied(space, key, self.db.get_pinned_cf_opt(family, key, &self.reads))
+        })
     }
 
     fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError> {
-        match self.look_up(self.family(space)?, space, key, &self.from_memory) {
+        let family = self.family(space)?;
+        let found = self.recent.get(space, key, || {
+            // No error: it is on the disk.
+            let found = get_without_disk(&self.db, family, key, &self.reads).ok_or(None)?;
+            copied(space, key, found).map_err(Some)
+        });
+        match found {
             Ok(value) => Ok(Cached::Known(value)),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Cached::OnDisk),
-            Err(error) => Err(store_error(reading(space, key), &error)),
+            Err(None) => Ok(Cached::OnDisk),
+            Err(Some(error)) => Err(error),
         }
     }
 
@@ -345,6 +337,15 @@ impl Debug for RocksStore {
             .field("path", &self.db.path())
             .finish_non_exhaustive()
     }
+}
+
+fn copied(
+    space: Space,
+    key: &[u8],
+    found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
+) -> Result<Option<Bytes>, StoreError> {
+    let value = found.map_err(|error| store_error(reading(space, key), &error))?;
+    Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
 fn reading(space: Space, key: &[u8]) -> String {

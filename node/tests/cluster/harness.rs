@@ -287,7 +287,7 @@ impl Cluster {
         config.seeds.clone_from(&self.seeds);
         config.shutdown_grace_s = 5;
         config.leave_s = 0;
-        config.limits.block_cache_bytes = 1 << 20;
+        config.limits.block_cache_bytes = Some(1 << 20);
         let in_security = |folder| self.shape.security.as_ref().map(|security| security.join(folder));
         self.credentials[index] = in_security("user");
         config.security_dir = in_security("nodes");

@@ -52,6 +52,8 @@ mod security;
 
 mod see;
 
+mod slow_disks;
+
 mod upgrade;
 
 mod upkeep;

@@ -60,7 +60,7 @@ fn quick(config: &mut Config) {
     // No request of these tests lasts longer.
     background.recovery_delay_ms = 2000;
     background.p99_target_ms = 30_000;
-    config.limits.block_cache_bytes = 4 << 20;
+    config.limits.block_cache_bytes = Some(4 << 20);
     config.shutdown_grace_s = 5;
     config.leave_s = 0;
 }

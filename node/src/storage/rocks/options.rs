@@ -2,8 +2,8 @@
 //! little data stays far below 128 MiB), and recovery, too.
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, Error, LogLevel,
-    Options, ReadOptions, ReadTier, WriteOptions, statistics::StatsLevel,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType,
+    Error, LogLevel, Options, WriteOptions, statistics::StatsLevel,
 };
 
 use crate::storage::Space;
@@ -148,6 +148,10 @@ pub(super) fn family_options(
         table.set_bloom_filter(10.0, false);
         table.set_whole_key_filtering(true);
     }
+    // Index and filter of a file are half a megabyte. Once those of all files outgrow the cache, each get would read them whole;
+    // in parts it reads 4 KiB of each (https://github.com/facebook/rocksdb/wiki/Partitioned-Index-Filters).
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
@@ -176,12 +180,6 @@ pub(super) fn family_options(
     }
     // The binding has no setter for it.
     family.get_options_from_string(KEEP_FLUSHED)
-}
-
-pub(super) fn memory_only() -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_read_tier(ReadTier::BlockCache);
-    options
 }
 
 pub(super) fn write_options(sync: bool) -> WriteOptions {

@@ -16,6 +16,8 @@ use crate::storage::{Batch, Space};
 const ENTRY_BYTES: usize = 192;
 /// Of a usual record, to begin with.
 const USUAL_BYTES: usize = 1024;
+/// Entries that have their place from the start, at most: a large cache takes no memory for data that never come.
+const RESERVED_MAX: usize = 1 << 16;
 
 /// The values of [`Space::Data`] and [`Space::Epochs`] that are used most. What is not in it may yet be in the store.
 pub(super) struct Recent {
@@ -49,7 +51,7 @@ impl Recent {
     pub(super) fn new(bytes: usize) -> Self {
         let values = Cache::with_weighter(bytes / USUAL_BYTES, bytes as u64, Weight);
         // Or some writes would wait until it has grown.
-        values.reserve(bytes / USUAL_BYTES);
+        values.reserve((bytes / USUAL_BYTES).min(RESERVED_MAX));
         Self { values }
     }
 

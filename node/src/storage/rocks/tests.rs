@@ -301,6 +301,56 @@ fn what_has_been_flushed_is_still_in_memory() {
     assert_eq!(found, Cached::Known(Some(Bytes::from_static(b"v"))));
 }
 
+/// Also fails if RocksDB reads by other functions than those that `without_disk.c` replaces.
+#[test]
+fn what_the_kernel_has_is_read_at_once_and_nothing_from_the_disk() {
+    const KEYS: u32 = 64;
+    // Temporary folders may be in memory, from where nothing can be evicted.
+    let directory = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let store = open(directory.path());
+    let stored = |key: u32| Bytes::from(key.to_be_bytes().repeat(16 << 10));
+    for key in 0..KEYS {
+        put(&store, &place(key), &stored(key), false);
+    }
+    drop(store);
+    // What it replays it writes to a table.
+    drop(open(directory.path()));
+    let [table] = &files(directory.path(), "sst")
+        .into_iter()
+        .filter(|path| fs::metadata(path).unwrap().len() > 1 << 20)
+        .collect::<Vec<_>>()[..]
+    else {
+        panic!("one table has the records");
+    };
+    let file = fs::File::open(table).unwrap();
+    let on_disk = |store: &RocksStore| {
+        let missed = |key: &u32| match store.get_cached(Space::Data, &place(*key)).unwrap() {
+            Cached::Known(found) => {
+                assert_eq!(found, Some(stored(*key)));
+                false
+            }
+            Cached::OnDisk => true,
+        };
+        (0..KEYS).filter(missed).count()
+    };
+
+    let store = open(directory.path());
+    fs::read(table).unwrap();
+    let mut byte = [0];
+    let into = &mut [io::IoSliceMut::new(&mut byte)];
+    let can_tell = rustix::io::preadv2(&file, into, 0, rustix::io::ReadWriteFlags::NOWAIT).is_ok();
+    assert_eq!(on_disk(&store), if can_tell { 0 } else { KEYS as usize });
+    drop(store);
+
+    let store = open(directory.path());
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    // Not all: a read that fails may make the kernel fetch the page, and a quick disk may be there in time.
+    assert!(on_disk(&store) > 0);
+    for key in 0..KEYS {
+        assert_eq!(value(&store, key), Some(stored(key)));
+    }
+}
+
 /// A data key, but for its hash, which is the number.
 fn place(key: u32) -> Bytes {
     [&u64::from(key).to_be_bytes()[..], b"\x01b"].concat().into()
