@@ -1,4 +1,4 @@
-//! The only file of the node that reads a clock or draws a random number.
+//! The only file of the node that reads the wall clock or draws a random number.
 
 use std::{
     sync::OnceLock,

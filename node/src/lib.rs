@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   clients ─▶ grpc::kv ───▶ request (drives the core's machines) ─▶ peers ─▶ other nodes
-//!   peers ───▶ grpc::peer ─▶ storage::writer ─▶ RocksDB
+//!   peers ───▶ request::replica ─▶ storage::writer ─▶ RocksDB
+//!   peers ───▶ grpc::peer (gossip, exchanges, forwarded writes)
 //!   admins ──▶ grpc::admin ▶ membership ◀─▶ tasks (gossip, probes)
 //!   kubelet ─▶ telemetry::http ◀── browsers: see
 //! ```

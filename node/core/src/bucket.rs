@@ -6,21 +6,18 @@
 //! carries the version of the policy that it was made under. A node that does not know this version yet
 //! refuses the request and catches up.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
 use crate::crdt::{DataType, LeafType};
 use crate::quorum::{Quorum, QuorumError, QuorumOverrides};
-use crate::types::digest_u64;
 use crate::version::{open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 pub mod former;
 
-/// Most policies that [`Buckets::put`] lets a cluster have. A merge takes more, for it refuses nothing.
+/// Most policies that [`Buckets::put`] lets a cluster have.
 pub const BUCKETS_MAX: usize = 1_000;
 /// Longest bucket name, in bytes.
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
@@ -30,8 +27,6 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3_600 * 1_000;
 pub const BUCKET_VERSION_MAX: u64 = (1 << 48) - 1;
 
 const FORMAT_VERSION: u8 = 1;
-/// Name of one letter, version, three numbers, conflict, time to live, read repair.
-const POLICY_BYTES_MIN: usize = 9;
 
 /// What holds for the keys of one bucket. `None`: as the cluster is configured.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -91,15 +86,6 @@ pub enum ReadRepair {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Buckets {
     policies: BTreeMap<String, BucketPolicy>,
-}
-
-/// What equal [`Buckets`], and in practice no others, have in common.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct BucketsDigest {
-    /// Policies.
-    pub count: u64,
-    /// The first 8 bytes of the SHA-256 of all.
-    pub hash: u64,
 }
 
 /// Why a policy is not one, or was not taken.
@@ -246,12 +232,6 @@ impl BucketPolicy {
         reader.finish()?;
         Ok(policy)
     }
-
-    /// By version, and among equal versions by bytes: the larger one holds.
-    fn precedence(&self, other: &Self) -> Ordering {
-        let by_version = self.version.cmp(&other.version);
-        by_version.then_with(|| self.encode().cmp(&other.encode()))
-    }
 }
 
 impl Buckets {
@@ -303,68 +283,6 @@ impl Buckets {
         }
         self.policies.insert(name, policy);
         Ok(())
-    }
-
-    /// Takes what another node knows. True if that changed anything. Never refused: if two administrators made one
-    /// bucket on two sides of a split, all nodes keep the same one of the two, even if their conflict policies differ.
-    pub fn merge(&mut self, other: &Self) -> bool {
-        let mut changed = false;
-        for (name, theirs) in &other.policies {
-            match self.policies.entry(name.clone()) {
-                Entry::Vacant(entry) => {
-                    entry.insert(theirs.clone());
-                    changed = true;
-                }
-                Entry::Occupied(mut entry) => {
-                    if theirs.precedence(entry.get()).is_gt() {
-                        entry.insert(theirs.clone());
-                        changed = true;
-                    }
-                }
-            }
-        }
-        changed
-    }
-
-    /// What peers compare, so that equal ones exchange nothing more.
-    pub fn digest(&self) -> BucketsDigest {
-        BucketsDigest {
-            count: self.policies.len() as u64,
-            hash: digest_u64(&self.encode()),
-        }
-    }
-
-    /// All policies in one frame.
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(16 + 64 * self.policies.len());
-        seal_frame(&mut out, FORMAT_VERSION, |out| {
-            put_varint(out, self.policies.len() as u64);
-            for policy in self.policies.values() {
-                put_policy(out, policy);
-            }
-        });
-        out.into()
-    }
-
-    /// Reads all policies.
-    ///
-    /// # Errors
-    /// If the bytes are not what [`encode`](Self::encode) writes.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
-        let mut policies: BTreeMap<String, BucketPolicy> = BTreeMap::new();
-        for _ in 0..reader.count(POLICY_BYTES_MIN)? {
-            let policy = read_policy(&mut reader)?;
-            if policies
-                .last_key_value()
-                .is_some_and(|(last, _)| *last >= policy.name)
-            {
-                return Err(DecodeError::Invalid("order of buckets"));
-            }
-            policies.insert(policy.name.clone(), policy);
-        }
-        reader.finish()?;
-        Ok(Self { policies })
     }
 }
 

@@ -1,8 +1,8 @@
 //! What one node does to one record: it coordinates a client's write, or merges what another node sent.
 //! Paper: §4.4, §5.
 //!
-//! The functions are pure. The caller reads the record and its epoch entry, holds the key's lock during the
-//! call, and stores the result as one atomic batch. An *error* while reading the record does not mean that
+//! The functions are pure. The caller is the store's one writer: it reads the record and its epoch entry,
+//! calls, and stores the result as one atomic batch. An *error* while reading the record does not mean that
 //! the record is absent: then the node must not coordinate a write.
 
 use bytes::Bytes;

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use dynamo_core::bucket::{BucketPolicy, Buckets, Conflict, ReadRepair};
+use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair};
 use dynamo_core::crdt::{
     self, DataType, FieldOperation, LeafOperation, LeafType, Operation, TypedUpdate, Value,
 };
@@ -232,10 +232,6 @@ fn bucket_policies() {
         let bytes = golden(&format!("bucket-v1-{name}"), &policy.encode());
         assert_eq!(BucketPolicy::decode(bytes).as_ref(), Ok(policy), "{name}");
     }
-    let mut both = Buckets::new();
-    both.put(sparse).unwrap();
-    let bytes = golden("buckets-v1-one", &both.encode());
-    assert_eq!(Buckets::decode(bytes), Ok(both));
 }
 
 /// The value that two nodes have made: one after the other, the second with an op id and a context.

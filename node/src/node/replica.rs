@@ -251,11 +251,7 @@ impl Node {
         let hints = self.records.hints.any_in(&hashes).await?;
         let primary = in_use.holds(partition);
         let strays = !primary && !self.page(partition, None, 1).await?.entries.is_empty();
-        Ok(Holdings {
-            hints,
-            strays,
-            handoff: false,
-        })
+        Ok(Holdings { hints, strays })
     }
 
     /// Tells whether an actor gives no dots any more, as far as this node knows: its life is over.

@@ -76,7 +76,8 @@ pub(crate) async fn coordinate(
 ) -> Result<Written, Failure> {
     let (operation, in_use) = &node.rings.begin(in_use);
     let candidates = node.put_candidates(in_use, &command.key);
-    let mut write = Unfinished(Some(Write {
+    let mut unfinished = Unfinished(None);
+    let write = unfinished.0.insert(Write {
         machine: PutCoordinator::new(command.quorum, in_use.me().clone(), candidates),
         node: Arc::clone(node),
         _operation: Arc::clone(operation),
@@ -86,10 +87,7 @@ pub(crate) async fn coordinate(
         prepared: None,
         value: None,
         running: Few::new(),
-    }));
-    let Some(write) = &mut write.0 else {
-        return Err(Failure::new(Reason::NotReady, "the write has ended early").not_applied());
-    };
+    });
     let mut effects = Vec::new();
     write.machine.step(PutEvent::Start, &mut effects);
     let outcome = write.until_reply(effects, deadline).await?;

@@ -20,23 +20,11 @@ fn full() -> BucketPolicy {
     }
 }
 
-fn buckets(policies: &[BucketPolicy]) -> Buckets {
-    let mut buckets = Buckets::new();
-    for policy in policies {
-        let name = policy.name.clone();
-        buckets.policies.insert(name, policy.clone());
-    }
-    buckets
-}
-
 #[test]
 fn policies_are_read_as_they_were_written() {
     for policy in [policy("a", 1), full()] {
         assert_eq!(BucketPolicy::decode(policy.encode()), Ok(policy));
     }
-    let all = buckets(&[policy("a", 1), full()]);
-    assert_eq!(Buckets::decode(all.encode()), Ok(all.clone()));
-    assert_eq!(Buckets::decode(Buckets::new().encode()), Ok(Buckets::new()));
 }
 
 #[test]
@@ -60,15 +48,6 @@ fn what_no_encoder_writes_is_refused() {
     assert_eq!(with(3, 65), invalid("bucket policy"), "n");
     assert_eq!(with(6, 7), invalid("conflict policy"));
     assert_eq!(with(8, 3), invalid("read repair"));
-    let [a, b] = [policy("a", 1), policy("b", 1)].map(|policy| {
-        let mut out = Vec::new();
-        put_policy(&mut out, &policy);
-        out
-    });
-    let two = |first: &[u8], second: &[u8]| Buckets::decode(framed(&[&[2], first, second].concat()));
-    assert!(two(&a, &b).is_ok());
-    assert_eq!(two(&b, &a), Err(DecodeError::Invalid("order of buckets")));
-    assert_eq!(two(&a, &a), Err(DecodeError::Invalid("order of buckets")));
 }
 
 #[test]
@@ -154,38 +133,4 @@ fn there_are_a_thousand_buckets_at_most() {
     }
     assert_eq!(all.put(policy("more", 1)), Err(PolicyError::TooMany));
     all.put(policy("b7", 2)).unwrap();
-    assert_eq!(Buckets::decode(all.encode()), Ok(all));
-}
-
-/// K27: every order of news gives the same policies, and equal ones have equal digests.
-#[test]
-fn merging_is_idempotent_commutative_and_associative() {
-    let variants = |name: &str| {
-        let ttl = BucketPolicy {
-            ttl_ms: Some(5),
-            ..policy(name, 1)
-        };
-        [policy(name, 1), ttl, policy(name, 2)]
-    };
-    let (a, b) = (variants("a"), variants("b"));
-    let mut all = vec![Buckets::new()];
-    for one in &a {
-        all.push(buckets(std::slice::from_ref(one)));
-        all.extend(b.iter().map(|other| buckets(&[one.clone(), other.clone()])));
-    }
-    let merged = |x: &Buckets, y: &Buckets| {
-        let mut merged = x.clone();
-        assert_eq!(merged.merge(y), merged != *x);
-        merged
-    };
-    for x in &all {
-        assert_eq!(merged(x, x), *x);
-        for y in &all {
-            assert_eq!(merged(x, y), merged(y, x));
-            assert_eq!(x.digest() == y.digest(), x == y);
-            for z in &all {
-                assert_eq!(merged(&merged(x, y), z), merged(x, &merged(y, z)));
-            }
-        }
-    }
 }

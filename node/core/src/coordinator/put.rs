@@ -29,7 +29,7 @@ pub enum PutEvent {
 /// What the caller must do for a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PutEffect {
-    /// Coordinate the write on the local replica, under the key's lock.
+    /// Coordinate the write on the local replica, through its writer.
     WriteLocal {
         /// The local node is a fallback: it keeps the write as a hint for that primary.
         hint_for: Option<MemberId>,

@@ -5,7 +5,7 @@
 //! ```text
 //!             first primary of the partition                       asked
 //!   Start ─▶ Agree   same digest, quiet for the grace?             all N primaries
-//!         ─▶ Clear   no hint, no stray copy, no handoff?           every member that is not declared dead
+//!         ─▶ Clear   no hint, no stray copy?                       every member that is not declared dead
 //!         ─▶ Prepare same digest, quiet *still*? then a mark       all N primaries
 //!         ─▶ Commit  if mark and digest are unchanged: remove      N-1 primaries, and itself last
 //! ```
@@ -189,7 +189,7 @@ pub enum Refusal {
     /// Something arrived for the record within the grace.
     #[error("the record was written to within the grace; it is asked again later")]
     NotQuiet,
-    /// It holds a hint, a stray copy or a handoff for the partition.
+    /// It holds a hint or a stray copy for the partition.
     #[error("the member holds data for the partition that its owners may lack; it has to be delivered first")]
     NotClear,
     /// The mark is gone or is another round's.

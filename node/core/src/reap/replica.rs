@@ -1,5 +1,5 @@
-//! What one member answers in a round of removals, and what it removes. The caller reads the record under the
-//! key's lock and passes it in.
+//! What one member answers in a round of removals, and what it removes. The caller reads the record and
+//! passes it in. It may change the record only if that is still the same.
 
 use super::{Mark, Opinion, Proposal, Refusal, Round, Target};
 
@@ -21,8 +21,6 @@ pub struct Holdings {
     pub hints: bool,
     /// Records of it, while not one of its primaries.
     pub strays: bool,
-    /// A handoff from or to this member that has not ended.
-    pub handoff: bool,
 }
 
 /// A record on a primary that is asked about it.
@@ -127,7 +125,7 @@ pub fn commit(round: Round, replica: &Replica) -> Result<Removal, Refusal> {
 /// What it keeps, or why it cannot know.
 pub fn clear(standing: Standing, round: Round, holdings: Holdings) -> Result<(), Refusal> {
     admits(standing, round)?;
-    if holdings.hints || holdings.strays || holdings.handoff {
+    if holdings.hints || holdings.strays {
         return Err(Refusal::NotClear);
     }
     Ok(())

@@ -6,7 +6,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use dynamo_core::bucket::{BucketPolicy, Buckets, Conflict, ReadRepair};
+use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair};
 use dynamo_core::crdt::{
     self, DataType, FieldOperation, LeafOperation, LeafType, Operation, TypedUpdate, Value,
 };
@@ -177,13 +177,6 @@ fn input(random: &mut XorShift) -> Vec<u8> {
             .clone(),
         3 => typed(random),
         4 => policy(random, "a-bucket").encode(),
-        5 => {
-            let mut buckets = Buckets::new();
-            for name in &["a", "b-c", "d"][..random.below(4)] {
-                buckets.put(policy(random, name)).unwrap();
-            }
-            buckets.encode()
-        }
         _ => state(random).encode(),
     };
     let mut bytes = valid.to_vec();
@@ -222,7 +215,7 @@ fn mutate(random: &mut XorShift, bytes: &mut Vec<u8>) {
 }
 
 /// Which decoders accept the input.
-fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 7] {
+fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 6] {
     let state = KeyState::decode(input.clone());
     if let Ok(state) = &state {
         assert_eq!(state.encode(), *input);
@@ -250,10 +243,6 @@ fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 7] {
         assert_eq!(policy.encode(), *input);
         assert_eq!(policy.check(), Ok(()));
     }
-    let buckets = Buckets::decode(input.clone());
-    if let Ok(buckets) = &buckets {
-        assert_eq!(buckets.encode(), *input);
-    }
     read_fields(input, random);
     [
         state.is_ok(),
@@ -261,7 +250,6 @@ fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 7] {
         entry.is_ok(),
         position.is_ok(),
         policy.is_ok(),
-        buckets.is_ok(),
         typed_is_ok(input),
     ]
 }
@@ -314,7 +302,7 @@ fn read_fields(input: &Bytes, random: &mut XorShift) {
 #[test]
 fn decoders_survive_random_and_mutated_inputs() {
     let mut random = XorShift(0x000d_ecad_e5ee_d001);
-    let mut accepted = [0u32; 7];
+    let mut accepted = [0u32; 6];
     let inputs = fuzz_inputs();
     for number in 0..inputs {
         let input = Bytes::from(input(&mut random));

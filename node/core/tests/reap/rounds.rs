@@ -182,11 +182,7 @@ fn z2_a_hint_anywhere_stops_the_round() {
         strays: true,
         ..Holdings::default()
     };
-    let handoff = Holdings {
-        handoff: true,
-        ..Holdings::default()
-    };
-    for holdings in [hints, strays, handoff] {
+    for holdings in [hints, strays] {
         assert_eq!(clear(WHOLE, ROUND, holdings), Err(Refusal::NotClear));
     }
     assert_eq!(clear(WHOLE, ROUND, Holdings::default()), Ok(()));

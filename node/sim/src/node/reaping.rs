@@ -292,7 +292,6 @@ impl Live<'_> {
         let holdings = Holdings {
             hints: hints || under_way,
             strays,
-            handoff: false,
         };
         clear(self.standing(partition), round, holdings)?;
         self.p.removed = true;

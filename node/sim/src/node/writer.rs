@@ -113,11 +113,6 @@ impl Group {
     pub fn announce(&mut self, what: impl FnOnce(&mut Live<'_>) + 'static) {
         self.announcements.push(Box::new(what));
     }
-
-    /// The group's answer is given after a sync.
-    pub fn demand_sync(&mut self) {
-        self.sync = true;
-    }
 }
 
 impl Live<'_> {
