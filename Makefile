@@ -47,7 +47,7 @@ test: ## run the tests that CI runs (lint, unit, logic, processes, api, e2e on a
 test-unit: ## run the tests that need only this machine: units, properties, real processes on loopback
 	@.ci/test unit logic
 
-test-clients: ## test the clients in Python and Go on real nodes
+test-clients: ## test the clients in Python, Go, TypeScript and Java on real nodes
 	@.ci/test clients
 
 test-processes: ## test node processes that are killed, cut off from the network, or lose their disks; needs root
