@@ -77,7 +77,7 @@ lint: ## check formatting and clippy; with cargo-deny installed, also licences, 
 crates: ## pack dynamoctl and its crates into one archive, from which cargo installs it anywhere
 	@.ci/crates
 
-images: ## build container images of node, operator and dynamoctl, with RocksDB compiled for speed
+images: ## build container images of node, operator, dynamoctl and dynamo-local, with RocksDB compiled for speed
 	@.ci/images
 
 kube-up: ## create a Kubernetes cluster of three zones in containers (kind), with the operator installed

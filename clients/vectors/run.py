@@ -49,7 +49,12 @@ def generated(path: Path) -> Any:
 
 
 kv = generated(HERE.parent / "python/src/dynamo_kv/_kv_pb2.py")
-METHODS = kv.DESCRIPTOR.services_by_name["KeyValue"].methods_by_name
+# The vectors speak of calls. What only the Rust client asks for, a stream and the ring, is UNIMPLEMENTED.
+METHODS = {
+    method.name: method
+    for method in kv.DESCRIPTOR.services_by_name["KeyValue"].methods
+    if method.name not in ("Serve", "GetRing")
+}
 
 
 class Problem(Exception):
