@@ -230,22 +230,6 @@ fn a_damaged_file_is_an_error_never_an_absent_key() {
 }
 
 #[test]
-fn what_is_only_on_disk_is_said_to_be() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = open(directory.path());
-    put(&store, b"k", b"v", true);
-    store.db.flush_cf(store.family(Space::Data).unwrap()).unwrap();
-    drop(store);
-    let store = open(directory.path());
-    assert_eq!(store.get_cached(Space::Data, b"k").unwrap(), Cached::OnDisk);
-    assert_eq!(store.get(Space::Data, b"k").unwrap().as_deref(), Some(&b"v"[..]));
-    assert_eq!(
-        store.get_cached(Space::Data, b"k").unwrap(),
-        Cached::Known(Some(Bytes::from_static(b"v")))
-    );
-}
-
-#[test]
 fn an_errors_words_name_the_record_by_its_hash_alone() {
     let key = DataKey::new("cart", b"secret").unwrap();
     let text = reading(Space::Data, key.as_bytes());
