@@ -44,7 +44,7 @@ pub(crate) fn until_next(period: Duration) -> Duration {
     Duration::from_millis(period_ms - monotonic_ms() % period_ms)
 }
 
-/// Milliseconds since 1970, from a clock that people and time servers move. Orders `lww` writes and expiry, nothing else.
+/// Milliseconds since 1970, from a clock that people and time servers move. Orders `lww` writes and expiry, and dates copies of volumes.
 pub(crate) fn wall_ms() -> u64 {
     let since_1970 = match SIMULATED.get() {
         None => SystemTime::now()
