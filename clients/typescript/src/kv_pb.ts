@@ -1345,7 +1345,7 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
   expiresAtMs: bigint;
 
   /**
-   * The reply tells the value after the update.
+   * The reply tells the value after the update. Needs `read` as well as `write`.
    *
    * @generated from field: bool return_value = 16;
    */

@@ -400,6 +400,55 @@ async fn d69_who_uses_a_bucket_may_ask_for_it_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn d69_an_update_returns_its_value_only_to_a_reader() {
+    let peers = Authority::new("peers").unwrap();
+    let operator = Operator::new(
+        &[&peers],
+        &[
+            json!({"serviceAccount": "counter", "write": ["visits"]}),
+            json!({"serviceAccount": "keeper", "read": ["visits"], "write": ["visits"], "admin": ["visits"]}),
+        ],
+    );
+    let cluster = alone(&operator, &peers).await;
+    let nobody = operator.credentials("nobody", &[&peers], None, "");
+    let mut kv = KeyValueClient::new(channel(cluster.node(0).client, Some(&nobody)));
+    let [counter, keeper] = ["counter", "keeper"].map(|account| operator.token(account, 3600));
+    let bucket = v1::EnsureBucketRequest {
+        bucket: "visits".into(),
+        conflict: v1::ensure_bucket_request::Conflict::Counter.into(),
+        ttl_ms: 0,
+    };
+    kv.ensure_bucket(with_token(bucket, &keeper)).await.unwrap();
+    let add = |return_value| v1::UpdateRequest {
+        bucket: "visits".into(),
+        key: "home".into(),
+        operation: Some(v1::update_request::Operation::Increment(1)),
+        return_value,
+        ..v1::UpdateRequest::default()
+    };
+
+    kv.update(with_token(add(false), &counter)).await.unwrap();
+    let status = kv.update(with_token(add(true), &counter)).await.unwrap_err();
+    assert_eq!(why(&status), refusal(Code::PermissionDenied, "NOT_GRANTED"));
+    let requests = vec![v1::Request {
+        request: Some(v1::request::Request::Update(add(true))),
+        ..v1::Request::default()
+    }];
+    let message = v1::Requests { requests };
+    let stream = futures::StreamExt::chain(futures::stream::iter([message]), futures::stream::pending());
+    let mut answers = kv.serve(with_token(stream, &counter)).await.unwrap().into_inner();
+    let answer = answers.message().await.unwrap().unwrap().responses.remove(0);
+    assert!(
+        matches!(&answer.response, Some(v1::response::Response::Error(error)) if error.reason == "NOT_GRANTED"),
+        "{answer:?}"
+    );
+
+    let reply = kv.update(with_token(add(true), &keeper)).await.unwrap();
+    let value = reply.into_inner().typed.unwrap().value;
+    assert_eq!(value, Some(v1::typed_value::Value::Counter(2)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn d69_each_request_is_judged_by_whose_it_is_and_what_is_granted_now() {
     let peers = Authority::new("peers").unwrap();
     let mut operator = Operator::new(

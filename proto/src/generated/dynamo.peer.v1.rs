@@ -527,7 +527,7 @@ pub struct TreeHashesResponse {
     /// What its store is worth to one that was put back to an older state; left out by older releases.
     #[prost(enumeration = "Copy", tag = "4")]
     pub copy: i32,
-    /// With COPY_OLDER: of which moment its data are, in milliseconds since 1970; 0: not known.
+    /// Of which moment its data are, in milliseconds since 1970; 0: not known, or it has agreed to a removal since its start.
     #[prost(uint64, tag = "5")]
     pub as_of_ms: u64,
 }

@@ -566,7 +566,7 @@ pub struct UpdateRequest {
     /// this update.
     #[prost(uint64, tag = "15")]
     pub expires_at_ms: u64,
-    /// The reply tells the value after the update.
+    /// The reply tells the value after the update. Needs `read` as well as `write`.
     #[prost(bool, tag = "16")]
     pub return_value: bool,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]

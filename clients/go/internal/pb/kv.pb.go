@@ -2579,7 +2579,7 @@ type UpdateRequest struct {
 	// Milliseconds since 1970 from which the whole value counts as deleted, as a get tells it; 0: as the bucket says, counted from
 	// this update.
 	ExpiresAtMs uint64 `protobuf:"varint,15,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
-	// The reply tells the value after the update.
+	// The reply tells the value after the update. Needs `read` as well as `write`.
 	ReturnValue   bool `protobuf:"varint,16,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

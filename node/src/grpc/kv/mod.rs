@@ -104,6 +104,7 @@ impl KeyValue for KvService {
         let asker = Asker::of(&request);
         let (deadline, request) = self.begin(request).await;
         may(&self.node, &asker, Right::Write, &request.bucket)?;
+        may_see_value(&self.node, &asker, &request)?;
         let _permit = self.node.admit()?;
         let written = write::one(&self.node, Write::Update(request), deadline).await?;
         Ok(Response::new(written.into_update()))
@@ -333,6 +334,14 @@ impl KvService {
             request.into_inner(),
         )
     }
+}
+
+/// An update that returns the value is a read, too.
+fn may_see_value(node: &Node, asker: &Asker, update: &v1::UpdateRequest) -> Result<(), Failure> {
+    if !update.return_value {
+        return Ok(());
+    }
+    may(node, asker, Right::Read, &update.bucket).map_err(Failure::not_applied)
 }
 
 /// Refuses a request about a bucket that its sender may not make.

@@ -9,7 +9,7 @@ use dynamo_proto::v1::{
 };
 use prost::Message as _;
 
-use super::may;
+use super::{may, may_see_value};
 use crate::{
     failure::{Failure, to_error},
     messages::write::{Write, Written},
@@ -81,6 +81,7 @@ async fn one(
             Ok(Answer::Delete(written.into_delete()))
         }
         Some(Asked::Update(update)) => {
+            may_see_value(node, asker, &update)?;
             let written = written(node, Write::Update(update), deadline).await?;
             Ok(Answer::Update(written.into_update()))
         }
