@@ -32,7 +32,7 @@ use memory::Memory;
 const BACKLOG: u32 = 1024;
 /// Caches for hints, which are mostly read once, in order.
 const HINT_CACHE_BYTES: usize = 4 << 20;
-/// A terabyte of files. A get from one that is not open has to be made by another thread, and costs ten times as much.
+/// A terabyte of files. A get from one that is not open has to be made by another thread.
 const OPEN_TABLES_MAX: usize = 16_384;
 /// RocksDB's write buffers for hints.
 const HINT_BUFFER_BYTES: usize = 8 << 20;

@@ -21,7 +21,7 @@ use client::{Client, Kind, Measured, OPERATIONS};
 use dynamo_node::Config;
 use futures::FutureExt as _;
 use harness::{Cluster, Shape};
-use host::InLine;
+use host::IN_LINE;
 use still::Still;
 use tokio::{runtime, sync::oneshot};
 
@@ -78,7 +78,7 @@ fn a_put_and_a_get_cost_what_the_table_says() {
         let cluster = Arc::new(
             Cluster::start(Shape {
                 configure: quiet,
-                start: |config| dynamo_node::start_on(InLine, config).boxed(),
+                start: |config| dynamo_node::start_on(IN_LINE, config).boxed(),
                 ..Shape::new(3, 0)
             })
             .await,

@@ -1,0 +1,113 @@
+//! This computer, with stores whose disk seems to behave otherwise. Everything else is as users have it.
+
+use std::{future::Future, io, net::SocketAddr, sync::Arc};
+
+use bytes::Bytes;
+use dynamo_node::{
+    Config, Host, Machine, Stores,
+    storage::{
+        Batch, Cached, Estimate, Health, KeyRange, Page, Run, ScanLimit, Space, Store, StoreCounters,
+        StoreError,
+    },
+};
+use tokio::net::TcpStream;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Disk {
+    /// See [`Store::blocks`].
+    pub(crate) blocks: bool,
+    /// Whether the record with this key is in no cache.
+    pub(crate) is_cold: fn(&[u8]) -> bool,
+    /// What a read of such a record waits for.
+    pub(crate) wait: fn(),
+}
+
+impl Host for Disk {
+    type Listener = <Machine as Host>::Listener;
+
+    async fn listen(&self, address: SocketAddr) -> io::Result<Self::Listener> {
+        Machine.listen(address).await
+    }
+
+    fn connect(&self, address: &str) -> impl Future<Output = io::Result<TcpStream>> + Send + 'static {
+        Machine.connect(address)
+    }
+
+    async fn open(&self, config: &Config) -> anyhow::Result<Stores> {
+        let Stores { data, hints } = Machine.open(config).await?;
+        Ok(Stores {
+            data: Arc::new(Wrapped(data, *self)),
+            hints: Arc::new(Wrapped(hints, *self)),
+        })
+    }
+}
+
+struct Wrapped(Arc<dyn Store>, Disk);
+
+impl Store for Wrapped {
+    fn blocks(&self) -> bool {
+        self.1.blocks
+    }
+
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if (self.1.is_cold)(key) {
+            (self.1.wait)();
+        }
+        self.0.get(space, key)
+    }
+
+    fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError> {
+        if (self.1.is_cold)(key) {
+            return Ok(Cached::OnDisk);
+        }
+        self.0.get_cached(space, key)
+    }
+
+    fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {
+        self.0.write(batch, sync)
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
+        self.0.sync()
+    }
+
+    fn scan(&self, space: Space, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError> {
+        self.0.scan(space, range, limit)
+    }
+
+    fn get_sorted(
+        &self,
+        space: Space,
+        keys: &[Bytes],
+        bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.0.get_sorted(space, keys, bytes)
+    }
+
+    fn write_run(
+        &self,
+        records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
+    ) -> Result<Option<Run>, StoreError> {
+        self.0.write_run(records)
+    }
+
+    fn take_in(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+        self.0.take_in(run)
+    }
+
+    fn estimate(&self) -> Result<Estimate, StoreError> {
+        self.0.estimate()
+    }
+
+    fn counters(&self) -> StoreCounters {
+        self.0.counters()
+    }
+
+    fn health(&self) -> Result<Health, StoreError> {
+        self.0.health()
+    }
+
+    fn sequence(&self) -> u64 {
+        self.0.sequence()
+    }
+}
