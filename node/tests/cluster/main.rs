@@ -6,7 +6,11 @@ mod harness;
 
 mod availability;
 
+mod backups;
+
 mod buckets;
+
+mod caches;
 
 mod change;
 

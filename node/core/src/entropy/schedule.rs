@@ -159,6 +159,12 @@ impl Schedule {
         }
     }
 
+    /// Whether a peer's copy of a partition was suspect when it was last asked.
+    pub fn is_suspect(&self, partition: PartitionId, peer: &MemberId) -> bool {
+        let pair = self.peers.get(peer).and_then(|peer| peer.pairs.get(&partition));
+        pair.is_some_and(|pair| pair.suspect)
+    }
+
     /// When this node last compared its data with what members had whose stores are suspect now: of each of them, the beginning
     /// of the exchange that is the longest ago. `None`: of some partition that is not known.
     pub fn last_compared(&self) -> Vec<(MemberId, Option<u64>)> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_core::{entropy::record_hash, version::KeyState, wire::DecodeError};
+use dynamo_core::{entropy::record_hash, types::KeyHash, version::KeyState, wire::DecodeError};
 use dynamo_proto::admin::{ChangesRequest, ChangesResponse, Fingerprints, StoredRecord};
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -77,10 +77,16 @@ async fn run(
     let mut left: Ranges = ranges
         .map(|range| HashRange::all(&(range[0]..=range[1])))
         .collect();
+    let (sources, primaries) = request
+        .ranges
+        .first()
+        .map_or((1, 1), |hash| sources(node, KeyHash(*hash)));
+    // Members that stand in for another one give faster, so that a backup takes no longer without it.
+    let charged = |cost: usize| (cost * sources).div_ceil(primaries);
     while !left.is_empty() {
         let page = page(node, left, known).await?;
         let bytes = page.new.iter().map(|new| new.position.len() + new.state.len());
-        let (operations, bytes) = (page.operations, bytes.sum::<usize>());
+        let (operations, bytes) = (charged(page.operations), charged(bytes.sum()));
         node.upkeep
             .wait_turn(Task::Backup, operations as u32, bytes as u64)
             .await;
@@ -102,6 +108,26 @@ async fn run(
         done: true,
         ..ChangesResponse::default()
     })
+}
+
+/// How many primaries of a key can give it to a backup, as far as this node has just seen, and how many it has.
+fn sources(node: &Node, hash: KeyHash) -> (usize, usize) {
+    let Some(in_use) = node.rings.in_use() else {
+        return (1, 1);
+    };
+    let partition = in_use.placement().ring().partition_of(hash);
+    let others = || {
+        in_use
+            .primaries_of(partition)
+            .filter(|member| *member != in_use.me())
+    };
+    let whole = others().filter(|member| {
+        node.peers.reachable(member)
+            && !node
+                .upkeep
+                .with_schedule(|schedule| schedule.is_suspect(partition, member))
+    });
+    (1 + whole.count(), 1 + others().count())
 }
 
 /// Hashes of keys and of their records.

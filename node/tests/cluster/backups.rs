@@ -1,0 +1,87 @@
+//! Members that give their records to a backup. The test itself is `dynamoctl`.
+
+use bytes::Bytes;
+use dynamo_proto::admin::{ChangesRequest, GatherRequest, TasksRequest, backup_client::BackupClient};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::harness::{Cluster, Shape, apart, channel, put, until};
+
+const KEYS: usize = 1500;
+const PARTITIONS: u32 = 16;
+
+/// Takes all records from the first member. Gives what that has cost of its rate of background work.
+async fn cost_of_a_backup(cluster: &Cluster, silent: usize) -> u64 {
+    let spent = || async {
+        let tasks = cluster
+            .admin(0)
+            .tasks(TasksRequest {})
+            .await
+            .unwrap()
+            .into_inner()
+            .tasks;
+        tasks
+            .iter()
+            .find(|task| task.name == "backup")
+            .unwrap()
+            .operations
+    };
+    let mut backup = BackupClient::new(channel(cluster.node(0).admin, None));
+    let (mut cost, mut records) = (0, 0);
+    for partition in 0..PARTITIONS {
+        let hash_first = u64::from(partition) << 60;
+        let hash_last = hash_first | u64::MAX >> 4;
+        let request = GatherRequest {
+            partition,
+            hash_first,
+            hash_last,
+        };
+        let gathered = backup.gather(request).await.unwrap().into_inner();
+        assert_eq!(gathered.silent.len(), silent);
+        let before = spent().await;
+        let request = ChangesRequest {
+            moment: gathered.moment,
+            ranges: vec![hash_first, hash_last],
+            known: None,
+        };
+        let pages = backup.changes(request).await.unwrap().into_inner();
+        let pages: Vec<_> = pages.try_collect().await.unwrap();
+        records += pages.iter().map(|page| page.records.len()).sum::<usize>();
+        cost += spent().await - before;
+    }
+    assert_eq!(records, KEYS);
+    cost
+}
+
+/// Two members give half as much again as each of three would, so it has to cost them two thirds.
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_stand_in_for_an_absent_or_emptied_one_give_a_backup_faster() {
+    let mut cluster = Cluster::start(Shape {
+        configure: |config| {
+            apart(config);
+            config.background.recovery_delay_ms = 600_000;
+        },
+        ..Shape::new(3, 3)
+    })
+    .await;
+    let write = async |key: usize| {
+        cluster
+            .accepted(0, put(&key.to_string(), "value", &Bytes::new()))
+            .await;
+    };
+    stream::iter(0..KEYS).for_each_concurrent(32, write).await;
+    let calm = cost_of_a_backup(&cluster, 0).await;
+    let two_thirds = calm * 2 / 3..=calm * 2 / 3 + u64::from(PARTITIONS);
+
+    cluster.stop_node(2).await;
+    cluster.sees_down(0, 2).await;
+    let absent = cost_of_a_backup(&cluster, 1).await;
+    assert!(two_thirds.contains(&absent), "{absent} of {calm}");
+
+    cluster.start_emptied(2).await;
+    until("the first member reaches the emptied one", || async {
+        cluster.status(0).await.peers_down.is_empty()
+    })
+    .await;
+    let emptied = cost_of_a_backup(&cluster, 1).await;
+    assert!(two_thirds.contains(&emptied), "{emptied} of {calm}");
+}
