@@ -70,6 +70,12 @@ impl Store for FaultyStore {
         self.store.get_cached(space, key)
     }
 
+    fn digest(&self, key: &[u8]) -> Option<u64> {
+        self.store
+            .digest(key)
+            .filter(|_| !self.faults.settings().fail_reads)
+    }
+
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {
         Self::fail_if(self.faults.settings().fail_writes, "writing")?;
         if sync {

@@ -6,7 +6,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use bytes::Bytes;
 use dynamo_core::{
     coordinator::{Ack, FailureKind, ReplicaFailure},
-    entropy::{KeyPage, KeySummary, Tree, exchange::KEYS_PER_MESSAGE, record_hash},
+    entropy::{KeyPage, KeySummary, Tree, exchange::KEYS_PER_MESSAGE},
     listing::Position,
     reap::{self, Mark, QuietTable},
     types::PartitionId,
@@ -54,9 +54,8 @@ pub(crate) struct Records {
 pub(crate) struct Digest(pub(crate) u64);
 
 impl Digest {
-    /// Of a record as it is stored, which is its one encoding.
     pub(super) fn of(stored: &Bytes) -> Self {
-        Self(record_hash(&[], stored))
+        Self(records::digest(stored))
     }
 }
 
@@ -66,8 +65,16 @@ impl Records {
         self.hlc.lock().tick(clock::wall_ms())
     }
 
+    /// The digest of this node's copy, if the store knows it without reading the record.
+    pub(super) fn cached_digest(&self, key: &DataKey) -> Option<Digest> {
+        self.store.digest(key.as_bytes()).map(Digest)
+    }
+
     /// The digest of this node's copy, if there is one and no need to wait for the disk.
     pub(crate) fn digest_now(&self, key: &DataKey) -> Option<Digest> {
+        if let Some(digest) = self.cached_digest(key) {
+            return Some(digest);
+        }
         match self.store.get_cached(Space::Data, key.as_bytes()) {
             Ok(Cached::Known(Some(stored))) => Some(Digest::of(&stored)),
             _ => None,

@@ -81,6 +81,12 @@ impl Node {
         known: Option<Digest>,
     ) -> Result<Unless, StoreError> {
         let complete = self.complete(key).await;
+        // In the order of `find`: a store can be whole by now, and not have been when it was read.
+        let suspect = self.counts_for_no_read(key, complete);
+        let cached = known.is_some() && self.records.cached_digest(key) == known;
+        if cached && !self.trust.waits() && self.records.hints.is_empty() {
+            return Ok(Unless::Same { suspect });
+        }
         let found = self.find(key, complete).await?;
         let digest = || found.stored.as_ref().map(Digest::of);
         if found.hinted.is_none() && known.is_some() && digest() == known {
@@ -90,9 +96,13 @@ impl Node {
         self.merged(key, found).map(Unless::Other)
     }
 
-    async fn find(&self, key: &DataKey, complete: bool) -> Result<Found, StoreError> {
+    fn counts_for_no_read(&self, key: &DataKey, complete: bool) -> bool {
         let partition = self.rings.in_use().map(|in_use| in_use.partition_of(key));
-        let suspect = !complete || partition.is_some_and(|partition| self.is_suspect(partition));
+        !complete || partition.is_some_and(|partition| self.is_suspect(partition))
+    }
+
+    async fn find(&self, key: &DataKey, complete: bool) -> Result<Found, StoreError> {
+        let suspect = self.counts_for_no_read(key, complete);
         let stored = self.records.stored_record(key).await?;
         if self.trust.waits() {
             // What an old copy holds may have been removed everywhere since.

@@ -108,6 +108,13 @@ impl<S: Store> Store for BufferedStore<S> {
         }
     }
 
+    fn digest(&self, key: &[u8]) -> Option<u64> {
+        match self.buffer.read().get(Space::Data, key) {
+            Cached::Known(_) => None,
+            Cached::OnDisk => self.inner.digest(key),
+        }
+    }
+
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {
         let _writing = self.writing.lock();
         let full = {

@@ -439,6 +439,7 @@ fn it_behaves_like_a_map(subject: &impl Subject) {
     let changes = prop::collection::vec((space(), key(), prop::option::of(any::<[u8; 2]>())), 0..8);
     let scans = (space(), bound(), bound(), 1usize..6, 0usize..20);
     proptest!(|(changes in changes, scan in scans, sync in any::<bool>())| {
+        let keys: Vec<_> = changes.iter().map(|(_, key, _)| key.clone()).collect();
         let mut batch = Batch::new();
         for (space, key, value) in changes {
             if let Some(value) = value {
@@ -467,6 +468,10 @@ fn it_behaves_like_a_map(subject: &impl Subject) {
         prop_assert!(!found.is_empty() && (found.len() == 1 || before_last < bytes));
         for (found, expected) in found.iter().zip(expected) {
             prop_assert_eq!(found.as_deref(), expected.map(Vec::as_slice));
+        }
+        for key in keys {
+            let expected = model.get(&(Space::Data, key.clone())).map(|value| super::records::digest(value));
+            prop_assert!([None, expected].contains(&store.digest(&key)));
         }
     });
 }

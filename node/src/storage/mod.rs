@@ -79,6 +79,11 @@ pub trait Store: Send + Sync + 'static {
     /// Like [`Store::get`] without waiting for the disk, so that it may be called from an async task.
     fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError>;
 
+    /// The [digest](records::digest) of a record of [`Space::Data`], if the store knows it without reading the record.
+    fn digest(&self, _key: &[u8]) -> Option<u64> {
+        None
+    }
+
     /// Writes a batch; with `sync`, makes it and everything before it durable.
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError>;
 

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, ops::Bound};
 
 use bytes::Bytes;
-use dynamo_core::{replica::EpochEntry, version::KeyState, wire::DecodeError};
+use dynamo_core::{entropy::record_hash, replica::EpochEntry, version::KeyState, wire::DecodeError};
 
 use super::{
     ScanLimit, Space, Store, StoreError,
@@ -43,6 +43,11 @@ pub fn read(store: &dyn Store, key: &DataKey) -> Result<Option<KeyState>, StoreE
 pub fn any(store: &dyn Store, range: &HashRange) -> Result<bool, StoreError> {
     let one = ScanLimit { entries: 1, bytes: 1 };
     Ok(!scan(store, range, one)?.entries.is_empty())
+}
+
+/// Equal for equal records, since a record has one encoding.
+pub fn digest(stored: &[u8]) -> u64 {
+    record_hash(&[], stored)
 }
 
 /// A key state out of its stored bytes.

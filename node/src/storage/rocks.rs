@@ -23,6 +23,8 @@ use super::{
 
 mod damage;
 
+mod digests;
+
 mod open;
 
 mod options;
@@ -173,6 +175,10 @@ impl Store for RocksStore {
             Err(None) => Ok(Cached::OnDisk),
             Err(Some(error)) => Err(error),
         }
+    }
+
+    fn digest(&self, key: &[u8]) -> Option<u64> {
+        self.recent.digest(key)
     }
 
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {

@@ -11,7 +11,7 @@ use crate::storage::Space;
 /// The sizes of a store that a deployment may set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// Whole records held in memory, in bytes.
+    /// Whole records and digests held in memory, in bytes.
     pub record_cache_bytes: usize,
     /// Blocks, indexes and filters held in memory, in bytes.
     pub block_cache_bytes: usize,

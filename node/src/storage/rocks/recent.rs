@@ -10,6 +10,7 @@ use quick_cache::{
     sync::{Cache, GuardResult},
 };
 
+use super::digests::DigestCache;
 use crate::storage::{Batch, Space};
 
 /// What an entry takes beside its key and value, roughly.
@@ -22,6 +23,7 @@ const RESERVED_MAX: usize = 1 << 16;
 /// The values of [`Space::Data`] and [`Space::Epochs`] that are used most. What is not in it may yet be in the store.
 pub(super) struct Recent {
     values: Cache<Key, Bytes, Weight>,
+    digests: DigestCache,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -47,12 +49,18 @@ impl Weighter<Key, Bytes> for Weight {
 }
 
 impl Recent {
-    /// One of so many bytes.
+    /// A sixth of `bytes` is for digests.
     pub(super) fn new(bytes: usize) -> Self {
+        let digests = DigestCache::new(bytes / 6);
+        let bytes = bytes - bytes / 6;
         let values = Cache::with_weighter(bytes / USUAL_BYTES, bytes as u64, Weight);
         // Or some writes would wait until it has grown.
         values.reserve((bytes / USUAL_BYTES).min(RESERVED_MAX));
-        Self { values }
+        Self { values, digests }
+    }
+
+    pub(super) fn digest(&self, key: &[u8]) -> Option<u64> {
+        self.digests.get(key)
     }
 
     /// A value: the one that is here, or what `look` finds, which is then kept, unless the key is written meanwhile.
@@ -75,7 +83,10 @@ impl Recent {
             GuardResult::Guard(place) => Some(place),
             GuardResult::Timeout => None,
         };
-        let found = look()?;
+        let found = match space {
+            Space::Data => self.digests.read(&key.1, look)?,
+            _ => look()?,
+        };
         if let (Some(place), Some(value)) = (place, &found) {
             // Refused if the key has been written since.
             let _ = place.insert(value.clone());
@@ -119,12 +130,15 @@ impl Recent {
                 Some(value) => self.values.insert(key, value.clone()),
                 None => drop(self.values.remove(&key)),
             }
+            if change.space == Space::Data {
+                self.digests.written(&change.key, change.value.as_deref());
+            }
         }
     }
 
     /// Bytes that it holds.
     pub(super) fn bytes(&self) -> u64 {
-        self.values.weight()
+        self.values.weight() + self.digests.bytes()
     }
 }
 
