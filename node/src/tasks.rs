@@ -31,10 +31,8 @@ const QUICK_INTERVAL: Duration = Duration::from_millis(200);
 const QUICK_ROUNDS: u32 = 10;
 /// So many members are told of a ring by its proposer, at most; they tell the others.
 const TOLD_MAX: usize = 64;
-/// How often the failure detector is asked for due probes; it spaces them itself.
-const PROBE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the store is asked for its condition.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// Ticks between two questions about the store's condition.
+const HEALTH_TICKS: u32 = 4;
 
 /// Starts all tasks; they end with `shutdown`.
 pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &CancellationToken) {
@@ -74,10 +72,15 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
                 rounds += 1;
             }
             let quick = rounds <= QUICK_ROUNDS || gossip_node.has_much_to_tell();
-            gossip_node
-                .upkeep
-                .gossip_due(if quick { QUICK_INTERVAL } else { GOSSIP_INTERVAL })
-                .await;
+            let pause = if quick {
+                QUICK_INTERVAL
+            } else if gossip_node.is_idle() {
+                // Together with the other tasks.
+                clock::until_next(GOSSIP_INTERVAL)
+            } else {
+                GOSSIP_INTERVAL
+            };
+            gossip_node.upkeep.gossip_due(pause).await;
         }
     }));
     let watching = Arc::clone(node);
@@ -91,7 +94,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
         loop {
             probe_node.records.runs();
             probe_unreachable(&probe_node);
-            tokio::time::sleep(clock::until_next(PROBE_CHECK_INTERVAL)).await;
+            tokio::time::sleep(clock::until_next(probe_node.tick())).await;
         }
     }));
 }
@@ -99,7 +102,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
 /// Completes when the store says that it has failed behind the writer's back, as by a failed compaction.
 pub(crate) async fn store_failed(node: &Arc<Node>) -> String {
     loop {
-        tokio::time::sleep(clock::until_next(HEALTH_INTERVAL)).await;
+        tokio::time::sleep(clock::until_next(node.tick() * HEALTH_TICKS)).await;
         let data = look(&node.records.store, "asking for the store's condition", |store| {
             store.health()
         });

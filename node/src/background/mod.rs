@@ -50,8 +50,11 @@ pub(crate) mod transition;
 
 pub(crate) use dynamo_core::admission::Task;
 
-/// How often a task that had nothing to do looks again.
-const IDLE: Duration = Duration::from_millis(250);
+/// How long a task waits after it has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// An idle node makes the exchanges of this many ticks in a row, which costs less than waking up for each. The
+/// schedule has a fifth of its period in reserve.
+const EXCHANGE_TICKS: u32 = 4;
 /// Reading records in a row and hashing them costs less than moving them.
 const RECORDS_PER_OPERATION: usize = 8;
 /// Records that go into a tree at a time, while writes wait.
@@ -88,8 +91,8 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
 }
 
 /// Until a task that had nothing to do looks again.
-async fn idle() {
-    tokio::time::sleep(clock::until_next(IDLE)).await;
+async fn idle(node: &Node) {
+    tokio::time::sleep(clock::until_next(node.tick())).await;
 }
 
 async fn rebuild_loop(node: Arc<Node>) {
@@ -107,11 +110,11 @@ async fn rebuild_loop(node: Arc<Node>) {
                     .wait_turn(Task::Rebuild, (folded.records / RECORDS_PER_OPERATION) as u32, 0)
                     .await;
             }
-            Ok(None) => idle().await,
+            Ok(None) => idle(&node).await,
             Err(error) => {
                 tracing::warn!(%error, "cannot make a Merkle tree");
                 rot::met(&node, &error).await;
-                tokio::time::sleep(IDLE * 4).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
@@ -123,7 +126,7 @@ async fn index_loop(node: Arc<Node>) {
     loop {
         node.upkeep.wait_turn(Task::Rebuild, 0, 0).await;
         if !has_room(&*node.records.store, least, INDEX_LIMIT.bytes as u64) {
-            tokio::time::sleep(IDLE * 4).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
             continue;
         }
         match node
@@ -139,7 +142,7 @@ async fn index_loop(node: Arc<Node>) {
             Ok(None) => return,
             Err(error) => {
                 tracing::warn!(%error, "cannot go on with the index of listings");
-                tokio::time::sleep(IDLE * 4).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
@@ -150,7 +153,7 @@ async fn hints_loop(node: Arc<Node>) {
     let interval = Duration::from_millis(node.config.background.hints_interval_ms);
     loop {
         let all = hints::deliver(&node).await;
-        let pause = if all { IDLE.min(interval) } else { interval };
+        let pause = if all { node.tick().min(interval) } else { interval };
         tokio::select! {
             () = node.upkeep.hints_due() => {}
             () = tokio::time::sleep(clock::until_next(pause)) => {}
@@ -161,7 +164,7 @@ async fn hints_loop(node: Arc<Node>) {
 async fn recovery_loop(node: Arc<Node>) {
     loop {
         if !recovery::step(&node).await {
-            idle().await;
+            idle(&node).await;
         }
     }
 }
@@ -179,7 +182,15 @@ async fn exchange_loop(node: Arc<Node>) {
             })
             .flatten();
         let Some(due) = due else {
-            idle().await;
+            let interval = Duration::from_millis(node.config.background.exchange_interval_ms);
+            let tick = node.tick();
+            let batches = node.is_idle() && tick * EXCHANGE_TICKS <= interval / 10;
+            tokio::time::sleep(clock::until_next(if batches {
+                tick * EXCHANGE_TICKS
+            } else {
+                tick
+            }))
+            .await;
             continue;
         };
         let report = exchange::run(&node, Task::Exchange, due.partition, &due.peer, schedule::MODE).await;

@@ -20,7 +20,7 @@ use dynamo_core::{
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{IDLE, Task, bulk, exchange, idle, reap::unmark};
+use super::{Task, bulk, exchange, idle, reap::unmark};
 use crate::{
     clock,
     node::{InUse, Node, step_name},
@@ -43,7 +43,7 @@ const ERASED_RECORDS: usize = 256;
 /// Gives the steps that are due.
 pub(super) async fn steps(node: Arc<Node>) {
     loop {
-        node.upkeep.transition_changed(IDLE).await;
+        node.upkeep.transition_changed(node.tick()).await;
         while let Some(in_use) = node.rings.in_use()
             && in_use.layouts().in_transition()
             && !node.trust.waits()
@@ -105,7 +105,7 @@ async fn part(node: &Node) {
 pub(super) async fn pull(node: Arc<Node>) {
     loop {
         if !pull_next(&node).await {
-            idle().await;
+            idle(&node).await;
         }
     }
 }
@@ -158,7 +158,7 @@ pub(super) async fn strays(node: Arc<Node>) {
             .in_use()
             .filter(|_| !node.trust.is_doubtful() && !node.trust.is_suspect_anywhere());
         let Some(in_use) = in_use else {
-            idle().await;
+            idle(&node).await;
             continue;
         };
         let none_left = node.rings.with_strays(|strays| strays.count()) == 0;
@@ -179,7 +179,7 @@ pub(super) async fn strays(node: Arc<Node>) {
             }
         }
         if !hand_over_next(&node, &in_use).await && !erase_next(&node, &in_use).await {
-            idle().await;
+            idle(&node).await;
         }
     }
 }

@@ -50,6 +50,8 @@ mod replica;
 mod rings;
 mod room;
 mod status;
+mod tick;
+
 mod trust;
 mod upkeep;
 

@@ -11,7 +11,7 @@ use dynamo_core::{
     entropy::Schedule,
 };
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use super::checks::Checks;
 use crate::{clock, config::Config, telemetry::metrics::Operation};
@@ -25,6 +25,7 @@ pub(crate) struct Upkeep {
     /// Latencies of clients' gets, and of their writes, for people.
     gets: Mutex<Window>,
     writes: Mutex<Window>,
+    last_request_ms: AtomicU64,
     schedule: Mutex<Schedule>,
     /// A member answers again, or this node has just started.
     hints_due: Notify,
@@ -50,6 +51,7 @@ impl Upkeep {
             admission: Mutex::new(Admission::new(config.background.admission())),
             gets: Mutex::default(),
             writes: Mutex::default(),
+            last_request_ms: AtomicU64::new(clock::monotonic_ms()),
             schedule: Mutex::new(Schedule::new(config.background.exchange_interval_ms)),
             hints_due: Notify::new(),
             transition_due: Notify::new(),
@@ -66,12 +68,18 @@ impl Upkeep {
     pub(crate) fn foreground(&self, operation: Operation, latency: Duration) {
         let (latency_us, now_ms) = (latency.as_micros() as u64, clock::monotonic_ms());
         self.admission.lock().sample(latency_us, now_ms);
+        self.last_request_ms.store(now_ms, Relaxed);
         let window = match operation {
             Operation::Get => &self.gets,
             Operation::Put | Operation::Delete | Operation::Update => &self.writes,
             Operation::ListKeys => return,
         };
         window.lock().add(latency_us, now_ms);
+    }
+
+    /// Time since the last request of a client, or since the start.
+    pub(super) fn without_requests(&self) -> Duration {
+        Duration::from_millis(clock::monotonic_ms().saturating_sub(self.last_request_ms.load(Relaxed)))
     }
 
     /// The 99th percentiles of clients' gets and of their writes in the last minute, in microseconds; none
@@ -145,9 +153,10 @@ impl Upkeep {
     /// Waits for the next round of gossip: so long, or until there is news.
     pub(crate) async fn gossip_due(&self, interval: Duration) {
         // Too many news make no more rounds than are quick.
+        let earliest = Instant::now() + NEWS_DELAY;
         let news = async {
-            tokio::time::sleep(NEWS_DELAY).await;
             self.gossip_due.notified().await;
+            tokio::time::sleep_until(earliest).await;
         };
         let _ = tokio::time::timeout(interval, news).await;
     }
