@@ -132,6 +132,29 @@ impl Bed {
         })
     }
 
+    /// Goes on with another workload, and warms it up if it is a new one.
+    pub(crate) async fn switch_to(&mut self, workload: Workload, bench: &Bench) -> Result<()> {
+        if workload != self.load.plan.workload {
+            bench.plan(workload).check()?;
+            self.load = self.load.followed_by(workload);
+            self.warm = warm_up(
+                &self.target,
+                &self.load,
+                bench.load_tasks,
+                &self.pids,
+                bench.warm_up,
+            )
+            .await?;
+            say(&format!(
+                "{}: {}",
+                self.kind,
+                told(&self.warm, bench.warm_up.is_some())
+            ));
+            sleep(bench.settle()).await;
+        }
+        Ok(())
+    }
+
     /// Lets systems come to rest, and measures what they use then.
     pub(crate) async fn rest(beds: &mut [&mut Self], bench: &Bench) -> Result<()> {
         sleep(bench.settle()).await;

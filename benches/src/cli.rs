@@ -160,6 +160,9 @@ pub(crate) struct Run {
     /// Mix of operations
     #[arg(long, value_enum, default_value_t = Workload::A)]
     pub(crate) workload: Workload,
+    /// Further workloads, separated by commas; each is warmed up and measured on the same servers and records
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "WORKLOAD")]
+    pub(crate) then: Vec<Workload>,
     #[command(flatten)]
     pub(crate) pacing: Pacing,
     /// Seconds to measure

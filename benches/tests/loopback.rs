@@ -28,6 +28,8 @@ fn a_run_of_echoes_is_reported_whole() {
         "echo",
         "--workload",
         "f",
+        "--then",
+        "put",
         "--rate",
         "200",
         "--secs",
@@ -73,6 +75,11 @@ fn a_run_of_echoes_is_reported_whole() {
         "one entry a server"
     );
     assert!(at("/memory/0/pss_bytes") > 0.0);
+    let puts = &report["then"][0]["figures"];
+    assert_eq!(
+        (&puts["reads"], &puts["writes"]["samples"]),
+        (&Value::Null, &200.into())
+    );
     assert!(fs::read_to_string(svg).unwrap().ends_with("</svg>\n"));
 }
 

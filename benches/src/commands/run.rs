@@ -1,4 +1,4 @@
-//! `kvbench run`: one system, one load.
+//! `kvbench run`: one system, under one load or several in turn.
 
 use std::time::Duration;
 
@@ -16,19 +16,21 @@ use crate::{
 };
 
 pub(crate) async fn run(options: &cli::Run) -> Result<()> {
-    let (figures, guarantee) = if options.target == Kind::Rocks {
+    let (mut runs, guarantee) = if options.target == Kind::Rocks {
         rocks(options).await?
     } else {
         servers(options).await?
     };
+    let figures = runs.remove(0);
+    let then = options.then.iter().zip(runs);
     let report = json!({
         "target": options.target,
         "shape": options.bench.shape(options.workload),
         "guarantee": guarantee,
         "plan": options.bench.plan(options.workload),
         "figures": figures,
+        "then": then.map(|(workload, figures)| json!({ "workload": workload, "figures": figures })).collect::<Value>(),
     });
-    println!("{}", report::run_table(options.target, &guarantee, &figures));
     report::write_json(options.bench.json.as_deref(), "run", report)?;
     let curve = curve(&figures);
     report::write(options.svg.as_deref(), || {
@@ -36,18 +38,31 @@ pub(crate) async fn run(options: &cli::Run) -> Result<()> {
     })
 }
 
-async fn servers(options: &cli::Run) -> Result<(Value, String)> {
+/// The figures of each workload, and what the servers guarantee.
+async fn servers(options: &cli::Run) -> Result<(Vec<Value>, String)> {
     let shape = options.bench.shape(options.workload);
     let mut bed = Bed::prepare(options.target, shape, options.workload, &options.bench).await?;
     Bed::rest(&mut [&mut bed], &options.bench).await?;
-    let elapsed = Duration::from_secs_f64(options.secs);
-    let figures = bed.measure(options.pacing.pace(), elapsed, &[]).await?;
-    let guarantee = bed.guarantee().to_owned();
+    let (elapsed, guarantee) = (Duration::from_secs_f64(options.secs), bed.guarantee().to_owned());
+    let mut runs = Vec::new();
+    for &workload in [options.workload].iter().chain(&options.then) {
+        bed.switch_to(workload, &options.bench).await?;
+        let figures = serde_json::to_value(bed.measure(options.pacing.pace(), elapsed, &[]).await?)?;
+        if !options.then.is_empty() {
+            println!("workload {}", report::name(workload));
+        }
+        println!("{}", report::run_table(options.target, &guarantee, &figures));
+        runs.push(figures);
+    }
     bed.stop().await?;
-    Ok((serde_json::to_value(figures)?, guarantee))
+    Ok((runs, guarantee))
 }
 
-async fn rocks(options: &cli::Run) -> Result<(Value, String)> {
+async fn rocks(options: &cli::Run) -> Result<(Vec<Value>, String)> {
+    ensure!(
+        options.then.is_empty(),
+        "rocks takes one workload: leave out --then"
+    );
     let Pace::Closed(tasks) = options.pacing.pace() else {
         anyhow::bail!("rocks has no queue that could wait: it is measured with --closed");
     };
@@ -69,7 +84,9 @@ async fn rocks(options: &cli::Run) -> Result<(Value, String)> {
     } else {
         "in the log of one process"
     };
-    Ok((job.run().await?.figures, guarantee.to_owned()))
+    let figures = job.run().await?.figures;
+    println!("{}", report::run_table(options.target, guarantee, &figures));
+    Ok((vec![figures], guarantee.to_owned()))
 }
 
 /// Percentile and microseconds.

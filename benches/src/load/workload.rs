@@ -143,6 +143,16 @@ impl Load {
         })
     }
 
+    /// Another workload on the same records. It does not repeat this one's keys, which caches would still hold.
+    pub(crate) fn followed_by(&self, workload: Workload) -> Arc<Self> {
+        let next = Self::new(Plan {
+            workload,
+            ..self.plan
+        });
+        next.streams.store(self.streams(0), Ordering::Relaxed);
+        next
+    }
+
     /// The number of the first of so many streams of chance that no run has had: the next run asks for other keys than the
     /// last, while two systems that are given the same runs are asked for the same.
     pub(crate) fn streams(&self, count: u32) -> u64 {
