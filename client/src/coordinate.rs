@@ -15,7 +15,7 @@ use dynamo_core::{
         Candidate, Candidates, FailureKind, GetCoordinator, GetEffect, GetEvent, GetOutcome, GetResult,
         ReadRepair, ReplicaFailure, ReplicaRead,
     },
-    membership::Pace,
+    membership::PeerLatency,
     quorum::{Quorum, QuorumOverrides, ReplicaCount},
     types::{KeyHash, MemberId},
     version::{self, KeyState, Sibling},
@@ -169,7 +169,7 @@ impl<'a> Read<'a> {
         let late_us = machine.hold_back(None, |member| {
             let usual = self.routes.node_of(member)?.latencies.hedge_after()?;
             let usual_us = usual.as_micros() as u64;
-            Some(Pace {
+            Some(PeerLatency {
                 mean_us: usual_us,
                 late_us: usual_us,
                 is_late: false,

@@ -298,6 +298,22 @@ fn no_rust_file_is_too_long() {
     );
 }
 
+/// A reader who meets a type of the node can search for its name, and finds one definition.
+#[test]
+fn no_two_types_of_the_node_have_the_same_name() {
+    let crates = ["node/src", "node/core/src", "proto/lane/src", "proto/tls/src"];
+    let in_node = |path: &Path| crates.iter().any(|folder| path.starts_with(folder));
+    let mut places: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
+    for (path, text) in texts(|path| has_extension(path, "rs") && in_node(path) && !is_test(path)) {
+        for name in text.lines().filter_map(type_defined_by) {
+            places.entry(name.to_owned()).or_default().push(path.clone());
+        }
+    }
+    assert!(places.contains_key("KeyState"), "no types were found");
+    places.retain(|_, paths| paths.len() > 1);
+    assert!(places.is_empty(), "defined more than once: {places:#?}");
+}
+
 /// A skipped test looks like a passed one: what needs more than this machine is a target that runs only if it is named.
 #[test]
 fn no_test_is_ignored() {
@@ -512,6 +528,16 @@ fn functions(text: &str) -> Vec<String> {
         .collect()
 }
 
+/// Indented definitions do not count: they are associated types, or belong to a function or to tests.
+fn type_defined_by(line: &str) -> Option<&str> {
+    let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+    let (keyword, rest) = (words.next()?, words.next()?);
+    let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+    ["struct", "enum", "trait", "type"]
+        .contains(&keyword)
+        .then_some(name)
+}
+
 /// The feature that a row of a table in `docs/testing.md` begins with: `| D19 |`, `| **K4** |`, `| X |`.
 fn row_of(line: &str) -> Option<&str> {
     let cell = line
@@ -544,6 +570,8 @@ fn the_checks_understand_what_they_read() {
     );
     assert_eq!(functions("    pub(crate) async fn a_b(x: u8) {"), ["a_b"]);
     assert!(functions("// calls fn x").is_empty());
+    assert_eq!(type_defined_by("pub(crate) struct Ab<T>(T);"), Some("Ab"));
+    assert_eq!(type_defined_by("    type Error = Status;"), None);
     assert_eq!(row_of("| **D19** | `a_b` |"), Some("D19"));
     assert_eq!(row_of("| K4, D30 | `a_b` |"), Some("K4"));
     assert_eq!(row_of("| Row | Test |"), None);

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 mod background;
 mod ui;
 
-pub use background::Background;
-pub use ui::{Ui, UiMode};
+pub use background::BackgroundConfig;
+pub use ui::{UiConfig, UiMode};
 
 /// A Dynamo storage node.
 ///
@@ -146,25 +146,25 @@ pub struct Config {
     /// DNS name or IP address by which others reach this node.
     pub advertise_host: String,
     /// Addresses to listen on.
-    pub listen: Listen,
+    pub listen: ListenConfig,
     /// Peer addresses of seeds, at most 100.
     pub seeds: Vec<String>,
     /// Quorums of requests that name none.
-    pub replication: Replication,
+    pub replication: ReplicationConfig,
     /// When a write counts as accepted.
-    pub durability: Durability,
+    pub durability: DurabilityConfig,
     /// The disk.
-    pub storage: Storage,
+    pub storage: StorageConfig,
     /// What is kept for other nodes.
-    pub hints: Hints,
+    pub hints: HintsConfig,
     /// Work behind the foreground.
-    pub background: Background,
+    pub background: BackgroundConfig,
     /// Bounds.
-    pub limits: Limits,
+    pub limits: LimitsConfig,
     /// Logging.
-    pub log: Log,
+    pub log: LogConfig,
     /// The page for people.
-    pub ui: Ui,
+    pub ui: UiConfig,
     /// Seconds that requests in flight get at the end.
     pub shutdown_grace_s: u64,
     /// Seconds before that in which the node is not ready, but still takes connections and requests.
@@ -180,7 +180,7 @@ pub struct Config {
 /// Addresses to listen on; port 0 takes a free one, and `[::]` is every address of the machine, of IPv4 too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Listen {
+pub struct ListenConfig {
     /// gRPC for clients.
     pub client: SocketAddr,
     /// gRPC for peers.
@@ -194,7 +194,7 @@ pub struct Listen {
 /// Quorums of requests that name none; left out: a majority of N.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Replication {
+pub struct ReplicationConfig {
     /// R, 1..=N.
     pub read_quorum: Option<u32>,
     /// W, 1..=N.
@@ -204,7 +204,7 @@ pub struct Replication {
 /// When a write counts as accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Durability {
+pub struct DurabilityConfig {
     /// The mode.
     pub mode: DurabilityMode,
     /// Milliseconds between syncs in every mode but `every`, 1..=60000: what may be lost.
@@ -216,7 +216,7 @@ pub struct Durability {
 /// The disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Storage {
+pub struct StorageConfig {
     /// Free bytes of the disk below which writes are refused with RESOURCE_EXHAUSTED, until there are more again; 0: never. Deletes
     /// may use half of them.
     /// Left out: 5 % of the disk; 64 MiB at least, but never more than a quarter of the disk; 1 GiB at most.
@@ -226,7 +226,7 @@ pub struct Storage {
 /// What is kept for other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Hints {
+pub struct HintsConfig {
     /// Bytes of hints on this node, 0..=1 TiB; beyond, hints are declined and anti-entropy brings what they would have.
     /// 0: this node keeps none.
     pub bytes_max: u64,
@@ -235,7 +235,7 @@ pub struct Hints {
 /// Bounds; each has a range that [`Config::validate`] holds to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Limits {
+pub struct LimitsConfig {
     /// Bytes of a value, 1..=16 MiB.
     pub value_bytes_max: usize,
     /// Open connections per port, 1..=100000; fewer where the process may open few files.
@@ -266,7 +266,7 @@ pub struct Limits {
 /// Logging.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Log {
+pub struct LogConfig {
     /// Form.
     pub format: LogFormat,
     /// Filter.
@@ -289,16 +289,16 @@ impl Default for Config {
         Self {
             data_dir: "/var/lib/dynamo".into(),
             advertise_host: "127.0.0.1".into(),
-            listen: Listen::default(),
+            listen: ListenConfig::default(),
             seeds: Vec::new(),
-            replication: Replication::default(),
-            durability: Durability::default(),
-            storage: Storage::default(),
-            hints: Hints::default(),
-            background: Background::default(),
-            limits: Limits::default(),
-            log: Log::default(),
-            ui: Ui::default(),
+            replication: ReplicationConfig::default(),
+            durability: DurabilityConfig::default(),
+            storage: StorageConfig::default(),
+            hints: HintsConfig::default(),
+            background: BackgroundConfig::default(),
+            limits: LimitsConfig::default(),
+            log: LogConfig::default(),
+            ui: UiConfig::default(),
             shutdown_grace_s: 20,
             drain_s: 0,
             leave_s: 8,
@@ -307,7 +307,7 @@ impl Default for Config {
     }
 }
 
-impl Default for Listen {
+impl Default for ListenConfig {
     fn default() -> Self {
         let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         Self {
@@ -319,7 +319,7 @@ impl Default for Listen {
     }
 }
 
-impl Default for Durability {
+impl Default for DurabilityConfig {
     fn default() -> Self {
         Self {
             mode: DurabilityMode::Every,
@@ -329,13 +329,13 @@ impl Default for Durability {
     }
 }
 
-impl Default for Hints {
+impl Default for HintsConfig {
     fn default() -> Self {
         Self { bytes_max: 1 << 30 }
     }
 }
 
-impl Default for Limits {
+impl Default for LimitsConfig {
     fn default() -> Self {
         Self {
             value_bytes_max: 1 << 20,
@@ -352,7 +352,7 @@ impl Default for Limits {
     }
 }
 
-impl Default for Log {
+impl Default for LogConfig {
     fn default() -> Self {
         Self {
             format: LogFormat::Json,
@@ -593,9 +593,9 @@ mod tests {
     #[test]
     fn every_fault_is_named() {
         let config = Config {
-            durability: Durability {
+            durability: DurabilityConfig {
                 interval_ms: 0,
-                ..Durability::default()
+                ..DurabilityConfig::default()
             },
             advertise_host: "host:1".into(),
             seeds: vec!["nowhere".into()],

@@ -11,7 +11,7 @@
 //!
 //! A dot may leave the node before its own sync and then be lost with the power. It is never given again,
 //! because a node that loses a dot goes on as another incarnation. A life also ends if the node starts
-//! elsewhere than at [home](dynamo_core::membership::home), because another copy of its data may exist.
+//! elsewhere than at [home](dynamo_core::membership::copy_check), because another copy of its data may exist.
 //!
 //! A volume that was put back to an older state can have the marker of a clean stop, too. Peers notice it,
 //! because they remember the starts and the generation. Then [`supersede`] begins another life. Paper: §4.4,
@@ -40,9 +40,9 @@ use dynamo_core::{
     wire::{DecodeError, Reader, put_bytes, put_varint},
 };
 
-pub use dynamo_core::trust::Life;
+pub use dynamo_core::trust::LifeOrigin;
 
-use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed::Listed};
+use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed::IndexCoverage};
 
 /// Version of every record's layout.
 const RECORD_FORMAT: u8 = 1;
@@ -72,7 +72,7 @@ pub struct Started {
     /// Starts on this data, this one included.
     pub starts: u64,
     /// Whether the life is another one.
-    pub life: Life,
+    pub life: LifeOrigin,
     /// The last life that no peer has yet compared with what it remembers, if it is not the present one.
     pub previous: Option<Incarnation>,
     /// Lives that began since then, oldest first: see [`SelfHistory::since`](dynamo_core::membership::SelfHistory::since).
@@ -98,7 +98,7 @@ pub struct Started {
     /// Seeds that an administrator named, if any, joined by commas.
     pub seeds: Option<Bytes>,
     /// How far the index of listings has been made.
-    pub listed: Listed,
+    pub listed: IndexCoverage,
 }
 
 /// Another life of the data, to be given to [`Writer::renew`](crate::storage::Writer::renew).
@@ -154,7 +154,7 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
     let suspect = opaque(store, meta::SUSPECT, "reading the suspect record")?;
     let left = match last {
         None => None,
-        Some(last) => Some(trust::Last {
+        Some(last) => Some(trust::LastRun {
             incarnation: last.incarnation,
             stopped: clean_stop(store, last)?,
         }),
@@ -182,7 +182,7 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         last.map(|last| last.incarnation),
         incarnation,
         // At home its starts would show that it is old, however young it is. Here only the life before can.
-        confirmed || life == Life::Moved,
+        confirmed || life == LifeOrigin::Moved,
         recovered,
     );
     let started = Started {
@@ -259,29 +259,29 @@ pub fn identity(identity: &Identity) -> Batch {
     put_bytes(&mut bytes, identity.member.as_str().as_bytes());
     put_bytes(&mut bytes, identity.zone.as_str().as_bytes());
     put_varint(&mut bytes, u64::from(identity.weight));
-    one(meta::IDENTITY, &bytes)
+    meta_batch(meta::IDENTITY, &bytes)
 }
 
 /// Stores the gossip view.
 pub fn view(bytes: &[u8]) -> Batch {
-    one(meta::VIEW, bytes)
+    meta_batch(meta::VIEW, bytes)
 }
 
 /// Stores the addresses of seeds, joined by commas.
 pub fn seeds(bytes: &[u8]) -> Batch {
-    one(meta::SEEDS, bytes)
+    meta_batch(meta::SEEDS, bytes)
 }
 
 /// Stores that this store is suspect, and how far it has been filled again. It survives every restart until
 /// [`trusted`] is stored.
 pub fn suspect(progress: &[u8]) -> Batch {
-    one(meta::SUSPECT, progress)
+    meta_batch(meta::SUSPECT, progress)
 }
 
 /// Stores that this store is a copy, whose member lives at that address. It survives every restart until
 /// [`original`] is stored.
 pub fn copy(home: &str) -> Batch {
-    one(meta::COPY, home.as_bytes())
+    meta_batch(meta::COPY, home.as_bytes())
 }
 
 /// Stores that this store is its member's, which lived at that address before; or, without one, that it
@@ -298,27 +298,27 @@ pub fn original(moved: Option<&str>) -> Batch {
 
 /// Stores that a peer has compared what it remembers of this member with what this store holds, and found nothing amiss.
 pub fn confirmed() -> Batch {
-    let mut batch = one(meta::CONFIRMED, &[]);
+    let mut batch = meta_batch(meta::CONFIRMED, &[]);
     batch.delete(Space::Meta, meta::PAST);
     batch
 }
 
 /// Stores how far the index of listings has been made in this start.
-pub fn listed(starts: u64, listed: &Listed) -> Batch {
+pub fn listed(starts: u64, listed: &IndexCoverage) -> Batch {
     let mut bytes = varint(starts);
     match listed {
-        Listed::UpTo(last) => {
+        IndexCoverage::UpTo(last) => {
             bytes.push(0);
             bytes.extend_from_slice(last);
         }
-        Listed::Whole => bytes.push(1),
+        IndexCoverage::Whole => bytes.push(1),
     }
-    one(meta::LISTED, &bytes)
+    meta_batch(meta::LISTED, &bytes)
 }
 
 /// Stores which restore this store began with, once that is over.
 pub fn restored(restore: u64) -> Batch {
-    one(meta::RESTORED, &varint(restore))
+    meta_batch(meta::RESTORED, &varint(restore))
 }
 
 /// Which restore the store began with, if any.
@@ -330,17 +330,17 @@ pub fn restored_in(store: &dyn Store) -> Result<Option<u64>, DurableError> {
 }
 
 /// How far the index has been made; not at all, if another release that does not keep it has been started since.
-fn read_listed(store: &dyn Store, last: Option<LastLife>) -> Result<Listed, DurableError> {
+fn read_listed(store: &dyn Store, last: Option<LastLife>) -> Result<IndexCoverage, DurableError> {
     let noted = read(store, "listed", meta::LISTED, |reader| {
         let starts = reader.varint()?;
         let listed = match reader.byte()? {
-            1 => Listed::Whole,
-            _ => Listed::UpTo(reader.take(reader.remaining())?),
+            1 => IndexCoverage::Whole,
+            _ => IndexCoverage::UpTo(reader.take(reader.remaining())?),
         };
         Ok((starts, listed))
     })?;
     let noted = noted.filter(|(starts, _)| last.is_some_and(|last| last.starts == *starts));
-    Ok(noted.map_or_else(|| Listed::UpTo(Bytes::new()), |(_, listed)| listed))
+    Ok(noted.map_or_else(|| IndexCoverage::UpTo(Bytes::new()), |(_, listed)| listed))
 }
 
 /// Stores that this store lacks nothing any more that it once acknowledged.
@@ -365,7 +365,7 @@ impl Renewal {
 
     /// Stores the new life.
     pub fn batch(&self) -> Batch {
-        one(meta::INCARNATION, &incarnation_bytes(self.incarnation))
+        meta_batch(meta::INCARNATION, &incarnation_bytes(self.incarnation))
     }
 }
 
@@ -484,7 +484,7 @@ fn varint(number: u64) -> Vec<u8> {
     bytes
 }
 
-fn one(key: &'static [u8], payload: &[u8]) -> Batch {
+fn meta_batch(key: &'static [u8], payload: &[u8]) -> Batch {
     let mut batch = Batch::new();
     put(&mut batch, key, payload);
     batch

@@ -18,7 +18,7 @@ use crate::{
         RocksStore, Store,
         buffered::BufferedStore,
         rocks::RocksOptions,
-        set_aside::{self, Part},
+        set_aside::{self, StoreKind},
     },
 };
 
@@ -26,7 +26,7 @@ pub(crate) mod limits;
 
 mod memory;
 
-use memory::Memory;
+use memory::MemoryLimit;
 
 /// Connections that wait for the node to take them.
 const BACKLOG: u32 = 1024;
@@ -128,19 +128,19 @@ fn open(config: &Config) -> anyhow::Result<Stores> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("cannot create the data directory {}", config.data_dir.display()))?;
     Ok(Stores {
-        data: open_part(config, Part::Data)?,
-        hints: open_part(config, Part::Hints)?,
+        data: open_part(config, StoreKind::Data)?,
+        hints: open_part(config, StoreKind::Hints)?,
     })
 }
 
-fn open_part(config: &Config, part: Part) -> anyhow::Result<Arc<dyn Store>> {
+fn open_part(config: &Config, part: StoreKind) -> anyhow::Result<Arc<dyn Store>> {
     let common = RocksOptions {
         open_files_max: i32::try_from(limits::files_each().min(OPEN_TABLES_MAX))?,
         ..RocksOptions::default()
     };
     let options = match part {
-        Part::Data => {
-            let memory = Memory::of_this_process();
+        StoreKind::Data => {
+            let memory = MemoryLimit::of_this_process();
             let cache_bytes = memory.cache_bytes(&config.limits);
             RocksOptions {
                 record_cache_bytes: cache_bytes / 4 * 3,
@@ -149,7 +149,7 @@ fn open_part(config: &Config, part: Part) -> anyhow::Result<Arc<dyn Store>> {
                 ..common
             }
         }
-        Part::Hints => RocksOptions {
+        StoreKind::Hints => RocksOptions {
             record_cache_bytes: HINT_CACHE_BYTES / 2,
             block_cache_bytes: HINT_CACHE_BYTES / 2,
             write_buffer_bytes: HINT_BUFFER_BYTES,
@@ -181,11 +181,11 @@ mod tests {
     use std::net::{Ipv6Addr, UdpSocket};
 
     use super::*;
-    use crate::config::Listen;
+    use crate::config::ListenConfig;
 
     #[tokio::test]
     async fn a_node_can_be_reached_by_ipv4_and_where_there_is_by_ipv6() {
-        let mut address = Listen::default().client;
+        let mut address = ListenConfig::default().client;
         address.set_port(0);
         let listener = Machine.listen(address).await.unwrap();
         let told = reached_at(&listener).unwrap();

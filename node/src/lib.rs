@@ -5,15 +5,10 @@
 //!   peers ───▶ request::replica ─▶ storage::writer ─▶ RocksDB
 //!   peers ───▶ grpc::peer (gossip, exchanges, forwarded writes)
 //!   admins ──▶ grpc::admin ▶ membership ◀─▶ tasks (gossip, probes)
-//!   kubelet ─▶ telemetry::http ◀── browsers: see
+//!   kubelet ─▶ telemetry::http ◀── browsers: ui
 //! ```
 //!
-//! Modules in reading order: [`config`]; `clock`; `faults`, on demand; `failure`, what clients are told;
-//! [`storage`] and [`durable`], what survives a restart; [`Host`], what the node runs on; `messages`;
-//! `membership`, the node's identity and the members that it knows; `peers`; `node`, its parts; `gate`, which
-//! peers it serves; `home`, whether it speaks for its member; `lives`; `request`; `watch`; `background`;
-//! `admin`; `grpc`; `web`, HTTP for clients; `tasks`; `policies`; `telemetry`; `see`, the page for people;
-//! `security`, who may do what; `server`, the order of start and stop.
+//! `docs/architecture.md` says what each module is for.
 
 pub mod config;
 
@@ -35,11 +30,11 @@ mod node;
 
 mod peers;
 
-mod gate;
+mod peer_check;
 
-mod home;
+mod copy_check;
 
-mod lives;
+mod rollback;
 
 mod request;
 
@@ -59,7 +54,7 @@ mod policies;
 
 mod telemetry;
 
-mod see;
+mod ui;
 
 mod net;
 
@@ -72,5 +67,5 @@ mod server;
 pub use clock::{Simulated, simulate};
 pub use config::{Config, Flags};
 pub use host::{Host, Machine, Stores};
-pub use server::{End, Running, run, start, start_on};
+pub use server::{End, RunningNode, run, start, start_on};
 pub use telemetry::{init_logging, traces::init_traces};

@@ -17,11 +17,11 @@ use dynamo_core::{
     bucket::{BucketPolicy, Buckets},
     formats::FORMATS,
     membership::{
-        Announcer, Answer, Changes, Delta, Detector, Digest, FORMATS_NAME, Gossip, LogEntry, MemberEntry,
-        RingVersion, SelfHistory, Target, View, Wanted,
+        Announcer, Changes, Delta, DeltaRequest, Detector, DigestReply, FORMATS_NAME, Gossip, GossipPartner,
+        LogEntry, MemberEntry, RingVersion, SelfHistory, View, ViewDigest,
     },
     ring::{Member, Ring},
-    transition::{Local, Mark, ProposeRefused, Transition},
+    transition::{LocalProgress, ProposeRefused, StepMark, Transition},
     types::{ClusterId, Incarnation, MemberId, Zone},
 };
 use dynamo_proto::peer::Header;
@@ -32,8 +32,8 @@ use crate::{
     clock,
     durable::{self, Identity, Started},
     failure::{Failure, Reason, not_ready},
-    lives::kept,
-    peers::To,
+    peers::Destination,
+    rollback::kept,
     storage::{Batch, writer::Writer},
 };
 
@@ -41,8 +41,8 @@ mod assign;
 
 mod away;
 
-pub(crate) use away::Away;
-use away::Held;
+pub(crate) use away::AwayStore;
+use away::HeldStore;
 
 mod settings;
 
@@ -60,7 +60,7 @@ pub(crate) struct Addresses {
 pub(crate) struct Membership {
     addresses: Addresses,
     starts: u64,
-    state: Mutex<State>,
+    state: Mutex<MembershipState>,
     /// Held over a change and its way to the disk, so that the disk never goes back.
     change: tokio::sync::Mutex<()>,
     /// An administrator has said what a copy is to be.
@@ -69,11 +69,11 @@ pub(crate) struct Membership {
     sealed: AtomicBool,
 }
 
-struct State {
+struct MembershipState {
     incarnation: Incarnation,
-    view: Viewed,
+    view: ViewSnapshot,
     /// In place of the view, while this node speaks for nobody.
-    held: Option<Held>,
+    held: Option<HeldStore>,
     /// Where this member lived before it moved here.
     before: Option<String>,
     /// The view's policies, read.
@@ -83,13 +83,13 @@ struct State {
 
 /// The view, and what is worked out of it.
 #[derive(Default)]
-struct Viewed {
+struct ViewSnapshot {
     view: Option<View>,
     /// Asked for by every request to a peer.
-    destinations: HashMap<MemberId, To>,
+    destinations: HashMap<MemberId, Destination>,
 }
 
-impl Viewed {
+impl ViewSnapshot {
     fn as_ref(&self) -> Option<&View> {
         self.view.as_ref()
     }
@@ -106,7 +106,7 @@ impl Viewed {
     }
 }
 
-impl State {
+impl MembershipState {
     fn header(&self, recipient: &str) -> Option<Header> {
         let view = self.view.as_ref()?;
         Some(Header {
@@ -150,7 +150,7 @@ impl State {
 
 /// What came of a message of gossip.
 #[derive(Debug, Default)]
-pub(crate) struct Merged {
+pub(crate) struct GossipOutcome {
     /// The base ring is another one, or there is news of what follows it.
     pub(crate) ring: bool,
     /// Peers remember this life of the member, which the disk does not, or more of it.
@@ -184,9 +184,9 @@ impl Membership {
         }
         let membership = Self {
             starts: started.starts,
-            state: Mutex::new(State {
+            state: Mutex::new(MembershipState {
                 incarnation: started.incarnation,
-                view: Viewed::default(),
+                view: ViewSnapshot::default(),
                 held: None,
                 before: started
                     .moved
@@ -235,7 +235,7 @@ impl Membership {
             let mut state = membership.state.lock();
             if let Some(home) = started.home.clone() {
                 let copy = started.copy.is_some();
-                state.held = Some(Held { view, home, copy });
+                state.held = Some(HeldStore { view, home, copy });
             } else {
                 state.view.set(view);
                 state.read_policies();
@@ -313,7 +313,7 @@ impl Membership {
     }
 
     /// Gives the mark that is due, if one is; on disk before it is told to anybody.
-    pub(crate) async fn give_mark(&self, writer: &Writer, local: Local) -> Option<Mark> {
+    pub(crate) async fn give_mark(&self, writer: &Writer, local: LocalProgress) -> Option<StepMark> {
         let due = self.state.lock().view.as_ref()?.due(local)?;
         let given = self
             .change_view(writer, |view| {
@@ -449,12 +449,12 @@ impl Membership {
     }
 
     /// A member as a destination; none while its address is not known.
-    pub(crate) fn to(&self, member: &MemberId) -> Option<To> {
+    pub(crate) fn to(&self, member: &MemberId) -> Option<Destination> {
         let mut state = self.state.lock();
         if let Some(to) = state.view.destinations.get(member) {
             return Some(to.clone());
         }
-        let to = To {
+        let to = Destination {
             member: member.clone(),
             address: state.view.as_ref()?.get(member)?.peer_address.as_str().into(),
             header: Arc::new(state.header(member.as_str())?),
@@ -478,29 +478,29 @@ impl Membership {
         let state = self.state.lock();
         let view = state.view.as_ref()?;
         match Gossip::new(state.seeds.len()).next_target(view, detector, clock::random_u64())? {
-            Target::Member(member) => Some(GossipTarget::Member(member)),
-            Target::Seed(index) => state.seeds.get(index).cloned().map(GossipTarget::Seed),
+            GossipPartner::Member(member) => Some(GossipTarget::Member(member)),
+            GossipPartner::Seed(index) => state.seeds.get(index).cloned().map(GossipTarget::Seed),
         }
     }
 
-    pub(crate) fn digest(&self) -> Option<Digest> {
+    pub(crate) fn digest(&self) -> Option<ViewDigest> {
         self.state.lock().view.as_ref().map(View::digest)
     }
 
-    pub(crate) fn answer(&self, digest: &Digest) -> Option<Answer> {
+    pub(crate) fn answer(&self, digest: &ViewDigest) -> Option<DigestReply> {
         self.state.lock().view.as_ref().map(|view| view.answer(digest))
     }
 
-    pub(crate) fn delta_for(&self, wanted: &Wanted) -> Option<Delta> {
+    pub(crate) fn delta_for(&self, wanted: &DeltaRequest) -> Option<Delta> {
         self.state.lock().view.as_ref().map(|view| view.delta_for(wanted))
     }
 
     /// Takes what gossip brought and keeps it.
-    pub(crate) async fn merge(&self, writer: &Writer, delta: Delta) -> Merged {
+    pub(crate) async fn merge(&self, writer: &Writer, delta: Delta) -> GossipOutcome {
         let changes = {
             let mut state = self.state.lock();
             let Some(view) = state.view.as_mut() else {
-                return Merged::default();
+                return GossipOutcome::default();
             };
             let changes = view.merge(delta);
             if !changes.policies.is_empty() {
@@ -512,13 +512,13 @@ impl Membership {
             tracing::warn!(%refusal, "a part of a gossip message was refused");
         }
         if changes == Changes::default() {
-            return Merged::default();
+            return GossipOutcome::default();
         }
         let _change = self.change.lock().await;
         // Whoever tells of a policy counts on its holding here.
         let told = changes.ring || !changes.policies.is_empty();
         self.keep(writer, told || self.in_transition()).await;
-        Merged {
+        GossipOutcome {
             ring: changes.ring,
             exposed: changes.self_superseded,
             members: changes.members,

@@ -2,7 +2,7 @@
 
 mod handshake;
 
-mod line;
+mod info;
 
 mod pace;
 
@@ -27,10 +27,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use crate::security::{Other, Port, Security};
+use crate::security::{Port, RemoteEnd, Security};
 
-use handshake::{Door, Wire};
-pub(crate) use line::Line;
+use handshake::{Handshaker, Transport};
+pub(crate) use info::ConnectionInfo;
 
 /// The least that a client says first, in bytes: as many as begin every HTTP/2 connection.
 const FIRST_BYTES: usize = 24;
@@ -42,7 +42,7 @@ const STUCK_MAX: Duration = Duration::from_secs(30);
 
 /// A port with a bound on its connections. Beyond it a new one is closed at once: its client sees a reset and goes
 /// elsewhere, where waiting in the backlog would look like a slow node.
-pub(crate) struct Bounded<L> {
+pub(crate) struct BoundedListener<L> {
     listener: L,
     permits: Arc<Semaphore>,
     connections_max: usize,
@@ -61,14 +61,14 @@ pub(crate) struct Connection<S> {
     seen: Bytes,
     /// The address of the other end.
     from: IpAddr,
-    line: Line,
+    line: ConnectionInfo,
     /// While a write waits: until when.
     stuck: Option<Pin<Box<Sleep>>>,
     /// None if what it goes over has one.
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<L> Bounded<L> {
+impl<L> BoundedListener<L> {
     /// `stops` is cancelled when the node says farewell.
     pub(crate) fn new(
         listener: L,
@@ -86,14 +86,14 @@ impl<L> Bounded<L> {
     }
 }
 
-impl<L: Listener<Addr = SocketAddr>> Bounded<L> {
+impl<L: Listener<Addr = SocketAddr>> BoundedListener<L> {
     /// As tonic wants it: connections that have begun, with TLS or without.
     pub(crate) fn incoming(
         self,
         security: Arc<Security>,
         port: Port,
-    ) -> impl Stream<Item = io::Result<Connection<Wire<L::Io>>>> {
-        let door = Arc::new(Door::new(security, port, self.connections_max));
+    ) -> impl Stream<Item = io::Result<Connection<Transport<L::Io>>>> {
+        let door = Arc::new(Handshaker::new(security, port, self.connections_max));
         let accepted = unfold(self, |mut bounded| async move {
             let (connection, _) = bounded.accept().await;
             Some((connection, bounded))
@@ -112,8 +112,8 @@ impl<L: Listener<Addr = SocketAddr>> Bounded<L> {
         security: Arc<Security>,
         port: Port,
         preface: &'static [u8; FIRST_BYTES],
-        take: impl Fn(Connection<Wire<L::Io>>) + Send + Sync + 'static,
-    ) -> impl Stream<Item = io::Result<Connection<Wire<L::Io>>>> {
+        take: impl Fn(Connection<Transport<L::Io>>) + Send + Sync + 'static,
+    ) -> impl Stream<Item = io::Result<Connection<Transport<L::Io>>>> {
         let take = Arc::new(take);
         let begun = self.incoming(security, port).map(move |connection| {
             let take = Arc::clone(&take);
@@ -131,7 +131,7 @@ impl<L: Listener<Addr = SocketAddr>> Bounded<L> {
     }
 }
 
-impl<L: Listener<Addr = SocketAddr>> Listener for Bounded<L> {
+impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
     type Io = Connection<L::Io>;
     type Addr = SocketAddr;
 
@@ -148,7 +148,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for Bounded<L> {
                     stops: Some(self.stops.child_token()),
                     seen: Bytes::new(),
                     from,
-                    line: Line::default(),
+                    line: ConnectionInfo::default(),
                     stuck: None,
                     permit: Some(permit),
                 };
@@ -179,7 +179,7 @@ impl<S: AsyncRead + Unpin> Connection<S> {
 
 impl<S> Connection<S> {
     /// Who is at the other end; none without a security folder.
-    pub(crate) fn other(&self) -> Option<Arc<Other>> {
+    pub(crate) fn other(&self) -> Option<Arc<RemoteEnd>> {
         self.line.other.clone()
     }
 
@@ -211,9 +211,9 @@ impl<S> Connection<S> {
 }
 
 impl<S> Connected for Connection<S> {
-    type ConnectInfo = Line;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Line {
+    fn connect_info(&self) -> ConnectionInfo {
         self.line.clone()
     }
 }

@@ -24,7 +24,7 @@ use dynamo_core::{
     version::{KeyState, STATE_FORMAT_VERSION},
 };
 use dynamo_lane::{
-    Lane, Peers as PeerMessages, Traffic,
+    Lane, PeerProtocol as PeerMessages, Traffic,
     link::{Link, Terms},
 };
 use dynamo_proto::peer::{
@@ -46,13 +46,16 @@ mod failed;
 
 mod find;
 
-mod see;
+mod ui;
 
-pub(crate) use connect::{Connect, connect_on};
+pub(crate) use connect::{Connector, connect_on};
 pub(crate) use failed::CallError;
 use failed::{classify, lost, refused, unfitting, why};
 
-use crate::{clock, config::Config, faults::Faults, gate, node::Digest, storage::DataKey, telemetry::traces};
+use crate::{
+    clock, config::Config, faults::Faults, node::RecordDigest, peer_check, storage::DataKey,
+    telemetry::traces,
+};
 
 /// The oldest and newest peer protocol that this release speaks.
 pub(crate) const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
@@ -64,7 +67,7 @@ const SILENT_CALLS: u32 = 2;
 
 /// How a write to a replica is to be carried out.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Replication {
+pub(crate) struct ReplicaWriteOptions {
     /// Answer only once it is on the disk.
     pub(crate) sync: bool,
     /// Keep it as a hint for this member.
@@ -73,14 +76,14 @@ pub(crate) struct Replication {
 
 /// A record that a peer need not send if it holds the same.
 #[derive(Debug)]
-pub(crate) struct Known {
-    pub(crate) digest: Digest,
+pub(crate) struct KnownRecord {
+    pub(crate) digest: RecordDigest,
     pub(crate) state: KeyState,
 }
 
 /// The other members, by name.
 pub(crate) struct Peers {
-    connect: Connect,
+    connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<Detector>,
     faults: Faults,
@@ -97,7 +100,7 @@ struct Peer {
 }
 
 impl Peers {
-    pub(crate) fn new(config: &Config, faults: Faults, connect: Connect) -> Self {
+    pub(crate) fn new(config: &Config, faults: Faults, connect: Connector) -> Self {
         Self {
             connect,
             channels: Mutex::default(),
@@ -168,7 +171,7 @@ impl Peers {
     /// A call that moves, or passes, many records.
     async fn bulk_call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
-        to: &To,
+        to: &Destination,
         request: impl FnOnce(PeerClient<Channel>) -> F,
     ) -> Result<T, CallError> {
         self.call(to, self.call_timeout * BULK_CALLS, request).await
@@ -176,10 +179,10 @@ impl Peers {
 
     pub(crate) async fn read(
         &self,
-        to: &To,
+        to: &Destination,
         key: &DataKey,
         fallback: bool,
-        known: Option<&Known>,
+        known: Option<&KnownRecord>,
     ) -> Result<ReplicaRead, ReplicaFailure> {
         let request = ReadRequest {
             bucket: key.bucket().to_owned(),
@@ -214,10 +217,10 @@ impl Peers {
 
     pub(crate) async fn write(
         &self,
-        to: &To,
+        to: &Destination,
         key: &DataKey,
         state: Bytes,
-        replication: Replication,
+        replication: ReplicaWriteOptions,
     ) -> Result<Ack, ReplicaFailure> {
         let request = WriteRequest {
             bucket: key.bucket().to_owned(),
@@ -237,7 +240,11 @@ impl Peers {
         }
     }
 
-    pub(crate) async fn scan(&self, to: &To, request: ScanRequest) -> Result<ScanResponse, ReplicaFailure> {
+    pub(crate) async fn scan(
+        &self,
+        to: &Destination,
+        request: ScanRequest,
+    ) -> Result<ScanResponse, ReplicaFailure> {
         Ok(self
             .bulk_call(to, |mut client| async move { client.scan(request).await })
             .await?)
@@ -245,7 +252,7 @@ impl Peers {
 
     pub(crate) async fn count(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::CountRequest,
     ) -> Result<peer::CountResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.count(request).await })
@@ -254,7 +261,7 @@ impl Peers {
 
     pub(crate) async fn tree_hashes(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::TreeHashesRequest,
     ) -> Result<peer::TreeHashesResponse, CallError> {
         self.call(to, self.call_timeout, |mut client| async move {
@@ -265,7 +272,7 @@ impl Peers {
 
     pub(crate) async fn compare(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::CompareRequest,
     ) -> Result<peer::CompareResponse, CallError> {
         self.call(to, self.call_timeout, |mut client| async move {
@@ -276,7 +283,7 @@ impl Peers {
 
     pub(crate) async fn tree_keys(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::TreeKeysRequest,
     ) -> Result<peer::TreeKeysResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.tree_keys(request).await })
@@ -285,7 +292,7 @@ impl Peers {
 
     pub(crate) async fn fetch(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::FetchRequest,
     ) -> Result<peer::FetchResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.fetch(request).await })
@@ -294,7 +301,7 @@ impl Peers {
 
     pub(crate) async fn page(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::PageRequest,
     ) -> Result<peer::PageResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.page(request).await })
@@ -303,7 +310,7 @@ impl Peers {
 
     pub(crate) async fn store(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::StoreRequest,
     ) -> Result<peer::StoreResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.store(request).await })
@@ -312,7 +319,7 @@ impl Peers {
 
     pub(crate) async fn reap(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::ReapRequest,
     ) -> Result<peer::ReapResponse, CallError> {
         self.bulk_call(to, |mut client| async move { client.reap(request).await })
@@ -321,7 +328,7 @@ impl Peers {
 
     pub(crate) async fn locate(
         &self,
-        to: &To,
+        to: &Destination,
         request: peer::LocateRequest,
         timeout: Duration,
     ) -> Result<peer::LocateResponse, CallError> {
@@ -335,7 +342,7 @@ impl Peers {
 
     pub(crate) async fn coordinate(
         &self,
-        to: &To,
+        to: &Destination,
         request: CoordinateRequest,
         timeout: Duration,
     ) -> Result<CoordinateResponse, CallError> {
@@ -351,7 +358,11 @@ impl Peers {
         traces::asked("coordinate", &to.member, ask, why).await
     }
 
-    pub(crate) async fn gossip(&self, to: &To, request: GossipRequest) -> Result<GossipResponse, CallError> {
+    pub(crate) async fn gossip(
+        &self,
+        to: &Destination,
+        request: GossipRequest,
+    ) -> Result<GossipResponse, CallError> {
         self.call(to, self.call_timeout, |mut client| async move {
             client.gossip(request).await
         })
@@ -359,7 +370,7 @@ impl Peers {
     }
 
     /// What a peer says about itself now, whoever it was before.
-    pub(crate) async fn handshake(&self, to: &To) -> Result<HandshakeResponse, CallError> {
+    pub(crate) async fn handshake(&self, to: &Destination) -> Result<HandshakeResponse, CallError> {
         let request = handshake(to.header.as_ref().clone());
         self.call(to, self.call_timeout, |mut client| async move {
             client.handshake(request).await
@@ -383,7 +394,7 @@ impl Peers {
     /// Asks an unreachable or silent peer for a sign of life, on new connections: those there are may lead nowhere. The answer
     /// reaches the failure detector. It waits longer than other calls: who is slow is not gone. True if the peer was unreachable,
     /// and answers.
-    pub(crate) async fn probe(&self, to: &To) -> bool {
+    pub(crate) async fn probe(&self, to: &Destination) -> bool {
         self.channels.lock().remove(&to.member);
         let was_reachable = self.reachable(&to.member);
         let timeout = self.call_timeout * BULK_CALLS;
@@ -397,7 +408,7 @@ impl Peers {
 
     async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
-        to: &To,
+        to: &Destination,
         timeout: Duration,
         request: impl FnOnce(PeerClient<Channel>) -> F,
     ) -> Result<T, CallError> {
@@ -412,7 +423,12 @@ impl Peers {
     }
 
     /// Asks a replica, together with whatever else is asked of that peer now.
-    async fn replica(&self, to: &To, timeout: Duration, request: Asked) -> Result<Answer, CallError> {
+    async fn replica(
+        &self,
+        to: &Destination,
+        timeout: Duration,
+        request: Asked,
+    ) -> Result<Answer, CallError> {
         let name = match &request {
             Asked::Read(_) => "replica read",
             Asked::Write(_) => "replica write",
@@ -423,7 +439,7 @@ impl Peers {
 
     async fn replica_within(
         &self,
-        to: &To,
+        to: &Destination,
         timeout: Duration,
         request: (String, Asked),
     ) -> Result<Answer, CallError> {
@@ -453,7 +469,7 @@ impl Peers {
     /// Asks a peer, and tells the failure detector how it went.
     async fn attempt<T, F: Future<Output = Result<T, CallError>>>(
         &self,
-        to: &To,
+        to: &Destination,
         timeout: Duration,
         request: impl FnOnce(Arc<Peer>) -> F,
     ) -> Result<T, CallError> {
@@ -468,7 +484,7 @@ impl Peers {
     async fn ask<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         peer: &Arc<Peer>,
-        to: &To,
+        to: &Destination,
         timeout: Duration,
         request: impl FnOnce(Arc<Peer>) -> F,
     ) -> Result<T, CallError> {
@@ -525,7 +541,7 @@ impl Peers {
         }
     }
 
-    fn peer(&self, to: &To) -> Result<Arc<Peer>, Status> {
+    fn peer(&self, to: &Destination) -> Result<Arc<Peer>, Status> {
         let mut channels = self.channels.lock();
         if let Some(peer) = channels.get(&to.member)
             && peer.address == to.address
@@ -556,14 +572,14 @@ impl Peers {
 
 /// A member as a destination.
 #[derive(Debug, Clone)]
-pub(crate) struct To {
+pub(crate) struct Destination {
     pub(crate) member: MemberId,
     pub(crate) address: Arc<str>,
     /// What goes into each message to it.
     pub(crate) header: Arc<Header>,
 }
 
-impl To {
+impl Destination {
     /// For a message of its own.
     pub(crate) fn header(&self) -> Header {
         Header::clone(&self.header)
@@ -593,7 +609,7 @@ async fn greet(peer: &Peer, header: &Header) -> Result<(), Status> {
             answered.member_id, peer.address, header.recipient
         )));
     }
-    if !gate::understand(header, &answered) {
+    if !peer_check::understand(header, &answered) {
         return Err(Status::unavailable(
             "its release and this one differ too much: the upgrade of the cluster is finished",
         ));

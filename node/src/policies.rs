@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dynamo_core::{bucket::BucketPolicy, membership::Wanted, transition::Transition, types::MemberId};
+use dynamo_core::{bucket::BucketPolicy, membership::DeltaRequest, transition::Transition, types::MemberId};
 use dynamo_proto::peer::GossipRequest;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -42,7 +42,7 @@ pub(crate) async fn set(
         .set_bucket(&node.records.writer, policy, first)
         .await?;
     node.policies_changed(&before).await;
-    let unreached = tell_all(node).await;
+    let unreached = announce(node).await;
     let holds = node.bucket(&set.name);
     if holds != set {
         let message = format!(
@@ -101,7 +101,7 @@ async fn hear(node: &Arc<Node>, bucket: &str, at_least: u64) {
 }
 
 /// Tells all other members what holds for buckets, and how far upgrades are finished. Gives those who could not be reached: who refuses connections is away, and so is who does not answer for long.
-pub(crate) async fn tell_all(node: &Arc<Node>) -> BTreeSet<MemberId> {
+pub(crate) async fn announce(node: &Arc<Node>) -> BTreeSet<MemberId> {
     let until = Instant::now() + TELL_TIMEOUT;
     let mut waiting = others(node);
     loop {
@@ -119,9 +119,9 @@ pub(crate) async fn tell_all(node: &Arc<Node>) -> BTreeSet<MemberId> {
 
 /// True once the member serves by what this node knows, or by something newer, which this node has heard of then.
 async fn tell(node: &Arc<Node>, member: &MemberId) -> bool {
-    let policies = Wanted {
+    let policies = DeltaRequest {
         policies: true,
-        ..Wanted::default()
+        ..DeltaRequest::default()
     };
     let (Some(delta), Some(digest)) = (node.membership.delta_for(&policies), node.membership.digest()) else {
         return false;

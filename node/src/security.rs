@@ -5,10 +5,10 @@
 //!   folder ─▶ look, every 2 s ─▶ Revision: certificates, grants, keys of tokens
 //!                                   ▲                ▲
 //!   net: who is at the other end? ──┘                │
-//!   grpc: may they do this? ─▶ Asker ────────────────┘
+//!   grpc: may they do this? ─▶ Requester ────────────┘
 //! ```
 
-mod asker;
+mod requester;
 
 mod plaintext;
 
@@ -30,16 +30,16 @@ use dynamo_proto::admin::SecurityStatus;
 use dynamo_tls::{
     Loaded,
     files::{self, Files},
-    nodes::{CERTIFICATE, Grant, POLICY, Policy, Step, revision},
+    nodes::{CERTIFICATE, Grant, POLICY, Policy, TlsStep, revision},
     rustls::{self, ClientConfig, ServerConfig, pki_types::UnixTime, time_provider::TimeProvider},
 };
 use parking_lot::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use crate::{clock, node::Node, telemetry::security::Metrics};
+use crate::{clock, node::Node, telemetry::security::SecurityMetrics};
 
-pub(crate) use asker::{Asker, Other};
+pub(crate) use requester::{RemoteEnd, Requester};
 
 use plaintext::PlaintextClients;
 use token::Tokens;
@@ -57,7 +57,7 @@ pub(crate) struct Security {
     rejected: Mutex<String>,
     revisions: AtomicU64,
     plaintext_clients: Arc<PlaintextClients>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: SecurityMetrics,
 }
 
 /// One content of the folder, as a node goes by it.
@@ -101,7 +101,7 @@ impl Security {
             rejected: Mutex::default(),
             revisions: AtomicU64::new(0),
             plaintext_clients: Arc::default(),
-            metrics: Metrics::new()?,
+            metrics: SecurityMetrics::new()?,
         };
         if let Some(folder) = folder {
             let read = files::read(folder, |_| true).map_err(anyhow::Error::from);
@@ -206,7 +206,7 @@ impl Security {
     pub(crate) fn dials(&self) -> Option<Arc<ClientConfig>> {
         let revision = self.in_use.load();
         let loaded = &revision.as_ref()?.loaded;
-        (loaded.policy.step >= Step::Dial).then(|| Arc::clone(&loaded.dial))
+        (loaded.policy.step >= TlsStep::Dial).then(|| Arc::clone(&loaded.dial))
     }
 
     /// What administrators are told.
@@ -313,7 +313,7 @@ pub(crate) fn outcome(error: &std::io::Error) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use dynamo_core::access::{Answer, Wish};
+    use dynamo_core::access::{AccessDecision, Action};
 
     use super::*;
 
@@ -334,8 +334,11 @@ mod tests {
                 namespace: namespace.to_owned(),
                 name: "cart".to_owned(),
             };
-            let may = |bucket| access.answer(Some(&caller), Wish::Bucket(Right::Read, bucket));
-            assert_eq!((may(mine), may(other)), (Answer::Granted, Answer::Denied));
+            let may = |bucket| access.answer(Some(&caller), Action::Bucket(Right::Read, bucket));
+            assert_eq!(
+                (may(mine), may(other)),
+                (AccessDecision::Granted, AccessDecision::Denied)
+            );
         }
     }
 

@@ -35,18 +35,18 @@ use crate::{
     grpc::{
         admin::AdminService,
         backup,
-        guard::{Guarded, Lets},
-        inflow::{Inflow, Others},
-        kv::{KvService, MeantHere},
-        late::Timely,
+        deadline::DeadlineLayer,
+        guard::{AllowedCallers, GuardedService},
+        inflow::{Inflow, SpecialMethods},
+        kv::{KvService, TargetCheck},
         peer::PeerService,
         tools::Tools,
-        traced::Traced,
+        traced::TracedService,
     },
     host::{Host, Machine, Stores, limits, reached_at},
     membership::{Addresses, Membership},
-    net::{Bounded, Connection},
-    node::{Damaged, Node, Records, Trust, keep_room},
+    net::{BoundedListener, Connection},
+    node::{DamagedRecords, Node, NodeTrust, Records, keep_room},
     peers::connect_on,
     request::replica,
     security::{Port, Security},
@@ -54,9 +54,9 @@ use crate::{
         HintStore, Store, StoreError, aside,
         follower::DataFollower,
         listed::Index,
-        set_aside::{self, Fate},
+        set_aside::{self, Disposal},
         trees::PartitionTrees,
-        writer::{Durability, Failure, Mint, Writer, WriterOptions},
+        writer::{Durability, FailureSignal, Mint, Writer, WriterOptions},
     },
     tasks,
     telemetry::http,
@@ -95,7 +95,7 @@ pub enum End {
 }
 
 /// A node that serves.
-pub struct Running {
+pub struct RunningNode {
     /// Bound addresses of clients, peers, administrators and HTTP.
     pub client: SocketAddr,
     /// For peers.
@@ -106,8 +106,8 @@ pub struct Running {
     pub http: SocketAddr,
     node: Arc<Node>,
     store: Arc<dyn Store>,
-    failure: Failure,
-    hints_failure: Failure,
+    failure: FailureSignal,
+    hints_failure: FailureSignal,
     /// Ends listening and background tasks.
     shutdown: CancellationToken,
     tracker: TaskTracker,
@@ -125,7 +125,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Resu
 ///
 /// # Errors
 /// If an address is taken or the data directory cannot be used.
-pub async fn start(mut config: Config) -> anyhow::Result<Running> {
+pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
     limits::fit(&mut config.limits);
     start_on(Machine, config).await
 }
@@ -134,7 +134,7 @@ pub async fn start(mut config: Config) -> anyhow::Result<Running> {
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Running> {
+pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<RunningNode> {
     let security = Security::open(config.security_dir.as_deref())?;
     let client = listen(&host, "clients", config.listen.client).await?;
     let peer = listen(&host, "peers", config.listen.peer).await?;
@@ -151,7 +151,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let blocks = stores.data.blocks();
     let here = addresses.peer.clone();
     let opened = aside(blocks, move || open_storage(stores, &opening, &here)).await??;
-    let Opened {
+    let OpenedParts {
         records,
         watches,
         trust,
@@ -172,7 +172,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         (security, connect),
     )?;
 
-    let running = Running {
+    let running = RunningNode {
         client: reached_at(&client)?,
         peer: reached_at(&peer)?,
         admin: reached_at(&admin)?,
@@ -194,18 +194,18 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     Ok(running)
 }
 
-struct Opened {
+struct OpenedParts {
     records: Records,
     watches: Watches,
-    trust: Trust,
+    trust: NodeTrust,
     faults: Faults,
     started: Started,
-    failure: Failure,
-    hints_failure: Failure,
+    failure: FailureSignal,
+    hints_failure: FailureSignal,
 }
 
 /// Decides on the life of the data, and starts the writers of both stores. Waits for the disk.
-fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<Opened> {
+fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<OpenedParts> {
     let Stores { data, hints } = stores;
     let started = durable::start(&*data, clock::random_u64(), here).inspect_err(|error| {
         if let DurableError::Store(error) = error {
@@ -255,14 +255,14 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
         trees,
         index: Index::new(started.starts, started.listed.clone()),
         quiet,
-        damaged: Damaged::default(),
+        damaged: DamagedRecords::default(),
         hlc: Mutex::default(),
     };
     let recovery = recovery(&started, config);
-    Ok(Opened {
+    Ok(OpenedParts {
         records,
         watches,
-        trust: Trust::new(started.life, !started.fresh, started.home.is_some(), recovery),
+        trust: NodeTrust::new(started.life, !started.fresh, started.home.is_some(), recovery),
         faults,
         started,
         failure,
@@ -277,7 +277,7 @@ fn set_aside_if_damaged(data_dir: &Path, error: &StoreError) {
         return;
     }
     tracing::error!(%error, "the store is damaged; the next start sets it aside");
-    if let Err(error) = set_aside::request(data_dir, &error.to_string(), Fate::SetAside) {
+    if let Err(error) = set_aside::request(data_dir, &error.to_string(), Disposal::SetAside) {
         tracing::error!(%error, "cannot have the store set aside");
     }
 }
@@ -330,7 +330,7 @@ fn advertised(config: &Config, listener: &impl Listener<Addr = SocketAddr>) -> a
     ))
 }
 
-impl Running {
+impl RunningNode {
     fn serve<L: Listener<Addr = SocketAddr>>(&self, listeners: Listeners<L>) -> anyhow::Result<()> {
         let node = &self.node;
         let config = &node.config;
@@ -339,9 +339,9 @@ impl Running {
         let kv = KeyValueServer::new(KvService::new(Arc::clone(node)))
             .max_decoding_message_size(client_bytes_max)
             .max_encoding_message_size(peer_bytes_max);
-        let kv = InterceptedService::new(Traced(Timely(kv)), MeantHere(Arc::clone(node)));
+        let kv = InterceptedService::new(TracedService(DeadlineLayer(kv)), TargetCheck(Arc::clone(node)));
         let inflow_bytes_max = config.limits.request_bytes_in_flight_max;
-        let others = Others {
+        let others = SpecialMethods {
             one_value: &["/dynamo.v1.KeyValue/Put", "/dynamo.v1.KeyValue/PutIf"],
             exempt: &[],
             streams: &[("/dynamo.v1.KeyValue/Serve", CLIENT_MESSAGE_BYTES_MAX)],
@@ -350,21 +350,21 @@ impl Running {
         let peer = PeerServer::new(PeerService::new(Arc::clone(node)))
             .max_decoding_message_size(peer_bytes_max)
             .max_encoding_message_size(peer_bytes_max);
-        let others = Others {
+        let others = SpecialMethods {
             one_value: &[],
             exempt: &["/dynamo.peer.v1.Peer/Coordinate"],
             streams: &[],
         };
         let peer = Inflow::new(peer, inflow_bytes_max, peer_bytes_max, others);
-        let peer = Guarded::new(peer, node, Lets::Peers);
+        let peer = GuardedService::new(peer, node, AllowedCallers::Peers);
         let admin =
             AdminServer::new(AdminService::new(Arc::clone(node))).max_encoding_message_size(peer_bytes_max);
 
         let (is_ready, ready) = watch::channel(false);
-        let parts = node.process.parts();
+        let clients_closing = node.process.clients_closing();
         let tools = Tools {
             ready,
-            stops: parts.clone(),
+            stops: clients_closing.clone(),
         };
         let (served, room) = (Arc::clone(node), kv.room());
         let web = layer_fn(move |grpc| Web {
@@ -376,20 +376,23 @@ impl Running {
             .accept_http1(true)
             .layer(web);
         let clients = tools.add(clients.add_service(kv), key_value_server::SERVICE_NAME)?;
-        let for_admins = Lets::Administrators;
+        let for_admins = AllowedCallers::Administrators;
         let admins = server()
-            .add_service(Guarded::new(admin, node, for_admins))
-            .add_service(Guarded::new(backup::service(node), node, for_admins))
-            .add_optional_service(fault_service(node).map(|faults| Guarded::new(faults, node, for_admins)));
+            .add_service(GuardedService::new(admin, node, for_admins))
+            .add_service(GuardedService::new(backup::service(node), node, for_admins))
+            .add_optional_service(
+                fault_service(node).map(|faults| GuardedService::new(faults, node, for_admins)),
+            );
         let admins = tools.add(admins, admin_server::SERVICE_NAME)?;
         let security = || Arc::clone(&node.security);
-        let incoming = self.bounded(Port::Clients.name(), listeners.client, &parts);
+        let incoming = self.bounded(Port::Clients.name(), listeners.client, &clients_closing);
         let incoming = incoming.incoming(security(), Port::Clients);
-        let served = self.spawn(clients.serve_with_incoming_shutdown(incoming, parts.cancelled_owned()));
-        let parted = node.process.parted();
+        let served =
+            self.spawn(clients.serve_with_incoming_shutdown(incoming, clients_closing.cancelled_owned()));
+        let clients_closed = node.process.clients_closed();
         self.tracker.spawn(async move {
             let _ = served.await;
-            parted.cancel();
+            clients_closed.cancel();
         });
         let mut peers = server().http2_keepalive_timeout(Some(PEER_PATIENCE));
         let (served, tracker) = (Arc::clone(node), self.tracker.clone());
@@ -426,9 +429,9 @@ impl Running {
         Ok(())
     }
 
-    fn bounded<L>(&self, name: &'static str, listener: L, stops: &CancellationToken) -> Bounded<L> {
+    fn bounded<L>(&self, name: &'static str, listener: L, stops: &CancellationToken) -> BoundedListener<L> {
         let connections_max = self.node.config.limits.connections_max;
-        Bounded::new(listener, name, connections_max, stops.clone())
+        BoundedListener::new(listener, name, connections_max, stops.clone())
     }
 
     fn spawn(
@@ -453,7 +456,7 @@ impl Running {
                     tokio::time::sleep(clock::until_next(HEALTH_INTERVAL)).await;
                 }
             };
-            node.process.drains().run_until_cancelled(look).await;
+            node.process.draining().run_until_cancelled(look).await;
             told.send_replace(false);
             shutdown.cancelled().await;
         });
@@ -479,7 +482,7 @@ impl Running {
     /// clients are sent to others before this node refuses them. Ends early if the store fails.
     ///
     /// # Errors
-    /// As [`Running::stop`].
+    /// As [`RunningNode::stop`].
     pub async fn until(mut self, stop: impl Future<Output = ()>) -> anyhow::Result<End> {
         let node = Arc::clone(&self.node);
         let stop = async move {

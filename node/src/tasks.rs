@@ -5,20 +5,19 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{
-    membership::{Announcer, Wanted, history::ANNOUNCE_INTERVAL_MS},
+    membership::{Announcer, DeltaRequest, history::ANNOUNCE_INTERVAL_MS},
     types::MemberId,
 };
 use dynamo_proto::peer::{GossipRequest, GossipResponse};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    clock,
+    clock, copy_check,
     failure::{Reason, reason_name},
-    home,
-    lives::{self, kept},
     membership::GossipTarget,
     messages::gossip::{delta_from_proto, delta_to_proto, digest_to_proto, ring_version_from_proto},
     node::Node,
+    rollback::{self, kept},
     storage::look,
 };
 
@@ -48,7 +47,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
             Ok(as_of_ms) => gossip_node.trust.data_are_of(as_of_ms),
             Err(error) => tracing::warn!(%error, "it is not known of which moment the data are"),
         }
-        home::settle(&gossip_node).await;
+        copy_check::settle(&gossip_node).await;
         let mut announcer = Announcer::every(ANNOUNCE_INTERVAL_MS);
         let mut rounds = 0;
         loop {
@@ -56,7 +55,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
             gossip_node.trust.asked();
             // Chance may take long to find the one that remembers more of this store than it holds.
             if let Some(member) =
-                lives::not_heard_from(&gossip_node).filter(|member| gossip_node.peers.reachable(member))
+                rollback::not_heard_from(&gossip_node).filter(|member| gossip_node.peers.reachable(member))
             {
                 gossip_with(&gossip_node, GossipTarget::Member(member)).await;
             }
@@ -87,7 +86,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     tracker.spawn(
         shutdown
             .clone()
-            .run_until_cancelled_owned(async move { home::watch(&watching).await }),
+            .run_until_cancelled_owned(async move { copy_check::watch(&watching).await }),
     );
     let probe_node = Arc::clone(node);
     tracker.spawn(shutdown.clone().run_until_cancelled_owned(async move {
@@ -130,7 +129,7 @@ async fn gossip_round(node: &Arc<Node>) {
 
 /// Tells all who are concerned by the rings what this node has put down of them, all at once: as long as one has not heard of a ring
 /// that it proposes, those who have refuse what that one writes.
-pub(crate) async fn tell_all(node: &Arc<Node>) {
+pub(crate) async fn announce_rings(node: &Arc<Node>) {
     let Some(transition) = node.membership.transition() else {
         return;
     };
@@ -160,7 +159,7 @@ pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
     let answered_by = response.header.as_ref().map(|header| header.member_id.clone());
     let (peer_is_fresh, peer_is_unconfirmed) = (response.fresh, response.unconfirmed);
     let wanted = wanted_from(response);
-    if wanted != Wanted::default()
+    if wanted != DeltaRequest::default()
         && let Some(delta) = node.membership.delta_for(&wanted)
     {
         sent = delta.members.len();
@@ -185,15 +184,15 @@ pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
         && Some(&peer) != me.as_ref()
     {
         // Had it known of another life of this member, it would have said so.
-        lives::heard_from_peer(node, &peer, peer_is_fresh).await;
+        rollback::heard_from_peer(node, &peer, peer_is_fresh).await;
     }
     node.metrics.gossip(sent);
 }
 
-fn wanted_from(response: GossipResponse) -> Wanted {
+fn wanted_from(response: GossipResponse) -> DeltaRequest {
     let members = response.wanted_members.into_iter();
     let log = response.wanted_log.into_iter();
-    Wanted {
+    DeltaRequest {
         members: members.filter_map(|id| MemberId::new(id).ok()).collect(),
         ring: response.wants_ring,
         log: log.map(ring_version_from_proto).collect(),
@@ -269,7 +268,7 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
             return true;
         }
     };
-    if home::is_for_another(node, cluster, &delta).await {
+    if copy_check::is_for_another(node, cluster, &delta).await {
         return false;
     }
     let before = node.membership.buckets();
@@ -277,7 +276,7 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     node.policies_changed(&before).await;
     node.peers.signs_of_life(&merged.members);
     if let Some(remembered) = merged.exposed {
-        lives::exposed(node, remembered).await;
+        rollback::exposed(node, remembered).await;
     }
     if merged.ring {
         node.ring_changed();

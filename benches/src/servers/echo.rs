@@ -5,7 +5,7 @@ use std::{future::pending, path::Path, process::Stdio, sync::Arc, time::Duration
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use dynamo_lane::{
-    Begun, Peers, Serves,
+    PeerProtocol, Serves, StartedRequest,
     link::{self, Terms},
 };
 use dynamo_proto::peer::{
@@ -183,9 +183,9 @@ impl Echo for Echoing {
 }
 
 impl Serves for Echoing {
-    type Protocol = Peers;
+    type Protocol = PeerProtocol;
 
-    fn begin(&self, message: ReplicaRequests) -> Vec<Begun<ReplicaResponse>> {
+    fn begin(&self, message: ReplicaRequests) -> Vec<StartedRequest<ReplicaResponse>> {
         let begin = |request: ReplicaRequest| {
             let bytes = request.encoded_len();
             let response = request.request.map(|asked| match asked {
@@ -199,7 +199,7 @@ impl Serves for Echoing {
                 id: request.id,
                 response,
             };
-            Begun {
+            StartedRequest {
                 bytes,
                 answer: async { Some(answer) }.boxed(),
             }

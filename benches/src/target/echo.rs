@@ -7,7 +7,7 @@ use std::sync::{
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use dynamo_lane::{Lane, Peers, Traffic, link::Link};
+use dynamo_lane::{Lane, PeerProtocol, Traffic, link::Link};
 use dynamo_proto::peer::{
     Header, ReadRequest, WriteRequest, replica_request::Request as Asked,
     replica_response::Response as Answered,
@@ -79,7 +79,7 @@ impl Target for Calls {
 
 /// What nodes ask replicas with, one connection a server.
 struct Links {
-    lanes: Vec<(Lane<Peers>, String)>,
+    lanes: Vec<(Lane<PeerProtocol>, String)>,
     turn: AtomicUsize,
     header: Arc<Header>,
     traffic: Arc<Traffic>,

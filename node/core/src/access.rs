@@ -32,7 +32,7 @@ pub enum Right {
 
 /// What somebody wants to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish<'a> {
+pub enum Action<'a> {
     /// Something with a bucket.
     Bucket(Right, &'a str),
     /// To know the ring: everybody may who has any grant.
@@ -43,7 +43,7 @@ pub enum Wish<'a> {
 
 /// How a wish is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum AccessDecision {
     /// By a grant of the caller's own.
     Granted,
     /// Only by a grant to everybody.
@@ -59,11 +59,11 @@ pub struct Access {
     named: BTreeMap<Caller, Rights>,
 }
 
-type Rights = BTreeMap<Right, Buckets>;
+type Rights = BTreeMap<Right, BucketPattern>;
 
 /// Buckets by name, by the beginning of their names, or all.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Buckets {
+struct BucketPattern {
     all: bool,
     names: BTreeSet<String>,
     prefixes: BTreeSet<String>,
@@ -90,27 +90,27 @@ impl Access {
     }
 
     /// Whether a caller, or somebody who has not said who they are, may do something.
-    pub fn answer(&self, caller: Option<&Caller>, wish: Wish<'_>) -> Answer {
+    pub fn answer(&self, caller: Option<&Caller>, wish: Action<'_>) -> AccessDecision {
         let own = caller.and_then(|caller| self.named.get(caller));
         if own.is_some_and(|own| allows(own, wish)) {
-            Answer::Granted
+            AccessDecision::Granted
         } else if allows(&self.everyone, wish) {
-            Answer::GrantedToEveryone
+            AccessDecision::GrantedToEveryone
         } else {
-            Answer::Denied
+            AccessDecision::Denied
         }
     }
 }
 
-fn allows(rights: &Rights, wish: Wish<'_>) -> bool {
+fn allows(rights: &Rights, wish: Action<'_>) -> bool {
     match wish {
-        Wish::Bucket(right, bucket) => rights.get(&right).is_some_and(|granted| granted.has(bucket)),
-        Wish::Ring => !rights.is_empty(),
-        Wish::Administer => rights.get(&Right::Admin).is_some_and(|granted| granted.all),
+        Action::Bucket(right, bucket) => rights.get(&right).is_some_and(|granted| granted.has(bucket)),
+        Action::Ring => !rights.is_empty(),
+        Action::Administer => rights.get(&Right::Admin).is_some_and(|granted| granted.all),
     }
 }
 
-impl Buckets {
+impl BucketPattern {
     fn has(&self, bucket: &str) -> bool {
         self.all
             || self.names.contains(bucket)
@@ -119,19 +119,21 @@ impl Buckets {
 }
 
 /// Says who may not do what, and which grant would allow it.
-pub fn denial(caller: Option<&Caller>, wish: Wish<'_>) -> String {
+pub fn denial(caller: Option<&Caller>, wish: Action<'_>) -> String {
     let (what, grant) = match wish {
-        Wish::Bucket(Right::Read, bucket) => (format!("read bucket {bucket:?}"), format!("read: [{bucket}]")),
-        Wish::Bucket(Right::Write, bucket) => (
+        Action::Bucket(Right::Read, bucket) => {
+            (format!("read bucket {bucket:?}"), format!("read: [{bucket}]"))
+        }
+        Action::Bucket(Right::Write, bucket) => (
             format!("write to bucket {bucket:?}"),
             format!("write: [{bucket}]"),
         ),
-        Wish::Bucket(Right::Admin, bucket) => {
+        Action::Bucket(Right::Admin, bucket) => {
             let what = format!("set the policy of bucket {bucket:?}");
             (what, format!("admin: [{bucket}]"))
         }
-        Wish::Ring => ("know the ring".to_owned(), "read: [BUCKET]".to_owned()),
-        Wish::Administer => ("administer the cluster".to_owned(), "admin: [\"*\"]".to_owned()),
+        Action::Ring => ("know the ring".to_owned(), "read: [BUCKET]".to_owned()),
+        Action::Administer => ("administer the cluster".to_owned(), "admin: [\"*\"]".to_owned()),
     };
     let Some(caller) = caller else {
         return format!(
@@ -185,26 +187,26 @@ mod tests {
             (None, Right::Read, &["news"]),
         ]);
         let cart = Some(&cart);
-        let may = |right, bucket| access.answer(cart, Wish::Bucket(right, bucket));
+        let may = |right, bucket| access.answer(cart, Action::Bucket(right, bucket));
         for bucket in ["carts", "orders", "team-", "team-a"] {
-            assert_eq!(may(Right::Read, bucket), Answer::Granted, "{bucket}");
+            assert_eq!(may(Right::Read, bucket), AccessDecision::Granted, "{bucket}");
         }
         for bucket in ["cart", "carts2", "team", "steam-a", "", "*", "team-*"] {
             let expected = if bucket == "team-*" {
-                Answer::Granted
+                AccessDecision::Granted
             } else {
-                Answer::Denied
+                AccessDecision::Denied
             };
             assert_eq!(may(Right::Read, bucket), expected, "{bucket}");
         }
-        assert_eq!(may(Right::Read, "news"), Answer::GrantedToEveryone);
-        assert_eq!(may(Right::Write, "orders"), Answer::Denied);
-        assert_eq!(may(Right::Admin, "carts"), Answer::Denied);
-        assert_eq!(access.answer(cart, Wish::Administer), Answer::Denied);
+        assert_eq!(may(Right::Read, "news"), AccessDecision::GrantedToEveryone);
+        assert_eq!(may(Right::Write, "orders"), AccessDecision::Denied);
+        assert_eq!(may(Right::Admin, "carts"), AccessDecision::Denied);
+        assert_eq!(access.answer(cart, Action::Administer), AccessDecision::Denied);
         let same_name = Caller::Certificate("cart".to_owned());
-        let carts = Wish::Bucket(Right::Read, "carts");
-        assert_eq!(access.answer(Some(&same_name), carts), Answer::Denied);
-        assert_eq!(access.answer(None, carts), Answer::Denied);
+        let carts = Action::Bucket(Right::Read, "carts");
+        assert_eq!(access.answer(Some(&same_name), carts), AccessDecision::Denied);
+        assert_eq!(access.answer(None, carts), AccessDecision::Denied);
     }
 
     #[test]
@@ -215,20 +217,26 @@ mod tests {
             (Some(all.clone()), Right::Admin, &["*"]),
             (Some(account("none")), Right::Read, &[]),
         ]);
-        assert_eq!(access.answer(Some(&some), Wish::Ring), Answer::Granted);
-        assert_eq!(access.answer(Some(&some), Wish::Administer), Answer::Denied);
-        assert_eq!(access.answer(Some(&all), Wish::Administer), Answer::Granted);
+        assert_eq!(access.answer(Some(&some), Action::Ring), AccessDecision::Granted);
+        assert_eq!(
+            access.answer(Some(&some), Action::Administer),
+            AccessDecision::Denied
+        );
+        assert_eq!(
+            access.answer(Some(&all), Action::Administer),
+            AccessDecision::Granted
+        );
         // The right to administer is none to read by itself: that is what port 7702 is for.
-        let read = Wish::Bucket(Right::Read, "carts");
-        assert_eq!(access.answer(Some(&all), read), Answer::Denied);
+        let read = Action::Bucket(Right::Read, "carts");
+        assert_eq!(access.answer(Some(&all), read), AccessDecision::Denied);
         for stranger in [None, Some(&account("none")), Some(&account("other"))] {
-            assert_eq!(access.answer(stranger, Wish::Ring), Answer::Denied);
+            assert_eq!(access.answer(stranger, Action::Ring), AccessDecision::Denied);
         }
     }
 
     #[test]
     fn a_denial_says_who_wanted_what_and_how_to_allow_it() {
-        let wish = Wish::Bucket(Right::Write, "carts");
+        let wish = Action::Bucket(Right::Write, "carts");
         assert_eq!(
             denial(Some(&account("web")), wish),
             "service account shop/web may not write to bucket \"carts\"; to allow it, add the grant \
@@ -240,6 +248,8 @@ mod tests {
              the grant {everyone: true, write: [carts]}"
         );
         let billing = Caller::Certificate("billing".to_owned());
-        assert!(denial(Some(&billing), Wish::Administer).ends_with("{certificate: billing, admin: [\"*\"]}"));
+        assert!(
+            denial(Some(&billing), Action::Administer).ends_with("{certificate: billing, admin: [\"*\"]}")
+        );
     }
 }

@@ -54,7 +54,7 @@ pub enum Task {
 
 /// What background work may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct BackgroundLimits {
     /// Operations a second while the foreground is well or idle.
     pub operations_per_s_max: u64,
     /// Operations a second that it always may; at least 1.
@@ -66,8 +66,8 @@ pub struct Limits {
 /// The gate of all background work on one node. Times are milliseconds of one monotonic clock.
 #[derive(Debug)]
 pub struct Admission {
-    limits: Limits,
-    foreground: Window,
+    limits: BackgroundLimits,
+    foreground: LatencyWindow,
     /// Whether clients asked for anything in the last minute.
     asked: bool,
     rate: u64,
@@ -115,11 +115,11 @@ impl Task {
 
 impl Admission {
     /// Begins at the highest rate: nothing is known against it.
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: BackgroundLimits) -> Self {
         Self {
             rate: limits.operations_per_s_max.max(1),
             limits,
-            foreground: Window::default(),
+            foreground: LatencyWindow::default(),
             asked: false,
             budget: 0,
             refilled_ms: 0,
@@ -216,7 +216,7 @@ impl Admission {
         }
         self.adjusted_ms = now_ms;
         self.foreground.forget(now_ms);
-        let Limits {
+        let BackgroundLimits {
             operations_per_s_max: max,
             operations_per_s_min: min,
             p99_target_us,
@@ -233,17 +233,17 @@ impl Admission {
 
 /// Latencies of the last minute, in slots that are forgotten one by one.
 #[derive(Debug, Default)]
-pub struct Window {
-    slots: [Slot; SLOTS],
+pub struct LatencyWindow {
+    slots: [LatencySlot; SLOTS],
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Slot {
+struct LatencySlot {
     began_ms: u64,
     counts: [u32; BUCKETS],
 }
 
-impl Default for Slot {
+impl Default for LatencySlot {
     fn default() -> Self {
         Self {
             began_ms: 0,
@@ -252,15 +252,15 @@ impl Default for Slot {
     }
 }
 
-impl Window {
+impl LatencyWindow {
     /// A request took so long.
     pub fn add(&mut self, latency_us: u64, now_ms: u64) {
         let began_ms = now_ms / SLOT_MS * SLOT_MS;
         let slot = &mut self.slots[(now_ms / SLOT_MS) as usize % SLOTS];
         if slot.began_ms != began_ms {
-            *slot = Slot {
+            *slot = LatencySlot {
                 began_ms,
-                ..Slot::default()
+                ..LatencySlot::default()
             };
         }
         let count = &mut slot.counts[bucket(latency_us)];

@@ -20,7 +20,7 @@ use crate::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 
 mod sentence;
 
-use sentence::{Findings, Refusal};
+use sentence::{Findings, RefusedRequests};
 
 /// A set of partitions: a bit for each, the lowest bit of the first byte first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct PartitionSet(Vec<u8>);
 
 /// What a member says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Said {
+pub struct MemberReport {
     /// Partitions of the base ring for which its answers fill no quorum of reads.
     pub unreadable: PartitionSet,
     /// Of these, those that no other member can give back.
@@ -50,12 +50,12 @@ pub struct Said {
     /// Of data that were put back to an older state: when they were as they are.
     pub older_since_ms: Option<u64>,
     /// What it would refuse itself, by the members that it reaches.
-    pub refuses: Refuses,
+    pub refuses: UnavailablePartitions,
 }
 
 /// Of how many partitions some keys cannot be read or written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Refuses {
+pub struct UnavailablePartitions {
     /// Read.
     pub reads: u32,
     /// Written.
@@ -64,7 +64,7 @@ pub struct Refuses {
 
 /// What requests in some buckets need.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Needs {
+pub struct QuorumNeeds {
     /// Their names; none for all buckets that go by the cluster's own numbers.
     pub buckets: Vec<String>,
     /// `None`: the bucket's numbers do not fit the ring, and all its requests are refused.
@@ -77,7 +77,7 @@ pub struct Availability {
     /// Partitions of the ring.
     pub partitions: u32,
     /// Those in which some requests would be refused for want of replicas, in some bucket.
-    pub refuses: Refuses,
+    pub refuses: UnavailablePartitions,
     /// Who is missing there, and why: a member and a word.
     pub failed: Vec<String>,
     /// Partitions that have fewer whole copies than replicas.
@@ -96,7 +96,7 @@ pub struct Availability {
 
 /// Why a member's copy is not what it should be, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Trouble {
+enum CopyProblem {
     Stuck,
     Silent,
     Restores,
@@ -107,7 +107,7 @@ enum Trouble {
 
 /// How a replica of one partition answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Replica {
+struct ReplicaHealth {
     answers: bool,
     /// Its answer counts for reads.
     reads: bool,
@@ -119,16 +119,16 @@ struct Replica {
 }
 
 /// The rings that are written to, with all that their members say.
-struct Rings<'a> {
+struct WrittenRings<'a> {
     layouts: &'a Layouts,
-    members: Vec<(&'a Member, Option<&'a Said>)>,
+    members: Vec<(&'a Member, Option<&'a MemberReport>)>,
     /// For each ring, the base first: where its members are in `members`.
     places: Vec<(&'a Placement, Vec<usize>)>,
 }
 
 /// What becomes of requests for the keys of one partition.
 #[derive(Clone, Copy, Debug, Default)]
-struct Outcome {
+struct PartitionOutcome {
     /// Some gets are refused.
     refuses_reads: bool,
     /// Also those of keys that all replicas have.
@@ -140,15 +140,15 @@ struct Outcome {
 /// milliseconds since 1970 for people.
 pub fn judge(
     layouts: &Layouts,
-    needs: &[Needs],
-    says: &BTreeMap<MemberId, Option<Said>>,
+    needs: &[QuorumNeeds],
+    says: &BTreeMap<MemberId, Option<MemberReport>>,
     moment: impl Fn(u64) -> String,
 ) -> Availability {
-    let rings = Rings::new(layouts, says);
+    let rings = WrittenRings::new(layouts, says);
     let ring = layouts.base().ring();
     let partitions = ring.partitions();
-    let mut cases: BTreeMap<Vec<u8>, Vec<Outcome>> = BTreeMap::new();
-    let refusals = needs.iter().map(Refusal::new);
+    let mut cases: BTreeMap<Vec<u8>, Vec<PartitionOutcome>> = BTreeMap::new();
+    let refusals = needs.iter().map(RefusedRequests::new);
     let mut found = Findings::new(partitions, ring.members().len(), refusals.collect());
     let (mut here, mut case) = (Vec::new(), Vec::new());
     let fit = needs.iter().all(|needs| needs.quorum.is_some());
@@ -157,7 +157,7 @@ pub fn judge(
         let hash = KeyHash(*ring.range(partition).start());
         rings.replicas(partition, hash, &mut here);
         let factor = ring.factor() as usize;
-        let troubled = |(_, replica): &&(usize, Replica)| !replica.is_whole();
+        let troubled = |(_, replica): &&(usize, ReplicaHealth)| !replica.is_whole();
         if fit && !here.iter().any(|replica| troubled(&replica)) {
             continue;
         }
@@ -183,8 +183,8 @@ pub fn judge(
         for (place, replica) in here.iter().filter(troubled) {
             for trouble in rings.troubles(*place, partition, *replica) {
                 let is_to_blame = match trouble {
-                    Trouble::Full => writes,
-                    Trouble::Silent | Trouble::Starts => reads || writes,
+                    CopyProblem::Full => writes,
+                    CopyProblem::Silent | CopyProblem::Starts => reads || writes,
                     _ => reads,
                 };
                 found.note(trouble, &rings.members[*place].0.id, is_to_blame);
@@ -196,8 +196,8 @@ pub fn judge(
     found.told(moment)
 }
 
-impl<'a> Rings<'a> {
-    fn new(layouts: &'a Layouts, says: &'a BTreeMap<MemberId, Option<Said>>) -> Self {
+impl<'a> WrittenRings<'a> {
+    fn new(layouts: &'a Layouts, says: &'a BTreeMap<MemberId, Option<MemberReport>>) -> Self {
         let (mut members, mut known) = (Vec::new(), BTreeMap::new());
         let mut places = Vec::new();
         for placement in layouts.written() {
@@ -219,12 +219,12 @@ impl<'a> Rings<'a> {
 
     /// Whether no member has anything to complain of.
     fn is_well(&self) -> bool {
-        let is_well = |said: &Said| !said.starts && !said.full && said.unreadable.is_empty();
+        let is_well = |said: &MemberReport| !said.starts && !said.full && said.unreadable.is_empty();
         self.members.iter().all(|(_, said)| said.is_some_and(is_well))
     }
 
     /// The primaries of a partition by every ring, the base ring's first.
-    fn replicas(&self, partition: PartitionId, hash: KeyHash, replicas: &mut Vec<(usize, Replica)>) {
+    fn replicas(&self, partition: PartitionId, hash: KeyHash, replicas: &mut Vec<(usize, ReplicaHealth)>) {
         replicas.clear();
         for (placement, places) in &self.places {
             for index in placement.primaries_of(hash) {
@@ -234,9 +234,9 @@ impl<'a> Rings<'a> {
         }
     }
 
-    fn replica(&self, place: usize, partition: PartitionId) -> Replica {
+    fn replica(&self, place: usize, partition: PartitionId) -> ReplicaHealth {
         let said = self.members[place].1;
-        Replica {
+        ReplicaHealth {
             answers: said.is_some(),
             reads: said.is_some_and(|said| !said.starts && !said.unreadable.has(partition)),
             writes: said.is_some_and(|said| !said.full),
@@ -245,9 +245,9 @@ impl<'a> Rings<'a> {
         }
     }
 
-    fn replica_of(&self, member: &MemberId, partition: PartitionId) -> Replica {
+    fn replica_of(&self, member: &MemberId, partition: PartitionId) -> ReplicaHealth {
         let place = self.members.iter().position(|(known, _)| known.id == *member);
-        place.map_or(Replica::SILENT, |place| self.replica(place, partition))
+        place.map_or(ReplicaHealth::SILENT, |place| self.replica(place, partition))
     }
 
     fn is_stuck(&self, place: usize, partition: PartitionId) -> bool {
@@ -260,23 +260,23 @@ impl<'a> Rings<'a> {
         &self,
         place: usize,
         partition: PartitionId,
-        replica: Replica,
-    ) -> impl Iterator<Item = Trouble> {
+        replica: ReplicaHealth,
+    ) -> impl Iterator<Item = CopyProblem> {
         let reads = match self.members[place].1 {
-            None => Some(Trouble::Silent),
+            None => Some(CopyProblem::Silent),
             Some(_) if replica.reads => None,
-            Some(said) if said.starts => Some(Trouble::Starts),
-            Some(said) if said.stuck.has(partition) => Some(Trouble::Stuck),
-            Some(said) if said.restores => Some(Trouble::Restores),
-            Some(_) => Some(Trouble::Recovers),
+            Some(said) if said.starts => Some(CopyProblem::Starts),
+            Some(said) if said.stuck.has(partition) => Some(CopyProblem::Stuck),
+            Some(said) if said.restores => Some(CopyProblem::Restores),
+            Some(_) => Some(CopyProblem::Recovers),
         };
-        let writes = (replica.answers && !replica.writes).then_some(Trouble::Full);
+        let writes = (replica.answers && !replica.writes).then_some(CopyProblem::Full);
         reads.into_iter().chain(writes)
     }
 
-    fn judge(&self, needs: &Needs, partition: PartitionId, hash: KeyHash) -> Outcome {
+    fn judge(&self, needs: &QuorumNeeds, partition: PartitionId, hash: KeyHash) -> PartitionOutcome {
         let Some(quorum) = needs.quorum else {
-            return Outcome {
+            return PartitionOutcome {
                 refuses_reads: true,
                 refuses_all_reads: true,
                 refuses_writes: true,
@@ -288,7 +288,7 @@ impl<'a> Rings<'a> {
         };
         // A key that nobody has needs the most answers, as does one that only those replicas have which do not answer.
         let refuses_reads = !reads(None);
-        Outcome {
+        PartitionOutcome {
             refuses_reads,
             refuses_all_reads: refuses_reads && !reads(Some(&some_record())),
             refuses_writes: !can_write(quorum, self.written_by(quorum.n, partition, hash), replica),
@@ -377,14 +377,14 @@ impl<'a> Rings<'a> {
 
     /// Where all is well from here: whether another member would refuse requests, for whom it does not reach.
     fn ask_others(&self, found: &mut Findings<'a>) {
-        if found.refuses != Refuses::default() {
+        if found.refuses != UnavailablePartitions::default() {
             return;
         }
         let refuse = self
             .members
             .iter()
             .filter_map(|(member, said)| Some((&member.id, (*said)?.refuses)));
-        for (member, refuses) in refuse.filter(|(_, refuses)| *refuses != Refuses::default()) {
+        for (member, refuses) in refuse.filter(|(_, refuses)| *refuses != UnavailablePartitions::default()) {
             found.refuses.reads = found.refuses.reads.max(refuses.reads.min(found.partitions));
             found.refuses.writes = found.refuses.writes.max(refuses.writes.min(found.partitions));
             found.through.push(member);
@@ -397,7 +397,7 @@ fn can_read(
     quorum: Quorum,
     candidates: Candidates,
     record: Option<&KeyState>,
-    replica: impl Fn(&MemberId) -> Replica,
+    replica: impl Fn(&MemberId) -> ReplicaHealth,
 ) -> bool {
     let mut get = GetCoordinator::new(quorum, ReadRepair::Off, candidates, 0);
     let mut effects = Vec::new();
@@ -432,7 +432,7 @@ fn some_record() -> KeyState {
 }
 
 /// A put by the first member that may coordinate it and has room.
-fn can_write(quorum: Quorum, candidates: Candidates, replica: impl Fn(&MemberId) -> Replica) -> bool {
+fn can_write(quorum: Quorum, candidates: Candidates, replica: impl Fn(&MemberId) -> ReplicaHealth) -> bool {
     let takes = |member: &MemberId, is_hint| {
         let replica = replica(member);
         if is_hint { replica.hints } else { replica.writes }
@@ -474,7 +474,7 @@ fn can_write(quorum: Quorum, candidates: Candidates, replica: impl Fn(&MemberId)
     false
 }
 
-impl Replica {
+impl ReplicaHealth {
     const SILENT: Self = Self {
         answers: false,
         reads: false,

@@ -23,7 +23,7 @@ use crate::version::{Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
 
 /// A conditional write, as far as the judgement needs it.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
+pub struct ConditionalWrite<'a> {
     /// How the bucket treats concurrent values.
     pub conflict: Conflict,
     /// All that may be there; empty: no value.
@@ -36,7 +36,7 @@ pub struct Asked<'a> {
 
 /// What becomes of a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ConditionVerdict {
     /// Nothing else is there. The write supersedes this: what the client has seen, and what is deleted or has expired.
     Write(Seen),
     /// An earlier attempt has written under this name, or in the value that has it: it has succeeded.
@@ -85,12 +85,12 @@ pub fn stamp(conflict: Conflict, before: Stamp) -> Stamp {
 ///
 /// A deletion that the context does not cover refuses the write, too, unless the context is empty: whoever replaces what he has
 /// seen must not bring back what was deleted since.
-pub fn judge(asked: &Asked<'_>, found: Option<&KeyState>, wall_ms: u64) -> Verdict {
+pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u64) -> ConditionVerdict {
     let Some(found) = found else {
-        return Verdict::Write(asked.context.clone());
+        return ConditionVerdict::Write(asked.context.clone());
     };
     if let Some(dot) = earlier_attempt(asked, found, wall_ms) {
-        return Verdict::Repeats(dot);
+        return ConditionVerdict::Repeats(dot);
     }
     let shown = reading::show(asked.conflict, found, wall_ms);
     let may_replace = match &shown {
@@ -104,15 +104,15 @@ pub fn judge(asked: &Asked<'_>, found: Option<&KeyState>, wall_ms: u64) -> Verdi
         }
     };
     if !may_replace {
-        return Verdict::Refuse;
+        return ConditionVerdict::Refuse;
     }
     let mut covers = shown.map_or_else(|| found.context_seen(), |shown| shown.context);
     covers.union(asked.context);
-    Verdict::Write(covers)
+    ConditionVerdict::Write(covers)
 }
 
 /// The write of the same operation that is there already. One that the context covers was seen, and is to be replaced.
-fn earlier_attempt(asked: &Asked<'_>, found: &KeyState, wall_ms: u64) -> Option<Dot> {
+fn earlier_attempt(asked: &ConditionalWrite<'_>, found: &KeyState, wall_ms: u64) -> Option<Dot> {
     let op_id = asked.op_id?;
     let dot = match (asked.value, asked.conflict.data_type()) {
         (Some(value), _) => {

@@ -54,7 +54,7 @@ pub struct PageRequest {
 
 /// What a listing needs next.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Progress {
+pub enum ListingStep {
     /// Pages that are under way, or that [`RangeListing::next_requests`] names.
     Pages,
     /// Nothing: every live key of the range has been given out.
@@ -77,7 +77,7 @@ pub struct RangeListing {
     /// When the listing began: what has expired by then is not listed.
     wall_ms: u64,
     /// Replicas that list, up to `needed`.
-    sources: BTreeMap<MemberId, Source>,
+    sources: BTreeMap<MemberId, ListingSource>,
     /// Replicas that may take a failed one's place, next one last.
     spares: Vec<MemberId>,
     failed: Vec<FailedReplica>,
@@ -89,14 +89,14 @@ pub struct RangeListing {
 }
 
 #[derive(Debug)]
-struct Source {
-    looked: Looked,
+struct ListingSource {
+    looked: SourceProgress,
     asked: bool,
 }
 
 /// How far a source has looked. In order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Looked {
+enum SourceProgress {
     UpTo(Option<Position>),
     ToTheEnd,
 }
@@ -213,7 +213,7 @@ impl RangeListing {
         let mut requests = Vec::new();
         for (member, source) in &mut self.sources {
             // A source that is ahead waits, so that no more than one page of it is held.
-            if let Looked::UpTo(after) = &source.looked
+            if let SourceProgress::UpTo(after) = &source.looked
                 && *after <= self.decided
                 && !source.asked
             {
@@ -237,9 +237,9 @@ impl RangeListing {
         match page.map(|page| (well_formed(&source.looked, &page), page)) {
             Ok((true, page)) => {
                 source.looked = if page.done {
-                    Looked::ToTheEnd
+                    SourceProgress::ToTheEnd
                 } else {
-                    Looked::UpTo(page.position)
+                    SourceProgress::UpTo(page.position)
                 };
                 for ScannedKey { position, state } in page.entries {
                     self.pending.entry(position).or_default().merge(&state);
@@ -262,10 +262,10 @@ impl RangeListing {
     }
 
     /// What is missing to the next key.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ListingStep {
         if self.sources.len() < self.needed {
             let (needed, got) = (self.needed as u32, self.sources.len() as u32);
-            Progress::Unavailable {
+            ListingStep::Unavailable {
                 needed,
                 got,
                 failed: self.failed.clone(),
@@ -273,11 +273,11 @@ impl RangeListing {
         } else if self
             .sources
             .values()
-            .all(|source| source.looked == Looked::ToTheEnd)
+            .all(|source| source.looked == SourceProgress::ToTheEnd)
         {
-            Progress::Done
+            ListingStep::Done
         } else {
-            Progress::Pages
+            ListingStep::Pages
         }
     }
 
@@ -298,8 +298,8 @@ impl RangeListing {
         {
             self.sources.insert(
                 member,
-                Source {
-                    looked: Looked::UpTo(self.decided.clone()),
+                ListingSource {
+                    looked: SourceProgress::UpTo(self.decided.clone()),
                     asked: false,
                 },
             );
@@ -313,22 +313,22 @@ impl RangeListing {
             return;
         };
         while let Some(entry) = self.pending.first_entry()
-            && Looked::UpTo(Some(entry.key().clone())) <= looked
+            && SourceProgress::UpTo(Some(entry.key().clone())) <= looked
         {
             let (position, state) = entry.remove_entry();
             if !state.is_deleted(self.wall_ms) {
                 self.decided_keys.push_back(ScannedKey { position, state });
             }
         }
-        if let Looked::UpTo(position) = looked {
+        if let SourceProgress::UpTo(position) = looked {
             self.decided = position.max(self.decided.take());
         }
     }
 }
 
 /// True if the page goes on where its source had stopped, in order, and leads somewhere.
-fn well_formed(before: &Looked, page: &ScanPage) -> bool {
-    let Looked::UpTo(after) = before else {
+fn well_formed(before: &SourceProgress, page: &ScanPage) -> bool {
+    let SourceProgress::UpTo(after) = before else {
         return false;
     };
     let positions = page.entries.iter().map(|entry| Some(&entry.position));

@@ -21,12 +21,12 @@ pub struct Overload {
     patience_ms: u64,
     bound: u64,
     in_flight: u64,
-    slot: Slot,
+    slot: LoadSample,
 }
 
 /// What ended since the bound was looked at last.
 #[derive(Debug, Default)]
-struct Slot {
+struct LoadSample {
     began_ms: u64,
     ended: u64,
     took_ms: u64,
@@ -41,9 +41,9 @@ impl Overload {
             patience_ms,
             bound: most,
             in_flight: 0,
-            slot: Slot {
+            slot: LoadSample {
                 began_ms: now_ms,
-                ..Slot::default()
+                ..LoadSample::default()
             },
         }
     }
@@ -67,10 +67,10 @@ impl Overload {
         let elapsed_ms = now_ms.saturating_sub(self.slot.began_ms);
         if elapsed_ms >= SLOT_MS && self.slot.ended > 0 {
             self.adjust(elapsed_ms);
-            self.slot = Slot {
+            self.slot = LoadSample {
                 began_ms: now_ms,
                 in_flight_max: self.in_flight,
-                ..Slot::default()
+                ..LoadSample::default()
             };
         }
     }

@@ -8,17 +8,17 @@
 use std::collections::BTreeMap;
 
 use crate::bucket::Conflict;
-use crate::crdt::{DataType, Value, View};
+use crate::crdt::{DataType, Value, ValueView};
 use crate::version::{Dot, KeyState, Seen, Sibling};
 
 /// What a reader gets of a record that has a live value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shown<'a> {
+pub struct VisibleRecord<'a> {
     /// Plain values, by dot.
     pub plain: Vec<(Dot, &'a Sibling)>,
     /// The merged value of a data type: of the bucket's, if the record has one. A record with values of several types
     /// shows one of them at a time.
-    pub typed: Option<View>,
+    pub typed: Option<ValueView>,
     /// Milliseconds since 1970 from which that one counts as deleted; none: never.
     pub typed_expires_at_ms: Option<u64>,
     /// What the reader has seen: all that is shown, and nothing live that is not.
@@ -26,24 +26,24 @@ pub struct Shown<'a> {
 }
 
 /// All live siblings of one data type.
-struct Merged {
+struct MergedSiblings {
     value: Value,
     dots: Seen,
     ends_ms: u64,
 }
 
 /// What a reader at `wall_ms` gets; `None`: the key is not found. Where the last write wins, only that one is shown.
-pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Shown<'_>> {
+pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<VisibleRecord<'_>> {
     let mut context = state.context_seen();
     let mut plain = Vec::new();
-    let mut typed: BTreeMap<DataType, Merged> = BTreeMap::new();
+    let mut typed: BTreeMap<DataType, MergedSiblings> = BTreeMap::new();
     for (dot, sibling) in state.live(wall_ms) {
         let Some(value) = Value::of(sibling) else {
             plain.push((dot, sibling));
             continue;
         };
         let data_type = value.data_type();
-        let merged = typed.entry(data_type).or_insert_with(|| Merged {
+        let merged = typed.entry(data_type).or_insert_with(|| MergedSiblings {
             value: Value::new(data_type),
             dots: Seen::new(),
             ends_ms: 0,
@@ -78,7 +78,7 @@ pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Shown<
             context = context.without(&hidden.dots).without(&hidden.value.held());
         }
     }
-    Some(Shown {
+    Some(VisibleRecord {
         plain,
         typed_expires_at_ms: shown
             .as_ref()

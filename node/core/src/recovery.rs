@@ -32,7 +32,7 @@ use bytes::Bytes;
 
 mod older;
 
-pub use older::{Fate, Older, Standing, has_returned, lie_apart};
+pub use older::{CopyCondition, OlderStore, OlderStoreFate, has_returned, lie_apart};
 
 use crate::entropy::{ExchangeReport, Mode};
 use crate::ring::{PARTITIONS_MAX, Placement};
@@ -65,14 +65,14 @@ pub struct Recovery {
     earliest_ms: u64,
     /// Partitions of the ring by which they are numbered; 0: none yet.
     ring_partitions: u32,
-    partitions: BTreeMap<PartitionId, Partition>,
+    partitions: BTreeMap<PartitionId, PartitionRecovery>,
     /// No placement has been told of: nothing is known to be whole.
     placed: bool,
     running: BTreeSet<PartitionId>,
     /// The restore that fills the store. Until it is forgotten nothing is pulled, and the store is not trusted.
     restore: Option<Restore>,
     /// There if the store was not emptied, but is an older copy.
-    older: Option<Older>,
+    older: Option<OlderStore>,
     /// Suspect members whose stores are older copies, as they say.
     older_members: BTreeSet<MemberId>,
     /// Exchanges that count since the beginning of this process.
@@ -91,7 +91,7 @@ pub struct Restore {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Partition {
+struct PartitionRecovery {
     whole: bool,
     /// The other primaries.
     others: BTreeSet<MemberId>,
@@ -167,7 +167,7 @@ impl Recovery {
     /// All members have heard that everything is there. What another ring has given this node since is pulled as usual.
     pub fn forget_restore(&mut self) {
         self.restore = None;
-        self.partitions.values_mut().for_each(Partition::settle);
+        self.partitions.values_mut().for_each(PartitionRecovery::settle);
     }
 
     /// Takes over a ring: the partitions that `me` is a primary of, and who else is. `lowest_w` is the lowest W that
@@ -283,14 +283,14 @@ impl Recovery {
         suspect: bool,
         random: u64,
     ) -> Option<(PartitionId, MemberId)> {
-        let sources = |partition: &Partition| -> Vec<MemberId> {
+        let sources = |partition: &PartitionRecovery| -> Vec<MemberId> {
             let sources = partition.sources(source);
             sources
                 .filter(|member| partition.suspects.contains(*member) == suspect)
                 .cloned()
                 .collect()
         };
-        let open = |(id, partition): &(&PartitionId, &Partition)| {
+        let open = |(id, partition): &(&PartitionId, &PartitionRecovery)| {
             !partition.whole && !self.running.contains(id) && !sources(partition).is_empty()
         };
         let count = self.partitions.iter().filter(open).count() as u64;
@@ -431,7 +431,7 @@ impl Recovery {
     /// The partitions that nobody can give back, since the other primaries are suspect, too; ascending.
     pub fn stuck(&self) -> impl Iterator<Item = PartitionId> {
         let older = self.older.is_some_and(|older| !older.partial);
-        let stuck = move |(_, partition): &(&PartitionId, &Partition)| {
+        let stuck = move |(_, partition): &(&PartitionId, &PartitionRecovery)| {
             let merges = older && partition.suspects.is_subset(&self.older_members);
             !partition.whole && !partition.accepted && !merges && partition.is_stuck()
         };
@@ -440,7 +440,7 @@ impl Recovery {
 
     /// How far it has come.
     pub fn progress(&self) -> RecoveryProgress {
-        let left = |partition: &Partition| partition.needed.saturating_sub(partition.pulled.len());
+        let left = |partition: &PartitionRecovery| partition.needed.saturating_sub(partition.pulled.len());
         let open = || self.partitions.values().filter(|partition| !partition.whole);
         RecoveryProgress {
             partitions: self.partitions.len(),
@@ -452,7 +452,7 @@ impl Recovery {
 
     /// Until everything is here that can be got back, at the pace so far; `None`: it cannot be told yet.
     pub fn remaining_ms(&self, now_ms: u64) -> Option<u64> {
-        let left = |partition: &Partition| {
+        let left = |partition: &PartitionRecovery| {
             let left = partition.needed.saturating_sub(partition.pulled.len());
             left.min(partition.hopeful())
         };
@@ -503,7 +503,7 @@ impl Recovery {
                 None => {}
             }
             if waits {
-                let word = |older: Older| 1 + 2 * u64::from(older.merges) + 4 * u64::from(older.partial);
+                let word = |older: OlderStore| 1 + 2 * u64::from(older.merges) + 4 * u64::from(older.partial);
                 put_varint(out, self.older.map_or(0, word));
                 put_varint(out, self.older.map_or(0, |older| older.as_of_ms));
                 put_varint(out, accepted.len() as u64);
@@ -548,7 +548,7 @@ impl Recovery {
         }
         if reader.remaining() > 0 {
             let (word, as_of_ms) = (reader.varint()?, reader.varint()?);
-            recovery.older = (word != 0).then_some(Older {
+            recovery.older = (word != 0).then_some(OlderStore {
                 as_of_ms,
                 merges: word & 2 != 0,
                 partial: word & 4 != 0,
@@ -566,7 +566,7 @@ impl Recovery {
     }
 }
 
-impl Partition {
+impl PartitionRecovery {
     /// Members that have something to give, and are a `source`.
     fn sources<'a>(&'a self, source: &'a dyn Fn(&MemberId) -> bool) -> impl Iterator<Item = &'a MemberId> {
         let left = self.others.difference(&self.pulled);
@@ -599,7 +599,7 @@ impl Partition {
     }
 }
 
-fn read_partition(reader: &mut Reader) -> Result<Partition, DecodeError> {
+fn read_partition(reader: &mut Reader) -> Result<PartitionRecovery, DecodeError> {
     let whole = match reader.byte()? {
         0 => false,
         1 => true,
@@ -615,9 +615,9 @@ fn read_partition(reader: &mut Reader) -> Result<Partition, DecodeError> {
         }
         pulled.insert(member);
     }
-    Ok(Partition {
+    Ok(PartitionRecovery {
         whole,
         pulled,
-        ..Partition::default()
+        ..PartitionRecovery::default()
     })
 }

@@ -54,7 +54,7 @@ pub struct Update {
 
 /// A write that a coordinator has given its place among the versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Coordinated {
+pub struct CoordinatedWrite {
     /// The record to store, together with `entry`.
     pub state: KeyState,
     /// The epoch entry to store in the same batch. `None` if `replayed`: nothing is to be stored.
@@ -131,7 +131,7 @@ pub enum UpdateRefused {
 
 /// A record after a merge.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Merged {
+pub struct MergedRecord {
     /// The record to store.
     pub state: KeyState,
     /// False: the stored record already had everything, and nothing needs to be written.
@@ -155,7 +155,7 @@ pub fn coordinate(
     minter: &mut Minter,
     update: Update,
     caps: SiblingCaps,
-) -> Result<Coordinated, UpdateRefused> {
+) -> Result<CoordinatedWrite, UpdateRefused> {
     if let Some(first) = stored.and_then(|stored| replay(stored, &update)) {
         return Ok(first);
     }
@@ -189,8 +189,8 @@ pub fn coordinate(
     sibling.op_id = sibling.op_id.or_else(|| plain_op_id(&sibling.content, dot));
     let delta = KeyState::from_write(&context, dot, sibling);
     // Coordinating is merging one's own delta: the dot is new, so the record drops exactly what the context covers.
-    let Merged { state, .. } = merge(stored.cloned(), &delta);
-    Ok(Coordinated {
+    let MergedRecord { state, .. } = merge(stored.cloned(), &delta);
+    Ok(CoordinatedWrite {
         state,
         entry: Some(entry),
         delta,
@@ -216,7 +216,7 @@ pub fn coordinate_lww(
     minter: &mut Minter,
     mut update: Update,
     wall_ms: u64,
-) -> Result<Coordinated, UpdateRefused> {
+) -> Result<CoordinatedWrite, UpdateRefused> {
     if !update.stamp.is_plausible(wall_ms) {
         // The clock was put right since it gave the stamp.
         update.stamp = Stamp::from_ms(wall_ms);
@@ -255,10 +255,10 @@ fn passing(stored: &KeyState, mut stamp: Stamp) -> Stamp {
 }
 
 /// Merges what another node sent into the record: the one replica operation. Never refused.
-pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> Merged {
+pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> MergedRecord {
     let mut state = stored.unwrap_or_default();
     let changed = state.merge(incoming);
-    Merged { state, changed }
+    MergedRecord { state, changed }
 }
 
 impl Update {
@@ -329,7 +329,7 @@ impl EpochEntry {
 
 /// The first write, if this one is its retry: the same operation is live, the context does not cover it, and all
 /// that the context covers is known here. Otherwise there is something new to store, so it is a write of its own.
-fn replay(stored: &KeyState, retry: &Update) -> Option<Coordinated> {
+fn replay(stored: &KeyState, retry: &Update) -> Option<CoordinatedWrite> {
     let (dot, first) = stored
         .siblings()
         .iter()
@@ -338,7 +338,7 @@ fn replay(stored: &KeyState, retry: &Update) -> Option<Coordinated> {
         return None;
     }
     let delta = KeyState::from_write(&retry.context, *dot, first.clone());
-    Some(Coordinated {
+    Some(CoordinatedWrite {
         state: stored.clone(),
         entry: None,
         delta,

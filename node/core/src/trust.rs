@@ -23,7 +23,7 @@ const ROUNDS_MIN: u64 = 3;
 
 /// What the last process left on a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Last {
+pub struct LastRun {
     /// Its life.
     pub incarnation: Incarnation,
     /// The next epoch, if its stop was clean, so that nothing was coordinated afterwards; else why that is not certain.
@@ -38,12 +38,12 @@ pub struct Start {
     /// The first epoch that it may give.
     pub next_epoch: u64,
     /// How it came to that life.
-    pub life: Life,
+    pub life: LifeOrigin,
 }
 
 /// How a start came to its incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum LifeOrigin {
     /// The store was empty.
     First,
     /// The last stop was clean.
@@ -60,12 +60,12 @@ pub enum Life {
 impl Start {
     /// Decides on the life of a store. `random_id` names it if it is to be another one. A write's name that left before its
     /// own sync, and was lost with the power, is never given again: whoever lost it is another incarnation.
-    pub fn after(last: Option<Last>, at_home: bool, random_id: u64) -> Self {
+    pub fn after(last: Option<LastRun>, at_home: bool, random_id: u64) -> Self {
         let Some(last) = last else {
             return Self {
                 incarnation: Incarnation::first(random_id),
                 next_epoch: EPOCH_FIRST,
-                life: Life::First,
+                life: LifeOrigin::First,
             };
         };
         let life = match last.stopped {
@@ -73,11 +73,11 @@ impl Start {
                 return Self {
                     incarnation: last.incarnation,
                     next_epoch,
-                    life: Life::Kept,
+                    life: LifeOrigin::Kept,
                 };
             }
-            Ok(_) => Life::Moved,
-            Err(because) => Life::Renewed { because },
+            Ok(_) => LifeOrigin::Moved,
+            Err(because) => LifeOrigin::Renewed { because },
         };
         Self {
             incarnation: last.incarnation.next(0, random_id),
@@ -92,7 +92,7 @@ impl Start {
 pub struct Trust {
     /// No peer had ever compared the store before this start.
     fresh: bool,
-    life: Life,
+    life: LifeOrigin,
     /// A peer has since.
     compared: bool,
     /// It waits for nobody any more.
@@ -105,17 +105,17 @@ pub struct Trust {
 
 /// What it means that peers remember more of a member than its store does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exposed {
+pub enum DataLoss {
     /// The volume was emptied. The member goes on as another incarnation, and gets back what it lost.
     Emptied,
     /// The volume was put back in time. What it holds may have been removed everywhere else since, so it is set aside where the
-    /// other copies are whole: see [`Fate`](crate::recovery::Fate).
+    /// other copies are whole: see [`OlderStoreFate`](crate::recovery::OlderStoreFate).
     Old,
 }
 
 impl Trust {
     /// `compared`: a peer had compared the store before this start.
-    pub fn new(life: Life, compared: bool, now_ms: u64) -> Self {
+    pub fn new(life: LifeOrigin, compared: bool, now_ms: u64) -> Self {
         Self {
             fresh: !compared,
             life,
@@ -178,7 +178,7 @@ impl Trust {
     /// rings that may be retired: where one replica's word is enough it would acknowledge what nobody reads.
     pub fn may_coordinate(&self, waits: bool, suspect: bool, now_ms: u64) -> bool {
         let outdated = suspect && self.is_fresh() && !self.has_waited(now_ms);
-        !(outdated || (self.life == Life::Kept && waits))
+        !(outdated || (self.life == LifeOrigin::Kept && waits))
     }
 
     /// Whether the store began empty and no peer has compared it yet: it cannot vouch for others.
@@ -189,7 +189,7 @@ impl Trust {
     /// Whether the store may yet be found to be an old copy, and be set aside. One that begins another life, and that no peer
     /// has ever compared, is no copy of anything.
     pub fn is_doubtful(&self, alone: bool) -> bool {
-        let may_be_old = !self.fresh || matches!(self.life, Life::Kept | Life::Moved);
+        let may_be_old = !self.fresh || matches!(self.life, LifeOrigin::Kept | LifeOrigin::Moved);
         may_be_old && !self.compared && !alone
     }
 
@@ -207,12 +207,12 @@ impl Trust {
     }
 
     /// Peers remember a life of this member that the store does not, or more of its own.
-    pub fn exposed(&self, own: Incarnation, remembered: Incarnation) -> Exposed {
+    pub fn exposed(&self, own: Incarnation, remembered: Incarnation) -> DataLoss {
         // More of the very life that it goes on with, or went on with elsewhere: then it is an old copy, be it ever so young.
-        if self.fresh && remembered.id != own.id && self.life != Life::Moved {
-            Exposed::Emptied
+        if self.fresh && remembered.id != own.id && self.life != LifeOrigin::Moved {
+            DataLoss::Emptied
         } else {
-            Exposed::Old
+            DataLoss::Old
         }
     }
 }
@@ -230,7 +230,7 @@ mod tests {
     const OWN: Incarnation = Incarnation { generation: 3, id: 7 };
 
     fn after(stopped: Result<u64, &'static str>, at_home: bool) -> Start {
-        let last = Last {
+        let last = LastRun {
             incarnation: OWN,
             stopped,
         };
@@ -242,18 +242,18 @@ mod tests {
         let first = Start::after(None, true, 9);
         assert_eq!(
             (first.incarnation, first.life),
-            (Incarnation::first(9), Life::First)
+            (Incarnation::first(9), LifeOrigin::First)
         );
         let kept = after(Ok(5), true);
         assert_eq!(
             (kept.incarnation, kept.next_epoch, kept.life),
-            (OWN, 5, Life::Kept)
+            (OWN, 5, LifeOrigin::Kept)
         );
         let because = "the last stop was not clean";
         for (stopped, at_home, life) in [
-            (Ok(5), false, Life::Moved),
-            (Err(because), true, Life::Renewed { because }),
-            (Err(because), false, Life::Renewed { because }),
+            (Ok(5), false, LifeOrigin::Moved),
+            (Err(because), true, LifeOrigin::Renewed { because }),
+            (Err(because), false, LifeOrigin::Renewed { because }),
         ] {
             let other = after(stopped, at_home);
             assert_eq!(
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_store_that_peers_know_waits_for_one_of_them_or_until_nobody_seems_to_be_there() {
-        let mut trust = Trust::new(Life::Kept, true, 1000);
+        let mut trust = Trust::new(LifeOrigin::Kept, true, 1000);
         assert!(trust.waits(1000) && !trust.may_coordinate(true, false, 1000));
         assert!(trust.waits(60_000), "it has not asked");
         (0..ROUNDS_MIN).for_each(|_| trust.asked());
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn an_empty_store_serves_at_once_and_vouches_for_nobody() {
-        let mut trust = Trust::new(Life::First, false, 0);
+        let mut trust = Trust::new(LifeOrigin::First, false, 0);
         assert!(!trust.waits(0) && !trust.is_doubtful(false));
         assert!(trust.may_coordinate(false, false, 0));
         assert!(
@@ -299,13 +299,13 @@ mod tests {
         let other = Incarnation { generation: 9, id: 8 };
         let more = Incarnation { generation: 3, id: 7 };
         let exposed = |life, compared, remembered| Trust::new(life, compared, 0).exposed(OWN, remembered);
-        assert_eq!(exposed(Life::First, false, other), Exposed::Emptied);
+        assert_eq!(exposed(LifeOrigin::First, false, other), DataLoss::Emptied);
         for (life, compared, remembered) in [
-            (Life::First, false, more),
-            (Life::Moved, false, other),
-            (Life::Kept, true, other),
+            (LifeOrigin::First, false, more),
+            (LifeOrigin::Moved, false, other),
+            (LifeOrigin::Kept, true, other),
         ] {
-            assert_eq!(exposed(life, compared, remembered), Exposed::Old, "{life:?}");
+            assert_eq!(exposed(life, compared, remembered), DataLoss::Old, "{life:?}");
         }
     }
 }

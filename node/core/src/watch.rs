@@ -3,7 +3,7 @@
 //! Replicas get a write at different times. A node that told whatever it read last would go back and forth
 //! between an old value and a new one. So it merges what it reads into what it holds.
 
-use crate::reading::Shown;
+use crate::reading::VisibleRecord;
 use crate::types::digest_u64;
 use crate::version::KeyState;
 
@@ -25,7 +25,7 @@ pub fn advance(held: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
 }
 
 /// Names what a reader gets of a record, the same on every node. 0: no value.
-pub fn digest(state: &KeyState, shown: Option<&Shown<'_>>, wall_ms: u64) -> u64 {
+pub fn digest(state: &KeyState, shown: Option<&VisibleRecord<'_>>, wall_ms: u64) -> u64 {
     let Some(shown) = shown else { return 0 };
     // A policy decides how many of the live values are shown.
     let mut bytes = shown.plain.len().to_string().into_bytes();

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair};
 use dynamo_core::crdt::{
-    self, DataType, FieldOperation, LeafOperation, LeafType, Operation, TypedUpdate, Value,
+    self, DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value,
 };
 use dynamo_core::listing::Position;
 use dynamo_core::replica::{EpochEntry, Minter};
@@ -235,7 +235,7 @@ fn bucket_policies() {
 }
 
 /// The value that two nodes have made: one after the other, the second with an op id and a context.
-fn typed(data_type: DataType, first: Operation, second: Operation) -> Value {
+fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> Value {
     let mut state = KeyState::new();
     let ahead = dot(0x99aa_bbcc_ddee_ff00, 3, 9);
     for (id, operation, op_id) in [(1, first, None), (2, second, Some([0xab; 16]))] {
@@ -270,18 +270,18 @@ fn typed_values() {
         FieldOperation::Update { name, operation }
     };
     let (first, second) = (
-        Operation::Map(vec![
+        TypedOperation::Map(vec![
             field("potato", LeafOperation::Increment(2)),
             field("tags", LeafOperation::Add(vec![text("fresh"), text("cheap")])),
             field("open", LeafOperation::Enable),
         ]),
-        Operation::Map(vec![
+        TypedOperation::Map(vec![
             field("potato", LeafOperation::Increment(-300)),
             field("tags", LeafOperation::Remove(vec![text("fresh")])),
             field("owner", LeafOperation::Assign(text("Alice"))),
         ]),
     );
-    let pair = |first, second| (Operation::Leaf(first), Operation::Leaf(second));
+    let pair = |first, second| (TypedOperation::Leaf(first), TypedOperation::Leaf(second));
     let element = |name| vec![text(name)];
     let cases = [
         (

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use dynamo_tls::{
     Credentials,
-    nodes::{CERTIFICATE, CLIENTS_CA, Grant, KEY, PEERS_CA, POLICY, Policy, Step},
+    nodes::{CERTIFICATE, CLIENTS_CA, Grant, KEY, PEERS_CA, POLICY, Policy, TlsStep},
 };
 
 use crate::{
@@ -66,7 +66,7 @@ impl Secure {
 fn policy() -> Policy {
     let all = || vec!["*".to_owned()];
     Policy {
-        step: Step::Require,
+        step: TlsStep::Require,
         audience: "dynamo.rs/local".to_owned(),
         namespace: "local".to_owned(),
         token_issuer: String::new(),

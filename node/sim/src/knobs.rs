@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dynamo_core::admission::Limits;
+use dynamo_core::admission::BackgroundLimits;
 use dynamo_core::bucket::Conflict;
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_core::quorum::{Quorum, QuorumOverrides, ReplicaCount};
@@ -111,7 +111,7 @@ pub struct Knobs {
     /// Rare paths are made common.
     pub buggify: bool,
     /// What background work may do; `None`: all it wants.
-    pub admission: Option<Limits>,
+    pub admission: Option<BackgroundLimits>,
     /// How often an administrator asks for other members.
     pub rings: usize,
     /// How many members are gone for good and declared dead.
@@ -154,7 +154,7 @@ impl Knobs {
             },
             buggify: rng.coin(),
             rings: rng.index(4),
-            admission: rng.coin().then(|| Limits {
+            admission: rng.coin().then(|| BackgroundLimits {
                 operations_per_s_max: [20, 100, 1000][rng.index(3)],
                 operations_per_s_min: rng.between(5, 20),
                 p99_target_us: rng.between(5, 50) * 1000,

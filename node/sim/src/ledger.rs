@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dynamo_core::crdt::Operation;
+use dynamo_core::crdt::TypedOperation;
 use dynamo_core::types::OpId;
 use dynamo_core::version::{Dot, KeyState, Seen, Stamp};
 
@@ -33,7 +33,7 @@ pub struct Write {
     /// What it wrote; `None`: a tombstone, or an operation.
     pub value: Option<Bytes>,
     /// What it did to a value of a data type.
-    pub operation: Option<Operation>,
+    pub operation: Option<TypedOperation>,
     /// What its client had been shown when it wrote: names of writes.
     pub past: Seen,
     /// The names that coordinators gave it.

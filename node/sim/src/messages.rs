@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use dynamo_core::coordinator::{FailureKind, WriteOutcome};
-use dynamo_core::crdt::Operation;
+use dynamo_core::crdt::TypedOperation;
 use dynamo_core::entropy::{KeyPage, PullResult, PushResult};
 use dynamo_core::listing::Position;
-use dynamo_core::membership::{Answer, Delta, Digest, RingVersion};
+use dynamo_core::membership::{Delta, DigestReply, RingVersion, ViewDigest};
 use dynamo_core::quorum::Quorum;
-use dynamo_core::reap::{Opinion, Proposal, Refusal, Round};
-use dynamo_core::recovery::Standing;
+use dynamo_core::reap::{Opinion, ReapProposal, ReapRefusal, Round};
+use dynamo_core::recovery::CopyCondition;
 use dynamo_core::types::{Incarnation, OpId, PartitionId};
 use dynamo_core::version::{Content, Dot, KeyState, Seen};
 
@@ -35,7 +35,7 @@ pub struct PutCommand {
     /// The new value, or a tombstone.
     pub content: Content,
     /// In a bucket of a data type: what to do, in place of the content.
-    pub operation: Option<Operation>,
+    pub operation: Option<TypedOperation>,
     /// What the client has seen.
     pub context: Seen,
     /// For retries.
@@ -90,7 +90,7 @@ pub enum Request {
     /// Coordinate a write.
     Coordinate(Box<PutCommand>),
     /// Compare views.
-    Digest(Box<Digest>),
+    Digest(Box<ViewDigest>),
     /// Take news.
     Delta(Box<Delta>),
     /// Say something.
@@ -127,13 +127,13 @@ pub enum Request {
     /// Records to merge durably.
     Push(Vec<(KeyIx, Rc<KeyState>)>),
     /// The first question of a reaping.
-    Agree(Round, PartitionId, Vec<Proposal>),
+    Agree(Round, PartitionId, Vec<ReapProposal>),
     /// The second.
     Clear(Round, PartitionId),
     /// The third.
-    Prepare(Round, PartitionId, Vec<Proposal>),
+    Prepare(Round, PartitionId, Vec<ReapProposal>),
     /// The removal.
-    Commit(Round, PartitionId, Vec<Proposal>, Shortened),
+    Commit(Round, PartitionId, Vec<ReapProposal>, Shortened),
 }
 
 /// What a record's owner has for a puller.
@@ -167,7 +167,7 @@ pub enum Reply {
     /// News and wishes.
     Gossip {
         /// Both.
-        answer: Box<Answer>,
+        answer: Box<DigestReply>,
         /// The node itself began with nothing, or lost its memory: it cannot tell whether the receiver's store is whole.
         forgetful: bool,
         /// Its own store waits for a peer's word.
@@ -176,7 +176,7 @@ pub enum Reply {
     /// Done.
     Done,
     /// What a store is worth.
-    Standing(Standing),
+    Standing(CopyCondition),
     /// Of a tree.
     Hashes {
         /// In order.
@@ -203,7 +203,7 @@ pub enum Reply {
     /// Of a primary, to `Agree` and `Prepare`.
     Opinions(BTreeMap<Bytes, Opinion>),
     /// Of a member.
-    Cleared(Result<(), Refusal>),
+    Cleared(Result<(), ReapRefusal>),
     /// Of a primary.
     Committed(BTreeSet<Bytes>),
     /// The tree is being rebuilt, or there is none.
@@ -337,7 +337,7 @@ impl Reply {
             Self::Put(reply) => [24, reply.dot.map_or(0, |dot| dot.counter ^ dot.actor.incarnation)],
             Self::Gossip { answer, .. } => [25, answer.delta.members.len() as u64],
             Self::Done => [26, 0],
-            Self::Standing(standing) => [41, u64::from(*standing == Standing::Older)],
+            Self::Standing(standing) => [41, u64::from(*standing == CopyCondition::Older)],
             Self::Hashes { hashes, .. } => [27, hashes.iter().fold(0, |sum, hash| sum ^ hash)],
             Self::Keys { page, .. } => [28, page.keys.len() as u64],
             Self::Pulled { results, .. } => [29, results.len() as u64],

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dynamo_core::crdt::{DataType, Field, FieldOperation, LeafOperation, LeafType, Operation, View};
+use dynamo_core::crdt::{
+    DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, ValueView,
+};
 use dynamo_core::version::{Dot, Seen};
 
 use crate::keys::KeyIx;
@@ -21,7 +23,7 @@ struct Effect<'a> {
 }
 
 /// The value that these writes of a key make.
-pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -> View {
+pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
     let entry = ledger.key(key);
     let effects: Vec<Effect> = entry
         .dots
@@ -43,17 +45,17 @@ pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -
     let shown = |field: Field| {
         let view = leaf(&effects, Some(&field), field.leaf_type);
         let nothing = match &view {
-            View::Set(elements) => elements.is_empty(),
-            View::Flag(on) => !on,
-            View::Register(value) => value.is_none(),
-            View::Counter(_) | View::Map(_) => false,
+            ValueView::Set(elements) => elements.is_empty(),
+            ValueView::Flag(on) => !on,
+            ValueView::Register(value) => value.is_none(),
+            ValueView::Counter(_) | ValueView::Map(_) => false,
         };
         (!nothing).then_some((field, view))
     };
-    View::Map(fields.into_iter().filter_map(shown).collect())
+    ValueView::Map(fields.into_iter().filter_map(shown).collect())
 }
 
-fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> View {
+fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> ValueView {
     let here = || {
         effects
             .iter()
@@ -78,7 +80,7 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> View 
                     *amounts.entry((effect.number, name)).or_default() += amount;
                 }
             }
-            View::Counter(amounts.values().sum())
+            ValueView::Counter(amounts.values().sum())
         }
         LeafType::Set => {
             let mut elements: BTreeSet<Bytes> = BTreeSet::new();
@@ -87,13 +89,13 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> View 
                     elements.extend(added.iter().filter(|one| stays(effect, Some(one))).cloned());
                 }
             }
-            View::Set(elements.into_iter().collect())
+            ValueView::Set(elements.into_iter().collect())
         }
         LeafType::Flag => {
             let on = |(effect, operation): (&Effect, &LeafOperation)| {
                 *operation == LeafOperation::Enable && stays(effect, None)
             };
-            View::Flag(here().any(on))
+            ValueView::Flag(here().any(on))
         }
         LeafType::Register => {
             let assigned: Vec<(&Effect, &Bytes)> = here()
@@ -107,7 +109,7 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> View 
                 .iter()
                 .filter(|(effect, _)| newest(&effect.dot) && stays(effect, None))
                 .max_by_key(|(effect, _)| (effect.built.stamp, effect.dot));
-            View::Register(last.map(|(_, value)| (*value).clone()))
+            ValueView::Register(last.map(|(_, value)| (*value).clone()))
         }
     }
 }
@@ -128,8 +130,8 @@ impl Effect<'_> {
     /// What it does to the value, or to a field of it.
     fn on(&self, field: Option<&Field>) -> impl Iterator<Item = &LeafOperation> {
         let (whole, parts) = match (&self.write.operation, field) {
-            (Some(Operation::Leaf(operation)), None) => (Some(operation), None),
-            (Some(Operation::Map(parts)), Some(field)) => (None, Some((parts, field))),
+            (Some(TypedOperation::Leaf(operation)), None) => (Some(operation), None),
+            (Some(TypedOperation::Map(parts)), Some(field)) => (None, Some((parts, field))),
             _ => (None, None),
         };
         let parts = parts.into_iter().flat_map(|(parts, field)| {
@@ -147,7 +149,7 @@ impl Effect<'_> {
 
     /// The fields that it changes.
     fn fields(&self) -> Vec<Field> {
-        let Some(Operation::Map(parts)) = &self.write.operation else {
+        let Some(TypedOperation::Map(parts)) = &self.write.operation else {
             return Vec::new();
         };
         let updated = parts.iter().filter_map(|part| match part {
@@ -161,7 +163,7 @@ impl Effect<'_> {
     }
 
     fn removes(&self, field: Option<&Field>) -> bool {
-        let (Some(Operation::Map(parts)), Some(field)) = (&self.write.operation, field) else {
+        let (Some(TypedOperation::Map(parts)), Some(field)) = (&self.write.operation, field) else {
             return false;
         };
         parts

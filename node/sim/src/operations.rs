@@ -1,20 +1,20 @@
 //! What clients do to values of data types: few elements and fields, so that they meet.
 
 use bytes::Bytes;
-use dynamo_core::crdt::{DataType, Field, FieldOperation, LeafOperation, LeafType, Operation};
+use dynamo_core::crdt::{DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation};
 
 use crate::rng::Rng;
 
 const ELEMENTS: u64 = 4;
 
 /// An operation of a write of that number; `seen`: its client has read the key and may remove what it saw.
-pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> Operation {
+pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> TypedOperation {
     match data_type {
-        DataType::Leaf(leaf_type) => Operation::Leaf(leaf(rng, leaf_type, number, seen)),
+        DataType::Leaf(leaf_type) => TypedOperation::Leaf(leaf(rng, leaf_type, number, seen)),
         DataType::Map => {
             let first = rng.below(4);
             let parts = (first..=first + rng.below(3)).map(|place| part(rng, place % 4, number, seen));
-            Operation::Map(parts.collect())
+            TypedOperation::Map(parts.collect())
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dynamo_core::membership::{Found, RingVersion};
+use dynamo_core::membership::{ProbeResult, RingVersion};
 use dynamo_core::ring::{Placement, Ring};
 use dynamo_core::types::{Incarnation, KeyHash, MemberId, PartitionId, Zone};
 
@@ -395,10 +395,10 @@ impl Shared {
     }
 
     /// Who answers at an address, for one who looks for that member.
-    pub fn find(&self, address: &str, whom: NodeIx) -> Found {
+    pub fn find(&self, address: &str, whom: NodeIx) -> ProbeResult {
         let (copy, number) = (address.starts_with('c'), address[1..].split(':').next());
         let Some(node) = number.and_then(|number| number.parse::<NodeIx>().ok()) else {
-            return Found::Nobody;
+            return ProbeResult::Nobody;
         };
         let running = if copy {
             self.copies.get(&node).copied()
@@ -407,10 +407,10 @@ impl Shared {
             life.map(|life| (life, Standing::Speaks))
         };
         match running {
-            None => Found::Nobody,
-            Some((_, Standing::Waits)) => Found::Copy,
-            Some((life, _)) if node == whom => Found::Namesake(life),
-            Some((_, standing)) => Found::Mate {
+            None => ProbeResult::Nobody,
+            Some((_, Standing::Waits)) => ProbeResult::Copy,
+            Some((life, _)) if node == whom => ProbeResult::Namesake(life),
+            Some((_, standing)) => ProbeResult::Mate {
                 moving: standing == Standing::Moving,
             },
         }

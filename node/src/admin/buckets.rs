@@ -11,14 +11,14 @@ use dynamo_proto::{
 use crate::{
     failure::{Failure, Reason},
     messages::convert,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     policies,
     request::Deadline,
 };
 
 pub(crate) async fn set(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     asked: Bucket,
 ) -> Result<SetBucketResponse, Failure> {
     let policy = policy_from_proto(&asked)?;
@@ -47,7 +47,7 @@ pub(crate) fn list(node: &Node) -> Vec<Bucket> {
 /// FAILED_PRECONDITION if it has another.
 pub(crate) async fn ensure(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     asked: v1::EnsureBucketRequest,
     deadline: Deadline,
 ) -> Result<(), Failure> {

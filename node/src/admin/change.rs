@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use dynamo_core::{
     membership::RingVersion,
-    ring::{Member, Plan, Ring, Target, WEIGHT_MAX, plan},
+    ring::{DesiredRing, Member, Plan, Ring, WEIGHT_MAX, plan},
     transition::Transition,
     types::{MemberId, Zone},
 };
@@ -15,12 +15,12 @@ use dynamo_proto::admin::{
 use crate::{
     failure::{Failure, Reason},
     messages::convert,
-    node::{InUse, Node, step_name},
+    node::{Node, RingsInUse, step_name},
     tasks,
 };
 
 /// A change, worked out, and what it begins from.
-struct Planned {
+struct PlannedChange {
     plan: Plan,
     dead: BTreeSet<MemberId>,
     newest: RingVersion,
@@ -32,7 +32,7 @@ struct Planned {
 /// INVALID_ARGUMENT if the target is no ring; FAILED_PRECONDITION if it names a member that has not joined.
 pub(crate) async fn planned(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     target: RingTarget,
 ) -> Result<PlanResponse, Failure> {
     let planned = work_out(node, in_use, target).await?;
@@ -71,7 +71,7 @@ pub(crate) async fn planned(
 /// As [`planned`]; FAILED_PRECONDITION if the plan is stale or this node may not propose now.
 pub(crate) async fn commit(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     request: CommitRequest,
 ) -> Result<CommitResponse, Failure> {
     let target = request.target.unwrap_or_default();
@@ -110,7 +110,7 @@ pub(crate) async fn commit(
         .declare_dead(&node.records.writer, &planned.dead)
         .await?
     {
-        tell_all(node).await;
+        apply_and_announce(node).await;
         return Err(stale(
             "members read from the newest ring already, so that no other may be proposed; it does not wait for the dead any more: \
              ask again when it serves"
@@ -130,7 +130,7 @@ pub(crate) async fn commit(
     node.membership
         .propose(&node.records.writer, ring, planned.dead)
         .await?;
-    tell_all(node).await;
+    apply_and_announce(node).await;
     Ok(CommitResponse {
         epoch,
         hash,
@@ -139,9 +139,9 @@ pub(crate) async fn commit(
 }
 
 /// Goes by what this node has just put down, and tells all others.
-async fn tell_all(node: &Arc<Node>) {
+async fn apply_and_announce(node: &Arc<Node>) {
     node.ring_changed();
-    tasks::tell_all(node).await;
+    tasks::announce_rings(node).await;
     node.upkeep.catch_up();
 }
 
@@ -197,7 +197,11 @@ fn known(node: &Node) -> Result<Transition, Failure> {
     node.membership.transition().ok_or_else(no_ring)
 }
 
-async fn work_out(node: &Arc<Node>, in_use: &Arc<InUse>, target: RingTarget) -> Result<Planned, Failure> {
+async fn work_out(
+    node: &Arc<Node>,
+    in_use: &Arc<RingsInUse>,
+    target: RingTarget,
+) -> Result<PlannedChange, Failure> {
     let transition = known(node)?;
     let newest = transition.newest();
     let newest_ring = transition.next().map_or(transition.base(), |next| &next.ring);
@@ -218,7 +222,7 @@ async fn work_out(node: &Arc<Node>, in_use: &Arc<InUse>, target: RingTarget) -> 
     let plan = worked_out
         .map_err(|error| Failure::new(Reason::Storage, format!("working out the ring: {error}")))?
         .map_err(|error| Failure::invalid(error.to_string()))?;
-    Ok(Planned {
+    Ok(PlannedChange {
         plan,
         dead,
         newest,
@@ -245,13 +249,13 @@ fn dead(transition: &Transition, target: &RingTarget) -> Result<BTreeSet<MemberI
 }
 
 /// Fills in what was left out, and checks that every new member is there.
-fn read(node: &Node, newest: &Ring, base: &Ring, target: RingTarget) -> Result<Target, Failure> {
-    let mut read = Target {
+fn read(node: &Node, newest: &Ring, base: &Ring, target: RingTarget) -> Result<DesiredRing, Failure> {
+    let mut read = DesiredRing {
         partitions: match target.partitions {
             0 => newest.partitions(),
             partitions => partitions,
         },
-        ..Target::default()
+        ..DesiredRing::default()
     };
     for asked in target.members {
         let id = MemberId::new(&asked.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
@@ -303,14 +307,14 @@ fn member(node: &Node, id: &MemberId, asked: &TargetMember, now: Option<&Member>
     }
 }
 
-fn bytes_per_partition(node: &Node, in_use: &InUse) -> u64 {
+fn bytes_per_partition(node: &Node, in_use: &RingsInUse) -> u64 {
     let placement = in_use.placement();
     let index = placement.ring().index_of(in_use.me());
     let held = index.map_or(0, |index| placement.replica_partitions(index));
     node.records.store.estimate().unwrap_or_default().bytes / u64::from(held.max(1))
 }
 
-fn warnings(node: &Node, planned: &Planned) -> Vec<String> {
+fn warnings(node: &Node, planned: &PlannedChange) -> Vec<String> {
     let mut warnings = Vec::new();
     for dead in &planned.dead {
         warnings.push(format!("{dead} is declared dead: what only it held is lost"));

@@ -9,7 +9,7 @@ use dynamo_core::{
 use dynamo_proto::admin::{ActorCounter, ReplicaState, SiblingInfo};
 
 use crate::{
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     storage::DataKey,
 };
 
@@ -19,7 +19,7 @@ use crate::{
 /// Why it gives no answer, in a few words.
 pub(crate) async fn held(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     member: &MemberId,
     fallback: bool,
@@ -39,7 +39,7 @@ pub(crate) async fn held(
 /// The copy of one primary, as administrators see it.
 pub(crate) async fn inspect(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     member: MemberId,
 ) -> ReplicaState {

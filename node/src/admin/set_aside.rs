@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 use crate::{
     failure::{Failure, Reason},
     node::Node,
-    storage::set_aside::kept::{self, Kept},
+    storage::set_aside::kept::{self, KeptStore},
 };
 
 /// Deletes one store that was set aside, or all of them if no name is given.
@@ -63,7 +63,7 @@ pub(crate) async fn of(node: &Node) -> Vec<SetAsideStore> {
 }
 
 fn list(data_dir: &Path) -> io::Result<Vec<SetAsideStore>> {
-    let store = |kept: Kept| SetAsideStore {
+    let store = |kept: KeptStore| SetAsideStore {
         name: kept.name,
         bytes: kept.bytes,
         reason: kept.reason,

@@ -12,9 +12,9 @@ use dynamo_proto::admin::{
 use super::{set_aside, upkeep};
 use crate::{
     clock,
-    lives::copies,
-    node::{InUse, Node},
-    see,
+    node::{Node, RingsInUse},
+    rollback::copies,
+    ui,
 };
 
 /// How long the other members may take to answer. Who asks this node for its status, such as the operator, waits for a second.
@@ -36,7 +36,7 @@ pub(crate) async fn in_full(node: &Arc<Node>) -> StatusResponse {
 /// Which keys can be read and written now. Asks all members; none without a ring.
 pub(crate) async fn availability(node: &Arc<Node>) -> Option<Availability> {
     let in_use = node.rings.in_use()?;
-    let answers = see::ask(node, in_use.layouts().members().cloned(), PATIENCE).await;
+    let answers = ui::ask(node, in_use.layouts().members().cloned(), PATIENCE).await;
     Some(node.availability(&in_use, &answers))
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn of(node: &Node) -> StatusResponse {
 }
 
 /// What this node's data lack.
-fn data(node: &Node, in_use: Option<&InUse>) -> DataStatus {
+fn data(node: &Node, in_use: Option<&RingsInUse>) -> DataStatus {
     let lacks = node.lacks();
     let compared = lacks.last_compared.into_iter();
     let unreadable = in_use.map(|in_use| node.unreadable(in_use));
@@ -131,7 +131,7 @@ fn bits(partitions: &PartitionSet) -> Bytes {
 }
 
 /// What a node can say only once it has a ring.
-fn by_the_ring(node: &Node, in_use: &InUse, response: &mut StatusResponse) {
+fn by_the_ring(node: &Node, in_use: &RingsInUse, response: &mut StatusResponse) {
     let placement = in_use.placement();
     response.ring_epoch = placement.ring().epoch();
     response.ring_hash = placement.ring().hash();

@@ -37,7 +37,7 @@ pub(crate) async fn finish(node: &Arc<Node>, dry_run: bool) -> Result<FinishUpgr
         if !dry_run {
             membership.finish_upgrade(&node.records.writer).await?;
             tracing::info!("the upgrade is finished: the cluster cannot go back to an older release");
-            unreached = policies::tell_all(node)
+            unreached = policies::announce(node)
                 .await
                 .iter()
                 .map(ToString::to_string)

@@ -19,7 +19,7 @@ use crate::{
     background::{exchange, recovery},
     clock,
     failure::{Failure, Reason},
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     request::locate,
 };
 
@@ -44,7 +44,7 @@ pub(crate) fn hints(node: &Node) -> HintsResponse {
 
 pub(crate) fn merkle_root(
     node: &Node,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     partition: u32,
 ) -> Result<MerkleRootResponse, Failure> {
     let partition = partition_of(in_use, partition)?;
@@ -78,7 +78,7 @@ pub(crate) fn exchanges(node: &Node) -> ExchangesResponse {
 /// Exchanges a partition with all its other primaries, one after the other.
 pub(crate) async fn repair(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     partition: u32,
 ) -> Result<RepairResponse, Failure> {
     let partition = partition_of(in_use, partition)?;
@@ -217,7 +217,7 @@ pub(crate) async fn search(node: &Arc<Node>, request: LocateRequest) -> Result<L
     })
 }
 
-pub(crate) fn partition_of(in_use: &InUse, partition: u32) -> Result<PartitionId, Failure> {
+pub(crate) fn partition_of(in_use: &RingsInUse, partition: u32) -> Result<PartitionId, Failure> {
     let partitions = in_use.placement().ring().partitions();
     if partition < partitions {
         return Ok(PartitionId(partition));

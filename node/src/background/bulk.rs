@@ -30,9 +30,9 @@ use tokio::sync::mpsc;
 use super::{Task, exchange};
 use crate::{
     node::Node,
-    peers::To,
+    peers::Destination,
     storage::{
-        DataKey, Run, Space, StoreError,
+        DataKey, SortedRun, Space, StoreError,
         follower::may_go,
         keys::{HashRange, hash_of},
         look,
@@ -51,17 +51,17 @@ const RUN_RECORDS_MIN: usize = 256;
 const PAGES_AHEAD: usize = 2;
 
 /// Gets what a member has of a partition, if there is much of it there and little here.
-pub(super) async fn pull(node: &Arc<Node>, task: Task, partition: PartitionId, member: &MemberId) {
+pub(super) async fn copy_partition(node: &Arc<Node>, task: Task, partition: PartitionId, member: &MemberId) {
     let Some(to) = node.membership.to(member) else {
         return;
     };
-    let from = Source {
+    let from = BulkSource {
         node: Arc::clone(node),
         task,
         partition,
         to,
     };
-    match from.pull().await {
+    match from.copy_runs().await {
         Ok(0) => {}
         Ok(bytes) => {
             tracing::debug!(partition = partition.0, peer = %member, bytes, "a partition was taken in");
@@ -73,25 +73,25 @@ pub(super) async fn pull(node: &Arc<Node>, task: Task, partition: PartitionId, m
 }
 
 /// One partition of one member.
-struct Source {
+struct BulkSource {
     node: Arc<Node>,
     task: Task,
     partition: PartitionId,
-    to: To,
+    to: Destination,
 }
 
 /// Records of a run, in order.
-type Records = Vec<(Bytes, Bytes)>;
+type RunRecords = Vec<(Bytes, Bytes)>;
 
 /// A run, and what a tree is to have of it.
 struct Piece {
-    run: Run,
+    run: SortedRun,
     hashes: Vec<(KeyHash, u64)>,
 }
 
-impl Source {
+impl BulkSource {
     /// Bytes that were taken in by runs.
-    async fn pull(&self) -> anyhow::Result<u64> {
+    async fn copy_runs(&self) -> anyhow::Result<u64> {
         if !exchange::differs(&self.node, self.task, self.partition, &self.to).await {
             return Ok(0);
         }
@@ -109,7 +109,7 @@ impl Source {
         }
         let mut bytes = 0;
         loop {
-            let (piece, next) = self.run(page).await?;
+            let (piece, next) = self.write_run(page).await?;
             if let Some(piece) = piece {
                 bytes += piece.run.bytes();
                 ensure!(self.take_in(piece).await?, "much was written here meanwhile");
@@ -150,8 +150,8 @@ impl Source {
     }
 
     /// Writes a page and those that follow it to a run; gives the first page that is no part of it.
-    async fn run(&self, first: PageResponse) -> anyhow::Result<(Option<Piece>, Option<PageResponse>)> {
-        let (pages, mut arriving) = mpsc::channel::<Records>(PAGES_AHEAD);
+    async fn write_run(&self, first: PageResponse) -> anyhow::Result<(Option<Piece>, Option<PageResponse>)> {
+        let (pages, mut arriving) = mpsc::channel::<RunRecords>(PAGES_AHEAD);
         let store = Arc::clone(&self.node.records.store);
         let least = self.node.config.storage.free_bytes_min;
         ensure!(
@@ -187,7 +187,7 @@ impl Source {
     }
 
     /// A page's records, but for those that are left to the exchange.
-    fn checked(&self, states: Vec<StoredState>, last: &mut Bytes) -> anyhow::Result<Records> {
+    fn checked(&self, states: Vec<StoredState>, last: &mut Bytes) -> anyhow::Result<RunRecords> {
         let mut records = Vec::with_capacity(states.len());
         for StoredState { position, state } in states {
             let (key, decoded) = parsed(position.clone(), state.clone())?;

@@ -16,7 +16,7 @@ use crate::{
     peers::CallError,
     request::{
         Deadline,
-        get::{self, Ask, Query},
+        get::{self, Query, ReadFanout},
     },
     storage::DataKey,
 };
@@ -91,7 +91,7 @@ async fn repair(node: &Arc<Node>, key: DataKey) {
         key,
         quorum,
         read_repair: policy.read_repair,
-        ask: Ask::All,
+        ask: ReadFanout::All,
     };
     let deadline = Deadline::after(node.peers.call_timeout());
     if let Err(failure) = get::coordinate(node, &in_use, query, deadline).await {

@@ -21,7 +21,7 @@ use futures::future::join_all;
 use super::Task;
 use crate::{
     node::{Node, TRANSFER_BYTES_MAX},
-    peers::{CallError, To},
+    peers::{CallError, Destination},
     storage::{DataKey, StoreError},
 };
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(
     mode: Mode,
 ) -> Option<ExchangeReport> {
     let tree = node.records.tree(partition)?;
-    let with = With {
+    let with = ExchangeContext {
         to: node.membership.to(member)?,
         node: Arc::clone(node),
         partition,
@@ -72,11 +72,11 @@ pub(crate) async fn run(
 
 /// Whether a peer's copy of a partition is another one than this node's, as far as both have trees; and whole, or wanted though it
 /// is not.
-pub(super) async fn differs(node: &Arc<Node>, task: Task, partition: PartitionId, to: &To) -> bool {
+pub(super) async fn differs(node: &Arc<Node>, task: Task, partition: PartitionId, to: &Destination) -> bool {
     let Some(root) = node.records.trees.with(partition, Tree::root) else {
         return false;
     };
-    let with = With {
+    let with = ExchangeContext {
         to: to.clone(),
         node: Arc::clone(node),
         partition,
@@ -93,9 +93,9 @@ pub(super) async fn differs(node: &Arc<Node>, task: Task, partition: PartitionId
 }
 
 /// One exchange's surroundings.
-struct With {
+struct ExchangeContext {
     node: Arc<Node>,
-    to: To,
+    to: Destination,
     partition: PartitionId,
     task: Task,
     /// The moment of the peer's data, in milliseconds since 1970, if this node's are an older copy of theirs; else 0.
@@ -104,7 +104,7 @@ struct With {
     mine_ms: AtomicU64,
 }
 
-impl With {
+impl ExchangeContext {
     async fn hashes(&self, level: u32, nodes: Vec<u32>) -> ExchangeEvent {
         self.node.upkeep.wait_turn(self.task, 1, 0).await;
         let request = peer::TreeHashesRequest {

@@ -11,8 +11,8 @@ use futures::future::join_all;
 
 use super::Task;
 use crate::{
-    node::{InUse, Node},
-    peers::Replication,
+    node::{Node, RingsInUse},
+    peers::ReplicaWriteOptions,
     storage::{DataKey, ScanLimit, hints::Hint},
 };
 
@@ -66,7 +66,7 @@ pub(crate) async fn give_up_old(node: &Node) {
     }
 }
 
-async fn deliver_to(node: &Arc<Node>, in_use: &Arc<InUse>, owner: &MemberId) -> bool {
+async fn deliver_to(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId) -> bool {
     let mut after = None;
     loop {
         let page = match node.records.hints.scan(owner, after.as_ref(), PAGE).await {
@@ -98,7 +98,7 @@ async fn deliver_to(node: &Arc<Node>, in_use: &Arc<InUse>, owner: &MemberId) -> 
 }
 
 /// Brings one hint to its owner, or to the key's primaries if the owner is none of them any more. True if it is gone.
-async fn hand_over(node: &Arc<Node>, in_use: &Arc<InUse>, owner: &MemberId, hint: Hint) -> bool {
+async fn hand_over(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId, hint: Hint) -> bool {
     let Hint { key, state, digest } = hint;
     let (_operation, in_use) = &node.rings.begin(in_use);
     let targets = in_use.layouts().hint_targets(owner, key.hash());
@@ -123,7 +123,7 @@ async fn hand_over(node: &Arc<Node>, in_use: &Arc<InUse>, owner: &MemberId, hint
 /// Has all these members take a state durably. True if they have.
 pub(super) async fn bring(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     task: Task,
     targets: &[MemberId],
     key: &DataKey,
@@ -149,7 +149,7 @@ pub(super) async fn bring(
             return false;
         }
         node.upkeep.wait_turn(task, 1, bytes.len() as u64).await;
-        let replication = Replication {
+        let replication = ReplicaWriteOptions {
             sync: true,
             hint_for: None,
         };

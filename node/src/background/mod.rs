@@ -21,8 +21,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     clock,
-    lives::copies,
     node::Node,
+    rollback::copies,
     storage::{ScanLimit, writer::has_room},
 };
 
@@ -81,7 +81,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     spawn(Box::pin(exchange_loop(Arc::clone(node))));
     spawn(Box::pin(transition::steps(Arc::clone(node))));
     for _ in 0..transition::PULLS {
-        spawn(Box::pin(transition::pull(Arc::clone(node))));
+        spawn(Box::pin(transition::pull_gained_partitions(Arc::clone(node))));
     }
     spawn(Box::pin(transition::strays(Arc::clone(node))));
     spawn(Box::pin(reap_loop(Arc::clone(node))));

@@ -13,8 +13,8 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     reap::{
-        Mark, Opinion, Proposal, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent, ReapParties, Round,
-        Target, removable,
+        Opinion, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent, ReapMark, ReapParties, ReapProposal,
+        ReapTarget, Round, removable,
     },
     types::{MemberId, PartitionId},
     version::KeyState,
@@ -23,11 +23,11 @@ use dynamo_proto::peer;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 
-use self::answers::Step;
+use self::answers::ReapStep;
 use super::Task;
 use crate::{
     clock,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     storage::{
         DataKey,
         keys::HashRange,
@@ -44,7 +44,7 @@ const ROUND_CALLS: u32 = 20;
 const PAGE_RECORDS: usize = 256;
 
 /// Looks through a partition of which this node is the first primary, and removes what may go.
-pub(crate) async fn partition(node: &Arc<Node>, in_use: &Arc<InUse>, partition: PartitionId) {
+pub(crate) async fn partition(node: &Arc<Node>, in_use: &Arc<RingsInUse>, partition: PartitionId) {
     let mut after = None;
     loop {
         node.upkeep.wait_turn(Task::Reap, PAGE_RECORDS as u32, 0).await;
@@ -120,7 +120,7 @@ async fn drop_mark(node: &Arc<Node>, key: DataKey, mark: Bytes, all: bool) -> bo
     let standing = node.standing(partition.unwrap_or(PartitionId(0)));
     let grace_ms = node.config.background.reap_grace_ms;
     // One that cannot be read stands for nothing.
-    let is_stale = |mark: Mark| mark.is_stale(standing, replica.quiet_ms, grace_ms);
+    let is_stale = |mark: ReapMark| mark.is_stale(standing, replica.quiet_ms, grace_ms);
     if !all && !replica.mark.is_none_or(is_stale) {
         return false;
     }
@@ -138,12 +138,12 @@ async fn drop_mark(node: &Arc<Node>, key: DataKey, mark: Bytes, all: bool) -> bo
 }
 
 /// What may go of a page.
-fn candidates(node: &Node, entries: Vec<(DataKey, KeyState)>) -> BTreeMap<Bytes, Candidate> {
+fn candidates(node: &Node, entries: Vec<(DataKey, KeyState)>) -> BTreeMap<Bytes, ReapCandidate> {
     let (wall_ms, retired) = (clock::wall_ms(), node.retired_actors());
     let actors_max = node.config.background.actors_max;
     let candidates = entries.into_iter().filter_map(|(key, state)| {
         let (target, replacement) = removable(&state, wall_ms, actors_max, &retired)?;
-        let candidate = Candidate {
+        let candidate = ReapCandidate {
             digest: state.digest(),
             target,
             replacement,
@@ -153,18 +153,18 @@ fn candidates(node: &Node, entries: Vec<(DataKey, KeyState)>) -> BTreeMap<Bytes,
     candidates.take(ROUND_KEYS_MAX).collect()
 }
 
-struct Candidate {
+struct ReapCandidate {
     digest: u64,
-    target: Target,
+    target: ReapTarget,
     /// What is left of the record, if its history is shortened.
     replacement: Option<KeyState>,
 }
 
 async fn round(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     partition: PartitionId,
-    candidates: BTreeMap<Bytes, Candidate>,
+    candidates: BTreeMap<Bytes, ReapCandidate>,
 ) {
     // The step `known` of a change of the ring waits for the end of the round.
     let (_operation, in_use) = &node.rings.begin(in_use);
@@ -172,7 +172,7 @@ async fn round(
         epoch: in_use.placement().ring().epoch(),
         id: clock::random_u64(),
     };
-    let proposals = candidates.iter().map(|(position, candidate)| Proposal {
+    let proposals = candidates.iter().map(|(position, candidate)| ReapProposal {
         position: position.clone(),
         digest: candidate.digest,
         target: candidate.target,
@@ -183,7 +183,7 @@ async fn round(
         proposals.collect(),
     );
     let (events_in, mut events) = mpsc::channel(64);
-    let run = Running {
+    let run = RunningRound {
         node: Arc::clone(node),
         partition,
         round,
@@ -209,27 +209,27 @@ async fn round(
     }
 }
 
-struct Running {
+struct RunningRound {
     node: Arc<Node>,
     partition: PartitionId,
     round: Round,
-    candidates: Arc<BTreeMap<Bytes, Candidate>>,
+    candidates: Arc<BTreeMap<Bytes, ReapCandidate>>,
     events: mpsc::Sender<ReapEvent>,
 }
 
-impl Running {
+impl RunningRound {
     fn perform(&self, effect: ReapEffect) {
         match effect {
-            ReapEffect::Agree { member, proposals } => self.ask(member, Step::Agree, proposals),
-            ReapEffect::Prepare { member, proposals } => self.ask(member, Step::Prepare, proposals),
-            ReapEffect::Commit { member, proposals } => self.ask(member, Step::Commit, proposals),
-            ReapEffect::Clear { member } => self.ask(member, Step::Clear, Vec::new()),
+            ReapEffect::Agree { member, proposals } => self.ask(member, ReapStep::Agree, proposals),
+            ReapEffect::Prepare { member, proposals } => self.ask(member, ReapStep::Prepare, proposals),
+            ReapEffect::Commit { member, proposals } => self.ask(member, ReapStep::Commit, proposals),
+            ReapEffect::Clear { member } => self.ask(member, ReapStep::Clear, Vec::new()),
             ReapEffect::Done(_) => {}
         }
     }
 
     /// Puts a question to a member, this one included; no answer is an empty one.
-    fn ask(&self, member: MemberId, step: Step, proposals: Vec<Proposal>) {
+    fn ask(&self, member: MemberId, step: ReapStep, proposals: Vec<ReapProposal>) {
         let positions: Vec<Bytes> = proposals
             .iter()
             .map(|proposal| proposal.position.clone())
@@ -242,18 +242,18 @@ impl Running {
         });
     }
 
-    fn keys(&self, step: Step, proposals: Vec<Proposal>) -> Vec<peer::ReapKey> {
+    fn keys(&self, step: ReapStep, proposals: Vec<ReapProposal>) -> Vec<peer::ReapKey> {
         let state_of = |position: &Bytes| {
             let replacement = self.candidates.get(position)?.replacement.as_ref()?;
-            (step == Step::Commit).then(|| replacement.encode())
+            (step == ReapStep::Commit).then(|| replacement.encode())
         };
-        let key = |proposal: Proposal| peer::ReapKey {
+        let key = |proposal: ReapProposal| peer::ReapKey {
             state: state_of(&proposal.position).unwrap_or_default(),
             position: proposal.position,
             digest: proposal.digest,
             truncated: match proposal.target {
-                Target::Absent => None,
-                Target::Truncated(digest) => Some(digest),
+                ReapTarget::Absent => None,
+                ReapTarget::Truncated(digest) => Some(digest),
             },
         };
         proposals.into_iter().map(key).collect()
@@ -276,28 +276,28 @@ async fn answer(
         .ok()
 }
 
-fn event(member: MemberId, step: Step, positions: &[Bytes], answer: &peer::ReapResponse) -> ReapEvent {
+fn event(member: MemberId, step: ReapStep, positions: &[Bytes], answer: &peer::ReapResponse) -> ReapEvent {
     let opinions = || -> BTreeMap<Bytes, Opinion> {
         let heard = answer.opinions().map(answers::opinion);
         positions.iter().cloned().zip(heard).collect()
     };
     match step {
-        Step::Agree => ReapEvent::Agreed {
+        ReapStep::Agree => ReapEvent::Agreed {
             member,
             opinions: opinions(),
         },
-        Step::Prepare => ReapEvent::Prepared {
+        ReapStep::Prepare => ReapEvent::Prepared {
             member,
             opinions: opinions(),
         },
-        Step::Clear => ReapEvent::Cleared {
+        ReapStep::Clear => ReapEvent::Cleared {
             member,
             result: match answers::opinion(answer.clear()) {
                 Opinion::Refuses(refusal) => Err(refusal),
                 Opinion::Holds { .. } | Opinion::AtTarget => Ok(()),
             },
         },
-        Step::Commit => {
+        ReapStep::Commit => {
             let done = |(_, opinion): &(Bytes, Opinion)| !matches!(opinion, Opinion::Refuses(_));
             let positions: BTreeSet<Bytes> =
                 opinions().into_iter().filter(done).map(|(key, _)| key).collect();

@@ -12,12 +12,12 @@ use dynamo_core::{
 };
 
 use super::{Task, bulk, exchange};
-use crate::{clock, durable, lives, node::Node};
+use crate::{clock, durable, node::Node, rollback};
 
 /// Runs the next exchange that is needed, if one can begin now. False: there is nothing to do, or nothing new came of it.
 pub(crate) async fn step(node: &Arc<Node>) -> bool {
     if node.trust.recovery(|recovery| recovery.is_undecided()) == Some(true) {
-        lives::decide(node).await;
+        rollback::decide(node).await;
         return false;
     }
     let now_ms = clock::monotonic_ms();
@@ -41,7 +41,7 @@ pub(crate) async fn step(node: &Arc<Node>) -> bool {
     };
     // An older copy has most of it, and compares key by key what may have been deleted since.
     if node.trust.recovery(|recovery| recovery.older().is_none()) == Some(true) {
-        bulk::pull(node, Task::Recovery, partition, &source).await;
+        bulk::copy_partition(node, Task::Recovery, partition, &source).await;
     }
     let report = exchange::run(node, Task::Recovery, partition, &source, mode).await;
     // Without one, this node's own tree is being made.

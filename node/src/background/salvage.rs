@@ -13,7 +13,7 @@ use tonic::Status;
 use super::{Task, hints::bring};
 use crate::{
     failure::{Failure, Reason},
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     storage::{
         DataKey,
         salvage::{Portion, Salvage},
@@ -25,7 +25,7 @@ use crate::{
 const REPORTS: usize = 2;
 
 /// What is told of the progress.
-pub(crate) type Reports = mpsc::Receiver<Result<SalvageProgress, Status>>;
+pub(crate) type SalvageReports = mpsc::Receiver<Result<SalvageProgress, Status>>;
 
 /// Begins to merge a store, or only to read it. It ends early if nobody reads the reports any more.
 ///
@@ -33,10 +33,10 @@ pub(crate) type Reports = mpsc::Receiver<Result<SalvageProgress, Status>>;
 /// If there is no store of that name, it cannot be opened, or it is another cluster's.
 pub(crate) async fn start(
     node: &Arc<Node>,
-    in_use: Arc<InUse>,
+    in_use: Arc<RingsInUse>,
     name: String,
     dry_run: bool,
-) -> Result<Reports, Failure> {
+) -> Result<SalvageReports, Failure> {
     let salvages = Arc::clone(&node.salvages);
     let salvage = open(node, &in_use, name.clone()).await?;
     tracing::warn!(
@@ -56,7 +56,7 @@ pub(crate) async fn start(
     Ok(reports)
 }
 
-async fn open(node: &Node, in_use: &InUse, name: String) -> Result<Salvage, Failure> {
+async fn open(node: &Node, in_use: &RingsInUse, name: String) -> Result<Salvage, Failure> {
     let data_dir = node.config.data_dir.clone();
     let cluster = in_use.cluster_id();
     let work = move || {
@@ -87,7 +87,7 @@ async fn open(node: &Node, in_use: &InUse, name: String) -> Result<Salvage, Fail
 
 async fn run(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     mut salvage: Salvage,
     dry_run: bool,
     reports: &mpsc::Sender<Result<SalvageProgress, Status>>,
@@ -121,7 +121,7 @@ fn add(progress: &mut SalvageProgress, portion: &Portion) {
 }
 
 /// True once all primaries of the key have taken the state durably.
-async fn merge(node: &Arc<Node>, in_use: &InUse, key: DataKey, state: KeyState) -> bool {
+async fn merge(node: &Arc<Node>, in_use: &RingsInUse, key: DataKey, state: KeyState) -> bool {
     let primaries: Vec<MemberId> = in_use.primaries_of(in_use.partition_of(&key)).cloned().collect();
     bring(node, in_use, Task::Salvage, &primaries, &key, &state).await
 }

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use dynamo_core::{
     entropy::{ExchangeReport, Mode},
     membership::RingVersion,
-    transition::{Local, Step},
+    transition::{LocalProgress, Step},
     types::{MemberId, PartitionId},
     version::KeyState,
 };
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{Task, bulk, exchange, idle, reap::unmark};
 use crate::{
     clock,
-    node::{InUse, Node, step_name},
+    node::{Node, RingsInUse, step_name},
     storage::{
         DataKey, StoreError,
         keys::HashRange,
@@ -52,12 +52,15 @@ pub(super) async fn steps(node: Arc<Node>) {
                 node.rings.unmarked(in_use.newest());
             }
             let local = node.local(&in_use);
-            if in_use.leaves() && !node.process.parts().is_cancelled() && last_step_is_due(&node, local) {
-                part(&node).await;
+            if in_use.leaves()
+                && !node.process.clients_closing().is_cancelled()
+                && last_step_is_due(&node, local)
+            {
+                disconnect_clients(&node).await;
                 // The rings may be others by now.
                 continue;
             }
-            if !in_use.leaves() && node.process.parts().is_cancelled() {
+            if !in_use.leaves() && node.process.clients_closing().is_cancelled() {
                 node.process
                     .end("another ring lists this member after all: the next start lets clients in");
                 return;
@@ -72,7 +75,7 @@ pub(super) async fn steps(node: Arc<Node>) {
             );
             if mark.step == Step::Reading && in_use.leaves() {
                 // With the last of these marks it ends, and the others could not go on without its word.
-                tasks::tell_all(&node).await;
+                tasks::announce_rings(&node).await;
             }
             node.ring_changed();
             node.upkeep.catch_up();
@@ -80,7 +83,7 @@ pub(super) async fn steps(node: Arc<Node>) {
     }
 }
 
-fn last_step_is_due(node: &Node, local: Local) -> bool {
+fn last_step_is_due(node: &Node, local: LocalProgress) -> bool {
     let transition = node.membership.transition();
     let due = transition.and_then(|transition| transition.due(local));
     due.is_some_and(|mark| mark.step == Step::Reading)
@@ -89,20 +92,20 @@ fn last_step_is_due(node: &Node, local: Local) -> bool {
 /// Lets the clients of a member go that leaves the ring, as nobody serves it once all have taken the last
 /// step: first whatever sends clients here is to notice that the node is not ready, then it ends their
 /// connections.
-async fn part(node: &Node) {
-    node.process.leaves(true);
+async fn disconnect_clients(node: &Node) {
+    node.process.set_leaving(true);
     tokio::time::sleep(Duration::from_secs(node.config.leave_s)).await;
     if node.rings.in_use().is_some_and(|in_use| in_use.leaves()) {
-        node.process.part();
+        node.process.close_clients();
         let grace = Duration::from_secs(node.config.shutdown_grace_s);
-        let _ = tokio::time::timeout(grace, node.process.parted().cancelled()).await;
+        let _ = tokio::time::timeout(grace, node.process.clients_closed().cancelled()).await;
     } else {
-        node.process.leaves(false);
+        node.process.set_leaving(false);
     }
 }
 
 /// Pulls partitions, one after the other.
-pub(super) async fn pull(node: Arc<Node>) {
+pub(super) async fn pull_gained_partitions(node: Arc<Node>) {
     loop {
         if !pull_next(&node).await {
             idle(&node).await;
@@ -128,7 +131,7 @@ async fn pull_next(node: &Arc<Node>) -> bool {
         return false;
     };
     node.rings.pulls();
-    bulk::pull(node, Task::Transfer, partition, &member).await;
+    bulk::copy_partition(node, Task::Transfer, partition, &member).await;
     let report = exchange::run(node, Task::Transfer, partition, &member, Mode::PullOnly).await;
     let complete = holds(node, report).await;
     node.rings.with_sync(|sync| {
@@ -185,7 +188,7 @@ pub(super) async fn strays(node: Arc<Node>) {
 }
 
 /// The partitions of which this node has records though it holds them by no ring.
-async fn find(node: &Arc<Node>, in_use: &Arc<InUse>) -> Result<BTreeSet<PartitionId>, StoreError> {
+async fn find(node: &Arc<Node>, in_use: &Arc<RingsInUse>) -> Result<BTreeSet<PartitionId>, StoreError> {
     let in_use = Arc::clone(in_use);
     look(&node.records.store, "looking for strays", move |store| {
         let ring = in_use.placement().ring();
@@ -201,7 +204,7 @@ async fn find(node: &Arc<Node>, in_use: &Arc<InUse>) -> Result<BTreeSet<Partitio
     .await
 }
 
-async fn hand_over_next(node: &Arc<Node>, in_use: &InUse) -> bool {
+async fn hand_over_next(node: &Arc<Node>, in_use: &RingsInUse) -> bool {
     let base = RingVersion::from(in_use.placement().ring().as_ref());
     let reachable = |member: &MemberId| node.peers.reachable(member);
     let next = node
@@ -219,7 +222,7 @@ async fn hand_over_next(node: &Arc<Node>, in_use: &InUse) -> bool {
     complete
 }
 
-async fn erase_next(node: &Arc<Node>, in_use: &InUse) -> bool {
+async fn erase_next(node: &Arc<Node>, in_use: &RingsInUse) -> bool {
     let Some(partition) = node.rings.with_strays(|strays| strays.safe(in_use.layouts())) else {
         return false;
     };

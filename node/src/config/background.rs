@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Work behind the foreground: how often, and how much of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Background {
+pub struct BackgroundConfig {
     /// Milliseconds between two looks for hints that can be delivered, 10..=3600000. A member that answers again gets its
     /// hints at once.
     pub hints_interval_ms: u64,
@@ -32,7 +32,7 @@ pub struct Background {
     pub p99_target_ms: u64,
 }
 
-impl Default for Background {
+impl Default for BackgroundConfig {
     fn default() -> Self {
         Self {
             hints_interval_ms: 10_000,
@@ -48,10 +48,10 @@ impl Default for Background {
     }
 }
 
-impl Background {
+impl BackgroundConfig {
     /// For the gate of background work.
-    pub fn admission(&self) -> admission::Limits {
-        admission::Limits {
+    pub fn admission(&self) -> admission::BackgroundLimits {
+        admission::BackgroundLimits {
             operations_per_s_max: self.operations_per_s_max,
             operations_per_s_min: self.operations_per_s_min,
             p99_target_us: self.p99_target_ms * 1000,

@@ -8,7 +8,7 @@ const HOSTS_MAX: usize = 100;
 /// The page for people, at `/` of the HTTP port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Ui {
+pub struct UiConfig {
     /// What it shows.
     pub mode: UiMode,
     /// Host names by which browsers reach it, besides those that nobody else can have; at most 100.
@@ -37,7 +37,7 @@ impl UiMode {
     }
 }
 
-impl Ui {
+impl UiConfig {
     /// What is wrong with it.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::storage::{
-    conformance::{Memory, Rocks, Subject},
+    conformance::{MemorySubject, RocksSubject, Subject},
     memory::MemoryStore,
 };
 
@@ -71,27 +71,27 @@ fn the_layouts_never_change() {
     write(&store, suspect(b"progress"));
     check(meta::SUSPECT, b"\x01\xbb\x67\xc1\xc4progress");
     check(meta::SEEDS, b"\x01\xf4\xe2\xf2]a:7701,b:7701");
-    let bytes = |record: &Listed| {
+    let bytes = |record: &IndexCoverage| {
         write(&store, listed(300, record));
         let value = stored(&store, meta::LISTED).unwrap();
         value.slice(5..)
     };
     assert_eq!(
-        bytes(&Listed::UpTo(Bytes::from_static(b"key"))),
+        bytes(&IndexCoverage::UpTo(Bytes::from_static(b"key"))),
         &b"\xac\x02\x00key"[..]
     );
-    assert_eq!(bytes(&Listed::Whole), &b"\xac\x02\x01"[..]);
+    assert_eq!(bytes(&IndexCoverage::Whole), &b"\xac\x02\x01"[..]);
 }
 
 macro_rules! on_both {
     ($($name:ident)*) => {
         mod memory {
             use super::*;
-            $(#[test] fn $name() { super::$name(&mut Memory::create()); })*
+            $(#[test] fn $name() { super::$name(&mut MemorySubject::create()); })*
         }
         mod rocks {
             use super::*;
-            $(#[test] fn $name() { super::$name(&mut Rocks::create()); })*
+            $(#[test] fn $name() { super::$name(&mut RocksSubject::create()); })*
         }
     };
 }
@@ -110,10 +110,13 @@ on_both! {
 
 /// A release that does not keep the index counts its starts all the same.
 fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
-    let none = Listed::UpTo(Bytes::new());
+    let none = IndexCoverage::UpTo(Bytes::new());
     let first = start(subject.store(), 7, "").unwrap();
     assert_eq!(first.listed, none);
-    for known in [Listed::UpTo(Bytes::from_static(b"half")), Listed::Whole] {
+    for known in [
+        IndexCoverage::UpTo(Bytes::from_static(b"half")),
+        IndexCoverage::Whole,
+    ] {
         let starts = start(subject.store(), 8, "").unwrap().starts;
         write(subject.store(), listed(starts, &known));
         subject.kill();
@@ -122,7 +125,10 @@ fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
         assert_eq!(start(subject.store(), 8, "").unwrap().listed, known);
     }
     let last = last_life(subject.store()).unwrap().unwrap();
-    write(subject.store(), one(meta::STARTS, &varint(last.starts + 1)));
+    write(
+        subject.store(),
+        meta_batch(meta::STARTS, &varint(last.starts + 1)),
+    );
     assert_eq!(start(subject.store(), 9, "").unwrap().listed, none);
 }
 
@@ -194,7 +200,7 @@ fn an_empty_directory_begins_the_first_life(subject: &mut impl Subject) {
         incarnation: Incarnation { generation: 1, id: 7 },
         next_epoch: 1,
         starts: 1,
-        life: Life::First,
+        life: LifeOrigin::First,
         previous: None,
         since: Vec::new(),
         recovered: found,
@@ -206,7 +212,7 @@ fn an_empty_directory_begins_the_first_life(subject: &mut impl Subject) {
         home: None,
         copy: None,
         moved: None,
-        listed: Listed::UpTo(Bytes::new()),
+        listed: IndexCoverage::UpTo(Bytes::new()),
     };
     assert_eq!(started, expected);
     assert_eq!(
@@ -220,7 +226,10 @@ fn a_clean_restart_keeps_the_life(subject: &mut impl Subject) {
     stop_after(subject.store(), &first, 41);
     subject.kill();
     let second = start(subject.store(), 8, "").unwrap();
-    assert_eq!((second.incarnation, second.life), (first.incarnation, Life::Kept));
+    assert_eq!(
+        (second.incarnation, second.life),
+        (first.incarnation, LifeOrigin::Kept)
+    );
     assert_eq!((second.next_epoch, second.starts), (42, 2));
     stop_after(subject.store(), &second, 0);
     let third = start(subject.store(), 9, "").unwrap();
@@ -238,7 +247,7 @@ fn a_kill_begins_another_life(subject: &mut impl Subject) {
     assert_eq!((second.next_epoch, second.starts), (1, 2));
     assert_eq!(
         second.life,
-        Life::Renewed {
+        LifeOrigin::Renewed {
             because: "the last stop was not clean"
         }
     );
@@ -296,7 +305,7 @@ fn a_marker_that_proves_nothing_begins_another_life() {
         alter(&store);
         let started = start(&store, 8, "").unwrap();
         assert_eq!(started.incarnation, Incarnation { generation: 2, id: 8 });
-        assert_eq!(started.life, Life::Renewed { because: expected });
+        assert_eq!(started.life, LifeOrigin::Renewed { because: expected });
     };
     let marker = |version, payload: &[u8]| {
         let mut batch = Batch::new();
@@ -304,7 +313,7 @@ fn a_marker_that_proves_nothing_begins_another_life() {
         batch.put(Space::Meta, meta::CLEAN_STOP, value);
         batch
     };
-    let other_start = |store: &MemoryStore| write(store, one(meta::STARTS, &varint(2)));
+    let other_start = |store: &MemoryStore| write(store, meta_batch(meta::STARTS, &varint(2)));
     renewed(
         &other_start,
         "the marker of the last stop belongs to another start",
@@ -369,7 +378,7 @@ fn damaged_or_missing_records_keep_the_node_from_starting() {
         assert!(matches!(start(&store, 8, ""), Err(DurableError::Inconsistent(_))));
     }
     let store = MemoryStore::new();
-    write(&store, one(meta::IDENTITY, b"too short"));
+    write(&store, meta_batch(meta::IDENTITY, b"too short"));
     let error = start(&store, 7, "").unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -491,10 +500,10 @@ fn a_start_with_another_address_is_another_life_and_a_copy_stays_one_until_it_is
     write(store, view(&known.encode()));
     stop_after(store, &started, 0);
     let kept = start(store, 8, here).unwrap();
-    assert_eq!((kept.life, kept.home.as_deref()), (Life::Kept, None));
+    assert_eq!((kept.life, kept.home.as_deref()), (LifeOrigin::Kept, None));
     stop_after(store, &kept, 0);
     let elsewhere = start(store, 9, "10.0.0.9:7701").unwrap();
-    assert_eq!(elsewhere.life, Life::Moved);
+    assert_eq!(elsewhere.life, LifeOrigin::Moved);
     assert_eq!(elsewhere.incarnation, Incarnation { generation: 2, id: 9 });
     assert_eq!((elsewhere.home.as_deref(), elsewhere.copy), (Some(here), None));
     write(store, copy(here));

@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::Faults;
 use crate::storage::{
-    Batch, Cached, Estimate, Health, KeyRange, Page, Run, ScanLimit, Space, Store, StoreCounters, StoreError,
+    Batch, Cached, Estimate, Health, KeyRange, Page, ScanLimit, SortedRun, Space, Store, StoreCounters,
+    StoreError,
 };
 
 /// How often a held sync looks whether it may go on.
@@ -114,12 +115,12 @@ impl Store for FaultyStore {
     fn write_run(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         Self::fail_if(self.faults.settings().fail_writes, "writing a sorted run")?;
         self.store.write_run(records)
     }
 
-    fn take_in(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn take_in(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.before_sync()?;
         self.store.take_in(run)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    access::{Right, Wish},
+    access::{Action, Right},
     ring::Ring,
     types::ClusterId,
 };
@@ -29,14 +29,14 @@ use crate::{
     admin::{buckets, change, copies, set_aside, status, upgrade, upkeep},
     background::salvage,
     clock::wall_ms,
+    copy_check,
     failure::{Failure, Reason},
-    home,
     membership::member,
     messages::convert,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     request::count,
-    security::Asker,
-    see,
+    security::Requester,
+    ui,
 };
 
 /// Q of a bootstrap that names none.
@@ -58,12 +58,12 @@ impl AdminService {
         Self { node }
     }
 
-    fn may_set(&self, asker: &Asker, bucket: &str) -> Result<(), Failure> {
-        let wish = Wish::Bucket(Right::Admin, convert::bucket_name(bucket)?);
-        self.node.security.check(asker, wish)
+    fn may_set(&self, requester: &Requester, bucket: &str) -> Result<(), Failure> {
+        let wish = Action::Bucket(Right::Admin, convert::bucket_name(bucket)?);
+        self.node.security.check(requester, wish)
     }
 
-    fn ring_in_use(&self) -> Result<Arc<InUse>, Failure> {
+    fn ring_in_use(&self) -> Result<Arc<RingsInUse>, Failure> {
         self.node.rings.in_use().ok_or_else(|| {
             Failure::new(
                 Reason::NoRing,
@@ -174,7 +174,7 @@ impl Admin for AdminService {
         if request.seeds.len() > SEEDS_MAX {
             return Err(Failure::invalid(format!("at most {SEEDS_MAX} seeds")).into());
         }
-        let (cluster, created) = home::begin_cluster(&self.node, asked, request.seeds).await?;
+        let (cluster, created) = copy_check::begin_cluster(&self.node, asked, request.seeds).await?;
         Ok(Response::new(NewClusterResponse {
             cluster_id: Bytes::copy_from_slice(&cluster.0),
             created,
@@ -188,7 +188,7 @@ impl Admin for AdminService {
     }
 
     async fn moved(&self, _: Request<MovedRequest>) -> Result<Response<MovedResponse>, Status> {
-        let moved = home::take_place(&self.node).await?;
+        let moved = copy_check::take_place(&self.node).await?;
         Ok(Response::new(MovedResponse { moved }))
     }
 
@@ -368,10 +368,10 @@ impl Admin for AdminService {
         &self,
         request: Request<SetBucketRequest>,
     ) -> Result<Response<SetBucketResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let asked = request.into_inner().bucket;
         let asked = asked.ok_or_else(|| Failure::invalid("the request must hold a bucket"))?;
-        self.may_set(&asker, &asked.name)?;
+        self.may_set(&requester, &asked.name)?;
         let in_use = self.ring_in_use()?;
         Ok(Response::new(buckets::set(&self.node, &in_use, asked).await?))
     }
@@ -381,12 +381,12 @@ impl Admin for AdminService {
         &self,
         request: Request<ListBucketsRequest>,
     ) -> Result<Response<ListBucketsResponse>, Status> {
-        let asker = Asker::of(&request);
-        self.node.security.check(&asker, Wish::Ring)?;
+        let requester = Requester::of(&request);
+        self.node.security.check(&requester, Action::Ring)?;
         let mut buckets = buckets::list(&self.node);
         buckets.retain(|bucket| {
-            let wish = Wish::Bucket(Right::Admin, &bucket.name);
-            self.node.security.allows(&asker, wish)
+            let wish = Action::Bucket(Right::Admin, &bucket.name);
+            self.node.security.allows(&requester, wish)
         });
         Ok(Response::new(ListBucketsResponse { buckets }))
     }
@@ -448,7 +448,7 @@ impl Admin for AdminService {
         let me = self.node.membership.me().map(|me| me.member);
         let entries = self.node.membership.entries();
         let members = entries.iter().map(|entry| entry.member.clone());
-        let mut said = see::ask(&self.node, members, status::PATIENCE).await;
+        let mut said = ui::ask(&self.node, members, status::PATIENCE).await;
         let peers = entries.into_iter().map(|entry| {
             let listed = ring
                 .as_ref()

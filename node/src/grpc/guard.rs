@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use dynamo_core::access::Wish;
+use dynamo_core::access::Action;
 use futures::future::Either;
 use tonic::{
     Status,
@@ -16,7 +16,7 @@ use tonic::{
     server::NamedService,
 };
 
-use crate::{node::Node, security::Asker};
+use crate::{node::Node, security::Requester};
 
 /// Methods that look themselves whether they may be called, by the bucket that they are about.
 const BY_BUCKET: [&str; 2] = [
@@ -26,21 +26,21 @@ const BY_BUCKET: [&str; 2] = [
 
 /// Whom a port is for.
 #[derive(Clone, Copy)]
-pub(crate) enum Lets {
+pub(crate) enum AllowedCallers {
     Peers,
     Administrators,
 }
 
 /// A service for some.
 #[derive(Clone)]
-pub(crate) struct Guarded<S> {
+pub(crate) struct GuardedService<S> {
     service: S,
     node: Arc<Node>,
-    lets: Lets,
+    lets: AllowedCallers,
 }
 
-impl<S> Guarded<S> {
-    pub(crate) fn new(service: S, node: &Arc<Node>, lets: Lets) -> Self {
+impl<S> GuardedService<S> {
+    pub(crate) fn new(service: S, node: &Arc<Node>, lets: AllowedCallers) -> Self {
         Self {
             service,
             node: Arc::clone(node),
@@ -49,30 +49,30 @@ impl<S> Guarded<S> {
     }
 }
 
-impl<S: NamedService> NamedService for Guarded<S> {
+impl<S: NamedService> NamedService for GuardedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type Answer = Result<http::Response<Body>, Infallible>;
+type GuardResult = Result<http::Response<Body>, Infallible>;
 
-impl<S> Service<http::Request<Body>> for Guarded<S>
+impl<S> Service<http::Request<Body>> for GuardedService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, Ready<Answer>>;
+    type Future = Either<S::Future, Ready<GuardResult>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (security, asker) = (&self.node.security, Asker::of_http(&request));
+        let (security, requester) = (&self.node.security, Requester::of_http(&request));
         let checked = match self.lets {
-            Lets::Peers => security.check_peer(&asker),
-            Lets::Administrators if BY_BUCKET.contains(&request.uri().path()) => Ok(()),
-            Lets::Administrators => security.check(&asker, Wish::Administer),
+            AllowedCallers::Peers => security.check_peer(&requester),
+            AllowedCallers::Administrators if BY_BUCKET.contains(&request.uri().path()) => Ok(()),
+            AllowedCallers::Administrators => security.check(&requester, Action::Administer),
         };
         match checked {
             Ok(()) => Either::Left(self.service.call(request)),

@@ -43,21 +43,21 @@ const UNIT: u64 = 1 << 10;
 #[derive(Clone)]
 pub(crate) struct Inflow<S> {
     service: S,
-    room: Arc<Room>,
+    room: Arc<ByteBudget>,
 }
 
 /// For the bytes of large requests.
-pub(crate) struct Room {
+pub(crate) struct ByteBudget {
     free: Arc<Semaphore>,
     most: u32,
     /// Longer messages are refused as soon as their head is read.
     message_bytes_max: u64,
-    others: Others,
+    others: SpecialMethods,
 }
 
 /// Methods with rules of their own.
 #[derive(Clone, Copy)]
-pub(crate) struct Others {
+pub(crate) struct SpecialMethods {
     /// Their requests have one value each, so that nobody can send them in parts.
     pub(crate) one_value: &'static [&'static str],
     /// Their requests do not count: they end only when others were served, or bound what they hold themselves.
@@ -67,14 +67,19 @@ pub(crate) struct Others {
 }
 
 /// What a request holds until it is answered.
-type Held = Arc<OnceLock<OwnedSemaphorePermit>>;
+type HeldPermit = Arc<OnceLock<OwnedSemaphorePermit>>;
 
 impl<S> Inflow<S> {
     /// So many bytes at a time; a message that is larger than all of it is taken in alone. `message_bytes_max` is the service's
     /// own limit.
-    pub(crate) fn new(service: S, bytes_max: usize, message_bytes_max: usize, others: Others) -> Self {
+    pub(crate) fn new(
+        service: S,
+        bytes_max: usize,
+        message_bytes_max: usize,
+        others: SpecialMethods,
+    ) -> Self {
         let most = u32::try_from(bytes_max as u64 / UNIT).unwrap_or(u32::MAX);
-        let room = Room {
+        let room = ByteBudget {
             free: Arc::new(Semaphore::new(most as usize)),
             most,
             message_bytes_max: message_bytes_max as u64,
@@ -86,7 +91,7 @@ impl<S> Inflow<S> {
         }
     }
 
-    pub(crate) fn room(&self) -> Arc<Room> {
+    pub(crate) fn room(&self) -> Arc<ByteBudget> {
         Arc::clone(&self.room)
     }
 }
@@ -98,14 +103,14 @@ impl<S: NamedService> NamedService for Inflow<S> {
 impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Inflow<S> {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Answered<S::Future>;
+    type Future = InflowFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.service.poll_ready(context)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let held = Held::default();
+        let held = HeldPermit::default();
         let (path, others) = (request.uri().path(), self.room.others);
         let agent = request.headers().get(http::header::USER_AGENT);
         let is_rust = is_rust(agent.map(http::HeaderValue::as_bytes));
@@ -115,24 +120,24 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Inflow<S>
             request
         } else if let Some(&(_, message_bytes_max)) = stream {
             request.map(|body| {
-                Body::new(Checked {
+                Body::new(SizeCheckedBody {
                     body,
-                    heads: Heads::new(message_bytes_max),
+                    heads: FrameScanner::new(message_bytes_max),
                 })
             })
         } else {
             request.map(|body| {
-                Body::new(Metered {
+                Body::new(MeteredBody {
                     body,
                     room: Arc::clone(&self.room),
                     held: Arc::clone(&held),
                     one_value,
                     is_rust,
-                    state: State::First,
+                    state: BodyState::First,
                 })
             })
         };
-        Answered {
+        InflowFuture {
             answer: self.service.call(request),
             held,
         }
@@ -141,14 +146,14 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Inflow<S>
 
 pin_project! {
     /// The answer to a request; what it holds goes back with it.
-    pub(crate) struct Answered<F> {
+    pub(crate) struct InflowFuture<F> {
         #[pin]
         answer: F,
-        held: Held,
+        held: HeldPermit,
     }
 }
 
-impl<F: Future> Future for Answered<F> {
+impl<F: Future> Future for InflowFuture<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -156,25 +161,25 @@ impl<F: Future> Future for Answered<F> {
     }
 }
 
-struct Metered {
+struct MeteredBody {
     body: Body,
-    room: Arc<Room>,
-    held: Held,
+    room: Arc<ByteBudget>,
+    held: HeldPermit,
     /// It is a put of one key.
     one_value: bool,
     /// The service itself refuses what is too long, with OUT_OF_RANGE: by that, released Rust clients split their batches.
     is_rust: bool,
-    state: State,
+    state: BodyState,
 }
 
-enum State {
+enum BodyState {
     First,
     Waiting(Frame<Bytes>, BoxFuture<'static, Option<OwnedSemaphorePermit>>),
     /// With room: until when.
     Flowing(Option<Pin<Box<Sleep>>>),
 }
 
-impl Room {
+impl ByteBudget {
     /// Waits for room for a request that is not gRPC.
     pub(crate) async fn take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free)
@@ -207,7 +212,7 @@ impl Room {
     }
 }
 
-impl http_body::Body for Metered {
+impl http_body::Body for MeteredBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -215,7 +220,7 @@ impl http_body::Body for Metered {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let State::First = self.state {
+        if let BodyState::First = self.state {
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)).transpose()? else {
                 return Poll::Ready(None);
             };
@@ -231,25 +236,25 @@ impl http_body::Body for Metered {
             }
             let needed = self.room.needed(bytes);
             if needed == 0 {
-                self.state = State::Flowing(None);
+                self.state = BodyState::Flowing(None);
                 return Poll::Ready(Some(Ok(frame)));
             }
             let free = Arc::clone(&self.room.free);
             let room = async move { free.acquire_many_owned(needed).await.ok() };
-            self.state = State::Waiting(frame, Box::pin(room));
+            self.state = BodyState::Waiting(frame, Box::pin(room));
         }
-        if let State::Waiting(_, room) = &mut self.state {
+        if let BodyState::Waiting(_, room) = &mut self.state {
             if let Some(permit) = ready!(room.as_mut().poll(context)) {
                 let _ = self.held.set(permit);
             }
-            let flowing = State::Flowing(Some(Box::pin(sleep(ARRIVAL))));
-            if let State::Waiting(frame, _) = std::mem::replace(&mut self.state, flowing) {
+            let flowing = BodyState::Flowing(Some(Box::pin(sleep(ARRIVAL))));
+            if let BodyState::Waiting(frame, _) = std::mem::replace(&mut self.state, flowing) {
                 return Poll::Ready(Some(Ok(frame)));
             }
         }
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_pending()
-            && let State::Flowing(Some(end)) = &mut self.state
+            && let BodyState::Flowing(Some(end)) = &mut self.state
         {
             ready!(end.as_mut().poll(context));
             let why = format!(
@@ -263,13 +268,13 @@ impl http_body::Body for Metered {
 }
 
 /// A stream whose messages are small.
-struct Checked {
+struct SizeCheckedBody {
     body: Body,
-    heads: Heads,
+    heads: FrameScanner,
 }
 
 /// Finds the heads of messages among the bytes of a stream.
-struct Heads {
+struct FrameScanner {
     message_bytes_max: usize,
     head: [u8; 5],
     /// Bytes of the head that are there.
@@ -278,7 +283,7 @@ struct Heads {
     rest: usize,
 }
 
-impl Heads {
+impl FrameScanner {
     fn new(message_bytes_max: usize) -> Self {
         Self {
             message_bytes_max,
@@ -311,7 +316,7 @@ impl Heads {
     }
 }
 
-impl http_body::Body for Checked {
+impl http_body::Body for SizeCheckedBody {
     type Data = Bytes;
     type Error = Status;
 

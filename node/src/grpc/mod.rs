@@ -10,7 +10,7 @@ pub(crate) mod inflow;
 
 pub(crate) mod kv;
 
-pub(crate) mod late;
+pub(crate) mod deadline;
 
 pub(crate) mod traced;
 

@@ -23,13 +23,13 @@ use crate::{
         reap::{self, unmark},
         recovery,
     },
-    clock,
+    clock, copy_check,
     failure::{self, Failure, Reason},
-    gate, home,
     messages::gossip::{delta_to_proto, digest_from_proto, ring_version_to_proto},
     node::Node,
+    peer_check,
     peers::PROTOCOL_VERSIONS,
-    request::{locate, still_wanted, write},
+    request::{locate, write, yield_for_cancellation},
     tasks,
     telemetry::traces,
     watch,
@@ -58,7 +58,7 @@ impl PeerService {
         header: Option<&Header>,
         answer: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Response<T>, Status> {
-        gate::data(&self.node, header)?;
+        peer_check::data(&self.node, header)?;
         let sender = header.map_or("", |header| header.member_id.as_str());
         self.node.faults.on_arrival(sender).await;
         let answer = answer.await;
@@ -74,10 +74,10 @@ impl Peer for PeerService {
         request: Request<HandshakeRequest>,
     ) -> Result<Response<HandshakeResponse>, Status> {
         let request = request.into_inner();
-        let (mine, standing) = gate::greeted(&self.node, request.header.as_ref())?;
+        let (mine, standing) = peer_check::greeted(&self.node, request.header.as_ref())?;
         self.through(request.header.as_ref()).await;
         if let Some(header) = &request.header {
-            home::admit(&self.node, header).await?;
+            copy_check::admit(&self.node, header).await?;
         }
         let (min, max) = PROTOCOL_VERSIONS;
         let version = max.min(request.protocol_version_max);
@@ -102,11 +102,11 @@ impl Peer for PeerService {
 
     async fn gossip(&self, request: Request<GossipRequest>) -> Result<Response<GossipResponse>, Status> {
         let request = request.into_inner();
-        home::follow(&self.node, request.header.as_ref()).await;
-        let mine = gate::check(&self.node, request.header.as_ref())?;
+        copy_check::follow(&self.node, request.header.as_ref()).await;
+        let mine = peer_check::check(&self.node, request.header.as_ref())?;
         self.through(request.header.as_ref()).await;
         if let Some(header) = &request.header {
-            home::admit(&self.node, header).await?;
+            copy_check::admit(&self.node, header).await?;
         }
         if let Some(word) = &request.accept_loss {
             let partitions = recovery::accept_loss(&self.node, &word.partitions, false).await;
@@ -160,7 +160,7 @@ impl Peer for PeerService {
         &self,
         request: Request<CoordinateRequest>,
     ) -> Result<Response<CoordinateResponse>, Status> {
-        still_wanted().await;
+        yield_for_cancellation().await;
         let mut request = request.into_inner();
         let header = request.header.take();
         let traceparent = std::mem::take(&mut request.traceparent);
@@ -267,7 +267,7 @@ impl Peer for PeerService {
 
     async fn see(&self, request: Request<SeeRequest>) -> Result<Response<SeeResponse>, Status> {
         let request = request.into_inner();
-        gate::check(&self.node, request.header.as_ref())?;
+        peer_check::check(&self.node, request.header.as_ref())?;
         self.through(request.header.as_ref()).await;
         Ok(Response::new(SeeResponse {
             status: Some(status::of(&self.node)),

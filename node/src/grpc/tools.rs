@@ -65,8 +65,8 @@ impl Tools {
             .build_v1alpha()?;
         Ok(router
             .add_service(HealthServer::new(HealthService(self.ready.clone())))
-            .add_service(Ending(v1, self.stops.clone()))
-            .add_service(Ending(v1alpha, self.stops.clone())))
+            .add_service(StoppableService(v1, self.stops.clone()))
+            .add_service(StoppableService(v1alpha, self.stops.clone())))
     }
 }
 
@@ -125,13 +125,13 @@ impl Health for HealthService {
 
 /// A service whose answers end with UNAVAILABLE when the node stops.
 #[derive(Clone)]
-struct Ending<S>(S, CancellationToken);
+struct StoppableService<S>(S, CancellationToken);
 
-impl<S: NamedService> NamedService for Ending<S> {
+impl<S: NamedService> NamedService for StoppableService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Ending<S>
+impl<S> Service<http::Request<Body>> for StoppableService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -148,7 +148,7 @@ where
         let stops = self.1.clone();
         let until = move |body| {
             let stops = Some(Box::pin(stops.clone().cancelled_owned()));
-            Body::new(Until { body, stops })
+            Body::new(StoppableBody { body, stops })
         };
         // The service has a task that reads the questions. While it does, the connection does not end.
         let answering = self.0.call(request.map(&until));
@@ -157,13 +157,13 @@ where
 }
 
 /// A body that ends when the node stops.
-struct Until {
+struct StoppableBody {
     body: Body,
     /// None once it has ended for that.
     stops: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-impl http_body::Body for Until {
+impl http_body::Body for StoppableBody {
     type Data = Bytes;
     type Error = Status;
 

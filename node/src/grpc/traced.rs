@@ -16,20 +16,20 @@ const STREAM: &str = "dynamo.v1.KeyValue/Serve";
 
 /// A service of which each call has a span.
 #[derive(Clone)]
-pub(crate) struct Traced<S>(pub(crate) S);
+pub(crate) struct TracedService<S>(pub(crate) S);
 
-impl<S: NamedService> NamedService for Traced<S> {
+impl<S: NamedService> NamedService for TracedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Traced<S>
+impl<S> Service<http::Request<Body>> for TracedService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = traces::Part<'static, S::Future>;
+    type Future = traces::MaybeTraced<'static, S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(context)

@@ -2,14 +2,14 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::Limits;
+use crate::config::LimitsConfig;
 
 /// Open files are shared out in so many parts: one for each of the two stores and the four ports, and two for
 /// all else, such as connections to other nodes.
 const SHARES: u64 = 8;
 
 /// Lowers the bound on connections where the process may open few files: a store fails that cannot open one.
-pub(crate) fn fit(limits: &mut Limits) {
+pub(crate) fn fit(limits: &mut LimitsConfig) {
     let share = files_each();
     if share < limits.connections_max {
         tracing::warn!(
@@ -67,9 +67,9 @@ mod tests {
     fn a_port_takes_no_more_connections_than_files_can_be_open() {
         let share = files_each();
         for (wanted, taken) in [(share + 1, share), (1, 1)] {
-            let mut limits = Limits {
+            let mut limits = LimitsConfig {
                 connections_max: wanted,
-                ..Limits::default()
+                ..LimitsConfig::default()
             };
             fit(&mut limits);
             assert_eq!(limits.connections_max, taken);

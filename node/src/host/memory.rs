@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path};
 
-use crate::config::Limits;
+use crate::config::LimitsConfig;
 
 /// The caches' size where nothing says that there is room for more.
 const CACHE_BYTES: usize = 128 << 20;
@@ -10,7 +10,7 @@ const CACHE_BYTES: usize = 128 << 20;
 const BYTES_MIN: usize = 8 << 20;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Memory {
+pub(super) enum MemoryLimit {
     /// A container or a systemd unit gives it so many bytes.
     Limited(usize),
     /// It has no limit, on a machine of so many bytes.
@@ -19,7 +19,7 @@ pub(super) enum Memory {
     Unknown,
 }
 
-impl Memory {
+impl MemoryLimit {
     pub(super) fn of_this_process() -> Self {
         let machine = fs::read_to_string("/proc/meminfo").ok();
         let machine = machine.as_deref().and_then(total_of);
@@ -37,7 +37,7 @@ impl Memory {
     }
 
     /// For records and blocks together. The larger part of the memory is left to the kernel's page cache, which holds files compressed.
-    pub(super) fn cache_bytes(self, limits: &Limits) -> usize {
+    pub(super) fn cache_bytes(self, limits: &LimitsConfig) -> usize {
         let room = match self {
             Self::Limited(bytes) => bytes / 4,
             // Other programs may need it.
@@ -127,22 +127,22 @@ mod tests {
     #[test]
     fn caches_grow_with_the_memory_and_leave_room_in_a_small_one() {
         for (memory, nodes, configured, expected) in [
-            (Memory::Limited(16 * MIB), 1, None, 8),
-            (Memory::Limited(256 * MIB), 1, None, 64),
-            (Memory::Limited(8192 * MIB), 1, None, 2048),
-            (Memory::Limited(8192 * MIB), 4, None, 512),
-            (Memory::Limited(8192 * MIB), 1, Some(100), 100),
-            (Memory::Limited(1024 * MIB), 1, Some(4096), 256),
-            (Memory::Machine(1024 * MIB), 1, None, 128),
-            (Memory::Machine(16384 * MIB), 1, None, 1024),
-            (Memory::Machine(16384 * MIB), 12, None, 128),
-            (Memory::Machine(16384 * MIB), 1, Some(8192), 8192),
-            (Memory::Unknown, 1, None, 128),
+            (MemoryLimit::Limited(16 * MIB), 1, None, 8),
+            (MemoryLimit::Limited(256 * MIB), 1, None, 64),
+            (MemoryLimit::Limited(8192 * MIB), 1, None, 2048),
+            (MemoryLimit::Limited(8192 * MIB), 4, None, 512),
+            (MemoryLimit::Limited(8192 * MIB), 1, Some(100), 100),
+            (MemoryLimit::Limited(1024 * MIB), 1, Some(4096), 256),
+            (MemoryLimit::Machine(1024 * MIB), 1, None, 128),
+            (MemoryLimit::Machine(16384 * MIB), 1, None, 1024),
+            (MemoryLimit::Machine(16384 * MIB), 12, None, 128),
+            (MemoryLimit::Machine(16384 * MIB), 1, Some(8192), 8192),
+            (MemoryLimit::Unknown, 1, None, 128),
         ] {
-            let limits = Limits {
+            let limits = LimitsConfig {
                 block_cache_bytes: configured.map(|mib| mib * MIB),
                 nodes_sharing_memory: nodes,
-                ..Limits::default()
+                ..LimitsConfig::default()
             };
             let bytes = memory.cache_bytes(&limits);
             assert_eq!(bytes, expected * MIB, "{memory:?}, {nodes} nodes, {configured:?}");

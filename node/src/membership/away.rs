@@ -1,5 +1,5 @@
 //! A store that does not run at its home: what it holds, and how its node comes to speak for a member.
-//! [`home`](crate::home) decides when.
+//! [`copy_check`](crate::copy_check) decides when.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A store that is not at home, and whose node speaks for nobody yet.
-pub(super) struct Held {
+pub(super) struct HeldStore {
     pub(super) view: View,
     pub(super) home: String,
     pub(super) copy: bool,
@@ -24,7 +24,7 @@ pub(super) struct Held {
 
 /// What such a store holds, for whoever asks; and whom its node can ask.
 #[derive(Debug, Clone)]
-pub(crate) struct Away {
+pub(crate) struct AwayStore {
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
     pub(crate) zone: Zone,
@@ -41,7 +41,7 @@ pub(crate) struct Away {
     pub(crate) copy: bool,
 }
 
-impl Away {
+impl AwayStore {
     /// Why the node serves nothing.
     pub(crate) fn why(&self) -> String {
         let Self {
@@ -64,12 +64,12 @@ impl Away {
 
 impl Membership {
     /// What the store holds that is not at home, while this node speaks for nobody.
-    pub(crate) fn away(&self) -> Option<Away> {
+    pub(crate) fn away(&self) -> Option<AwayStore> {
         let state = self.state.lock();
-        let Held { view, home, copy } = state.held.as_ref()?;
+        let HeldStore { view, home, copy } = state.held.as_ref()?;
         let me = view.me();
         let others = view.members().filter(|entry| entry.member != me.member);
-        Some(Away {
+        Some(AwayStore {
             cluster: view.cluster_id(),
             member: me.member.clone(),
             zone: me.zone.clone(),

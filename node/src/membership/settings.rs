@@ -4,7 +4,7 @@
 use dynamo_core::{
     bucket::BucketPolicy,
     formats::{FORMATS, Formats},
-    membership::{Policy, View},
+    membership::{PolicyEntry, View},
 };
 
 use super::Membership;
@@ -41,7 +41,7 @@ impl Membership {
         policy.version += 1;
         let invalid = |error: &dyn std::fmt::Display| Failure::invalid(error.to_string());
         buckets.put(policy.clone()).map_err(|error| invalid(&error))?;
-        let opaque = Policy {
+        let opaque = PolicyEntry {
             version: policy.version,
             bytes: policy.encode(),
         };

@@ -1,7 +1,7 @@
 //! Translates operations on data types, and their values, between the client protocol and the core. Paper:
 //! §4.4.
 
-use dynamo_core::crdt::{Field, FieldOperation, LeafOperation, LeafType, Operation, View};
+use dynamo_core::crdt::{Field, FieldOperation, LeafOperation, LeafType, TypedOperation, ValueView};
 use dynamo_proto::v1::{
     FieldUpdate, MapField, MapValue, RegisterValue, SetUpdate, SetValue, TypedValue, UpdateRequest,
     field_update, typed_value::Value, update_request,
@@ -13,22 +13,22 @@ use crate::failure::Failure;
 ///
 /// # Errors
 /// INVALID_ARGUMENT if there is no operation, or a set is to be added to and removed from at once.
-pub(crate) fn operation(request: &UpdateRequest) -> Result<Operation, Failure> {
+pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failure> {
     use update_request::Operation as Asked;
     let Some(asked) = request.operation.clone() else {
         return Err(Failure::invalid("an update must hold an operation"));
     };
     Ok(match asked {
-        Asked::Increment(by) => Operation::Leaf(LeafOperation::Increment(by)),
-        Asked::Set(set) => Operation::Leaf(set_operation(set)?),
-        Asked::Flag(on) => Operation::Leaf(flag_operation(on)),
-        Asked::Register(value) => Operation::Leaf(LeafOperation::Assign(value)),
+        Asked::Increment(by) => TypedOperation::Leaf(LeafOperation::Increment(by)),
+        Asked::Set(set) => TypedOperation::Leaf(set_operation(set)?),
+        Asked::Flag(on) => TypedOperation::Leaf(flag_operation(on)),
+        Asked::Register(value) => TypedOperation::Leaf(LeafOperation::Assign(value)),
         Asked::Map(map) => {
             let mut operations = Vec::new();
             for field in map.fields {
                 operations.extend(field_operations(field)?);
             }
-            Operation::Map(operations)
+            TypedOperation::Map(operations)
         }
     })
 }
@@ -46,22 +46,22 @@ pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
 }
 
 /// A merged value, for a client.
-pub(crate) fn typed_value(view: View) -> TypedValue {
+pub(crate) fn typed_value(view: ValueView) -> TypedValue {
     let value = match view {
-        View::Counter(sum) => Value::Counter(sum),
-        View::Set(members) => Value::Set(SetValue { members }),
-        View::Flag(on) => Value::Flag(on),
-        View::Register(value) => Value::Register(RegisterValue {
+        ValueView::Counter(sum) => Value::Counter(sum),
+        ValueView::Set(members) => Value::Set(SetValue { members }),
+        ValueView::Flag(on) => Value::Flag(on),
+        ValueView::Register(value) => Value::Register(RegisterValue {
             value: value.unwrap_or_default(),
         }),
-        View::Map(fields) => Value::Map(MapValue {
+        ValueView::Map(fields) => Value::Map(MapValue {
             fields: fields.into_iter().map(map_field).collect(),
         }),
     };
     TypedValue { value: Some(value) }
 }
 
-fn map_field((field, view): (Field, View)) -> MapField {
+fn map_field((field, view): (Field, ValueView)) -> MapField {
     MapField {
         name: field.name,
         value: Some(typed_value(view)),

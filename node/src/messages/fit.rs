@@ -58,12 +58,12 @@ pub(crate) fn too_large(bytes: usize) -> Failure {
 }
 
 /// Puts answers into one reply, in their order, until one has no room.
-pub(crate) struct Filling {
+pub(crate) struct ReplyFiller {
     room: usize,
     results: Vec<v1::GetResult>,
 }
 
-impl Filling {
+impl ReplyFiller {
     pub(crate) fn new(bytes_max: u32) -> Self {
         Self {
             room: room(bytes_max),
@@ -154,12 +154,12 @@ mod tests {
                 ..v1::GetResponse::default()
             })
         };
-        let mut filling = Filling::new(1000);
+        let mut filling = ReplyFiller::new(1000);
         assert!(filling.add(answer(2000)) && !filling.add(answer(10)));
         let results = filling.finish(3).results;
         let full = |result: &v1::GetResult| matches!(&result.result, Some(v1::get_result::Result::Error(_)));
         assert_eq!(results.iter().map(full).collect::<Vec<_>>(), [false, true, true]);
-        let mut filling = Filling::new(0);
+        let mut filling = ReplyFiller::new(0);
         assert!((0..100).all(|_| filling.add(answer(1 << 20))));
     }
 }

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use dynamo_core::{
     membership::{
-        Claim, Delta, Digest, Life, LogEntry, MemberDigest, MemberEntry, PoliciesDigest, Policy, RingVersion,
+        Claim, Delta, LifeEntry, LogEntry, MemberDigest, MemberEntry, PoliciesDigest, PolicyEntry,
+        RingVersion, ViewDigest,
     },
     types::{ClusterId, Incarnation, MemberId, NameError, Zone},
 };
 use dynamo_proto::peer::{self, GossipDelta, GossipDigest};
 
-pub(crate) fn digest_to_proto(digest: &Digest) -> GossipDigest {
+pub(crate) fn digest_to_proto(digest: &ViewDigest) -> GossipDigest {
     GossipDigest {
         members: digest
             .members
@@ -43,7 +44,7 @@ pub(crate) fn digest_from_proto(
     cluster: ClusterId,
     from: String,
     digest: GossipDigest,
-) -> Result<Digest, NameError> {
+) -> Result<ViewDigest, NameError> {
     let members = digest.members.into_iter().map(|entry| {
         Ok(MemberDigest {
             member: MemberId::new(entry.member_id)?,
@@ -51,11 +52,11 @@ pub(crate) fn digest_from_proto(
             version: entry.version,
         })
     });
-    let lives = digest.lives.into_iter().map(|life| Life {
+    let lives = digest.lives.into_iter().map(|life| LifeEntry {
         incarnation: incarnation_from_proto(life.incarnation),
         synced: life.synced,
     });
-    let lives: Vec<Life> = lives.collect();
+    let lives: Vec<LifeEntry> = lives.collect();
     let claim = if lives.is_empty() {
         None
     } else {
@@ -64,7 +65,7 @@ pub(crate) fn digest_from_proto(
             lives,
         })
     };
-    Ok(Digest {
+    Ok(ViewDigest {
         cluster,
         members: members.collect::<Result<_, NameError>>()?,
         ring: digest.ring.map(ring_version_from_proto),
@@ -144,7 +145,7 @@ pub(crate) fn delta_from_proto(cluster: ClusterId, delta: GossipDelta) -> Result
     });
     let policies = delta.policies.into_iter().map(|policy| {
         let (version, bytes) = (policy.version, policy.contents);
-        (policy.name, Policy { version, bytes })
+        (policy.name, PolicyEntry { version, bytes })
     });
     Ok(Delta {
         cluster,

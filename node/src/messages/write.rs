@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
-    crdt::{DataType, Operation, OperationError},
+    crdt::{DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     types::{ClusterId, OpId},
     version::{Content, KeyState, Seen, Stamp},
@@ -23,7 +23,7 @@ use crate::{
 #[derive(Debug, Clone)]
 pub(crate) struct Command {
     pub(crate) key: DataKey,
-    pub(crate) change: Effect,
+    pub(crate) change: WriteEffect,
     /// None: the client sent no context.
     pub(crate) context: Option<Seen>,
     pub(crate) op_id: Option<OpId>,
@@ -38,27 +38,27 @@ pub(crate) struct Command {
 
 /// What a write does to the record.
 #[derive(Debug, Clone)]
-pub(crate) enum Effect {
+pub(crate) enum WriteEffect {
     /// A value or a tombstone, beside what the context does not cover.
     Siblings(Content),
     /// A value or a tombstone, where the one written last wins.
     Lww(Content),
     /// An operation on a value of a data type.
-    Typed(DataType, Operation),
+    Typed(DataType, TypedOperation),
     /// A value that supersedes just what its context covers, whatever the bucket's policy, with a stamp from before.
     Stamped(Content, Stamp),
 }
 
 /// A write that has its name already: what all replicas are to merge.
 #[derive(Debug, Clone)]
-pub(crate) struct Named {
+pub(crate) struct NamedWrite {
     pub(crate) delta: KeyState,
     /// What the client has seen then.
     pub(crate) context: Seen,
 }
 
 /// What a write is checked by.
-pub(crate) struct Rules<'a> {
+pub(crate) struct WriteRules<'a> {
     pub(crate) policy: &'a BucketPolicy,
     /// Of writes to the bucket that name none.
     pub(crate) quorum: Quorum,
@@ -68,7 +68,7 @@ pub(crate) struct Rules<'a> {
 
 /// A write as a client asks for it.
 #[derive(Debug, Clone)]
-pub(crate) enum Write {
+pub(crate) enum ClientWrite {
     Put(v1::PutRequest),
     Delete(v1::DeleteRequest),
     Update(v1::UpdateRequest),
@@ -76,7 +76,7 @@ pub(crate) enum Write {
 
 /// What all writes are answered with.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Written {
+pub(crate) struct WriteReply {
     pub(crate) context: Bytes,
     pub(crate) outcome: Option<v1::WriteOutcome>,
     pub(crate) info: Option<v1::ResponseInfo>,
@@ -86,13 +86,13 @@ pub(crate) struct Written {
 
 /// What became of a conditional write.
 #[derive(Debug, Clone)]
-pub(crate) enum Decided {
-    Written(Written),
+pub(crate) enum ConditionalReply {
+    Written(WriteReply),
     /// Refused: this is there.
     There(v1::GetResponse),
 }
 
-impl Write {
+impl ClientWrite {
     /// The name under which a second one counts as the same; may be empty.
     pub(crate) fn op_id(&self) -> &Bytes {
         match self {
@@ -113,7 +113,7 @@ impl Write {
     }
 
     /// Checks the request.
-    pub(crate) fn command(&self, rules: &Rules<'_>) -> Result<Command, Failure> {
+    pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
         match self {
             Self::Put(put) => put_command(rules, put),
             Self::Delete(delete) => delete_command(rules, delete),
@@ -141,7 +141,7 @@ impl Write {
     }
 }
 
-impl Write {
+impl ClientWrite {
     /// As it is passed on if it is to succeed only where nothing else is.
     pub(crate) fn into_conditional(self, bucket_version: u64) -> peer::coordinate_request::Request {
         use peer::coordinate_request::Request;
@@ -153,7 +153,7 @@ impl Write {
     }
 }
 
-impl Decided {
+impl ConditionalReply {
     /// The coordinator's answer, one hop further.
     pub(crate) fn forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
         use peer::coordinate_response::Response;
@@ -171,7 +171,7 @@ impl Decided {
             },
             _ => None,
         };
-        Written::forwarded(peer::CoordinateResponse { response }).map(Self::Written)
+        WriteReply::forwarded(peer::CoordinateResponse { response }).map(Self::Written)
     }
 
     pub(crate) fn into_forwarded(self, is_update: bool) -> peer::CoordinateResponse {
@@ -207,7 +207,7 @@ impl Decided {
     }
 }
 
-fn put_command(rules: &Rules<'_>, put: &v1::PutRequest) -> Result<Command, Failure> {
+fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&put.bucket, &put.key)?;
     if let Some(data_type) = policy.conflict.data_type() {
@@ -236,7 +236,7 @@ fn put_command(rules: &Rules<'_>, put: &v1::PutRequest) -> Result<Command, Failu
     })
 }
 
-fn delete_command(rules: &Rules<'_>, delete: &v1::DeleteRequest) -> Result<Command, Failure> {
+fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&delete.bucket, &delete.key)?;
     if delete.context.is_empty() {
@@ -276,7 +276,7 @@ fn wrong_kind(policy: &BucketPolicy, bucket: &str, update: &v1::UpdateRequest) -
     )
 }
 
-fn update_command(rules: &Rules<'_>, update: &v1::UpdateRequest) -> Result<Command, Failure> {
+fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&update.bucket, &update.key)?;
     let overrides = overrides(update.w, update.pw, update.dw, update.zones);
@@ -295,7 +295,7 @@ fn update_command(rules: &Rules<'_>, update: &v1::UpdateRequest) -> Result<Comma
         ));
     }
     Ok(Command {
-        change: Effect::Typed(data_type, operation),
+        change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.cluster, &key)?,
         op_id: convert::op_id(&update.op_id)?,
         expires_at_ms: match update.expires_at_ms {
@@ -316,10 +316,10 @@ fn context(bytes: &Bytes, cluster: ClusterId, key: &DataKey) -> Result<Option<Se
     Ok(sent.then_some(seen))
 }
 
-fn change(policy: &BucketPolicy, content: Content) -> Effect {
+fn change(policy: &BucketPolicy, content: Content) -> WriteEffect {
     match policy.conflict {
-        Conflict::Lww => Effect::Lww(content),
-        _ => Effect::Siblings(content),
+        Conflict::Lww => WriteEffect::Lww(content),
+        _ => WriteEffect::Siblings(content),
     }
 }
 
@@ -338,7 +338,7 @@ fn overrides(
     }
 }
 
-impl Written {
+impl WriteReply {
     /// The coordinator's answer, one hop further.
     pub(crate) fn forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
         use peer::coordinate_response::Response;

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::{either::Either, task::AbortOnDropHandle};
 
-use super::{Connection, FIRST_BYTES, Line, WORD_WAIT, pace::Pace};
+use super::{Connection, ConnectionInfo, FIRST_BYTES, WORD_WAIT, pace::HandshakeLimiter};
 use crate::security::{Port, Security, outcome};
 
 /// The first byte of TLS (RFC 8446, 5.1: a handshake). HTTP/2 and links of replicas begin with text.
@@ -24,36 +24,36 @@ const TLS: u8 = 0x16;
 const UNFINISHED_PART: usize = 4;
 
 /// With TLS or without.
-pub(crate) type Wire<S> = Either<S, TlsStream<Connection<S>>>;
+pub(crate) type Transport<S> = Either<S, TlsStream<Connection<S>>>;
 
 /// What all connections of a port must pass.
-pub(crate) struct Door {
+pub(crate) struct Handshaker {
     security: Arc<Security>,
     port: Port,
-    pace: Arc<Pace>,
-    begins: Mutex<Begins>,
+    pace: Arc<HandshakeLimiter>,
+    begins: Mutex<PendingConnections>,
     begins_max: usize,
 }
 
 /// Connections that are about to begin, the oldest first.
 #[derive(Default)]
-struct Begins {
+struct PendingConnections {
     next: u64,
     tasks: BTreeMap<u64, AbortHandle>,
 }
 
 /// Goes when a connection has begun, or will not.
-struct Place<'a> {
-    door: &'a Door,
+struct PendingSlot<'a> {
+    door: &'a Handshaker,
     number: u64,
 }
 
-impl Door {
+impl Handshaker {
     pub(super) fn new(security: Arc<Security>, port: Port, connections_max: usize) -> Self {
         Self {
             security,
             port,
-            pace: Pace::new(),
+            pace: HandshakeLimiter::new(),
             begins: Mutex::default(),
             begins_max: (connections_max / UNFINISHED_PART).max(1),
         }
@@ -61,7 +61,10 @@ impl Door {
 
     /// Finds out how a connection begins, and who is at its other end. None: it does not begin. Beyond the
     /// bound, the oldest one ends that has not begun either.
-    pub(super) async fn pass<S>(self: &Arc<Self>, connection: Connection<S>) -> Option<Connection<Wire<S>>>
+    pub(super) async fn pass<S>(
+        self: &Arc<Self>,
+        connection: Connection<S>,
+    ) -> Option<Connection<Transport<S>>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -75,7 +78,7 @@ impl Door {
             begins.next += 1;
             let door = Arc::clone(self);
             let task = tokio::spawn(async move {
-                let place = Place { door: &door, number };
+                let place = PendingSlot { door: &door, number };
                 place.door.begin(connection).await
             });
             begins.tasks.insert(number, task.abort_handle());
@@ -90,7 +93,7 @@ impl Door {
         task.await.ok().flatten()
     }
 
-    async fn begin<S>(&self, connection: Connection<S>) -> Option<Connection<Wire<S>>>
+    async fn begin<S>(&self, connection: Connection<S>) -> Option<Connection<Transport<S>>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -109,7 +112,7 @@ impl Door {
         begun
     }
 
-    async fn first<S>(&self, mut connection: Connection<S>) -> io::Result<Connection<Wire<S>>>
+    async fn first<S>(&self, mut connection: Connection<S>) -> io::Result<Connection<Transport<S>>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -137,14 +140,14 @@ impl Door {
             stops,
             seen: Bytes::new(),
             from,
-            line: Line::to(self.security.meets(chain)),
+            line: ConnectionInfo::to(self.security.meets(chain)),
             stuck: None,
             permit: None,
         })
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingSlot<'_> {
     fn drop(&mut self) {
         self.door.begins.lock().tasks.remove(&self.number);
     }

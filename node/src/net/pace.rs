@@ -27,32 +27,32 @@ const SAVED: Duration = Duration::from_secs(1);
 const STEP_MAX: Duration = Duration::from_millis(2);
 
 /// Shared by the handshakes of a port.
-pub(super) struct Pace(Mutex<State>);
+pub(super) struct HandshakeLimiter(Mutex<LimiterState>);
 
-struct State {
+struct LimiterState {
     processors: u32,
     /// The next one may begin then.
     free_at: Instant,
     /// Somebody has the turn.
     taken: bool,
     /// The newest last.
-    waiting: Vec<oneshot::Sender<Turn>>,
+    waiting: Vec<oneshot::Sender<HandshakeTurn>>,
 }
 
 /// To begin with what costs time. Dropped, the next one has it.
-pub(super) struct Turn(Arc<Pace>);
+pub(super) struct HandshakeTurn(Arc<HandshakeLimiter>);
 
 /// What is charged for the time that it takes.
-pub(super) struct Paced<F> {
+pub(super) struct ChargedFuture<F> {
     work: F,
-    pace: Arc<Pace>,
-    turn: Option<Turn>,
+    pace: Arc<HandshakeLimiter>,
+    turn: Option<HandshakeTurn>,
 }
 
-impl Pace {
+impl HandshakeLimiter {
     pub(super) fn new() -> Arc<Self> {
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Arc::new(Self(Mutex::new(State {
+        Arc::new(Self(Mutex::new(LimiterState {
             processors: processors as u32,
             free_at: Instant::now(),
             taken: false,
@@ -66,7 +66,7 @@ impl Pace {
         let turn = self.turn().await;
         let free_at = self.0.lock().free_at;
         sleep_until(free_at).await;
-        let paced = Paced {
+        let paced = ChargedFuture {
             work: self.step(begin),
             pace: Arc::clone(self),
             turn: Some(turn),
@@ -74,18 +74,18 @@ impl Pace {
         paced.await
     }
 
-    async fn turn(self: &Arc<Self>) -> Turn {
+    async fn turn(self: &Arc<Self>) -> HandshakeTurn {
         let waits = {
             let mut state = self.0.lock();
             if !std::mem::replace(&mut state.taken, true) {
-                return Turn(Arc::clone(self));
+                return HandshakeTurn(Arc::clone(self));
             }
             let (sender, waits) = oneshot::channel();
             state.waiting.push(sender);
             waits
         };
         // The sender only goes with a turn in it.
-        waits.await.unwrap_or_else(|_| Turn(Arc::clone(self)))
+        waits.await.unwrap_or_else(|_| HandshakeTurn(Arc::clone(self)))
     }
 
     fn step<T>(&self, step: impl FnOnce() -> T) -> T {
@@ -103,7 +103,7 @@ impl Pace {
     }
 }
 
-impl Drop for Turn {
+impl Drop for HandshakeTurn {
     fn drop(&mut self) {
         let next = {
             let mut state = self.0.0.lock();
@@ -119,12 +119,12 @@ impl Drop for Turn {
         };
         if let Some(next) = next {
             // One who gives up just now passes it on, as it is dropped.
-            drop(next.send(Turn(Arc::clone(&self.0))));
+            drop(next.send(HandshakeTurn(Arc::clone(&self.0))));
         }
     }
 }
 
-impl<F: Future + Unpin> Future for Paced<F> {
+impl<F: Future + Unpin> Future for ChargedFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -145,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_newest_goes_first_and_who_gives_up_holds_up_nobody() {
-        let pace = Pace::new();
+        let pace = HandshakeLimiter::new();
         let turn = pace.turn().await;
         let mut waiting: Vec<_> = (0..4).map(|_| Box::pin(pace.turn())).collect();
         for waits in &mut waiting {
@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn handshakes_get_their_part_and_what_they_have_saved() {
-        let pace = Pace::new();
+        let pace = HandshakeLimiter::new();
         let began = Instant::now();
         // Its own wait is no work, and holds the turn no longer.
         let waits = Box::pin(pace.run(pending::<()>));

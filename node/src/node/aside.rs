@@ -11,7 +11,7 @@ use crate::{
     clock,
     storage::{
         Disk,
-        set_aside::kept::{self, Kept, gives_way},
+        set_aside::kept::{self, KeptStore, gives_way},
         writer::free_bytes_min,
     },
 };
@@ -78,7 +78,7 @@ impl Node {
         Some((disk, least.unwrap_or_else(|| free_bytes_min(disk.total_bytes))))
     }
 
-    async fn to_give_way(&self, disk: Disk, least: u64) -> Option<(Kept, &'static str)> {
+    async fn to_give_way(&self, disk: Disk, least: u64) -> Option<(KeptStore, &'static str)> {
         let data_dir = self.config.data_dir.clone();
         let found = spawn_blocking(move || {
             let kept = kept::kept(&data_dir)?;

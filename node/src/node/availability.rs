@@ -6,22 +6,22 @@ use std::{
 };
 
 use dynamo_core::{
-    availability::{self, Availability, Needs, PartitionSet, Refuses, Said},
+    availability::{self, Availability, MemberReport, PartitionSet, QuorumNeeds, UnavailablePartitions},
     bucket::BucketPolicy,
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::admin::{self as pb, StatusResponse};
 use prost_types::Timestamp;
 
-use super::{InUse, Node};
-use crate::{clock, see::Answer, storage::writer::free_bytes_min};
+use super::{Node, RingsInUse};
+use crate::{clock, storage::writer::free_bytes_min, ui::MemberAnswer};
 
 impl Node {
     /// What all members together say. `answers` has everybody whom a ring lists.
     pub(crate) fn availability(
         &self,
-        in_use: &InUse,
-        answers: &BTreeMap<MemberId, Answer>,
+        in_use: &RingsInUse,
+        answers: &BTreeMap<MemberId, MemberAnswer>,
     ) -> pb::Availability {
         let partitions = in_use.placement().ring().partitions();
         let hash = in_use.placement().ring().hash();
@@ -29,12 +29,12 @@ impl Node {
             let says = match answer {
                 Ok(Some(status)) => {
                     let kept = status.hint_owners.iter().map(|owner| owner.bytes).sum();
-                    Some(Said {
+                    Some(MemberReport {
                         declines_hints: self.is_spent(kept),
                         ..said(status, hash, partitions)
                     })
                 }
-                Ok(None) => Some(Said::default()),
+                Ok(None) => Some(MemberReport::default()),
                 Err(_) => None,
             };
             (member.clone(), says)
@@ -44,7 +44,7 @@ impl Node {
 
     /// What this node says of itself: what it would refuse. Whether all keys can be read and written it cannot know, so it says
     /// no word about them.
-    pub(crate) fn refuses(&self, in_use: &InUse) -> pb::Availability {
+    pub(crate) fn refuses(&self, in_use: &RingsInUse) -> pb::Availability {
         pb::Availability {
             sentence: String::new(),
             command: String::new(),
@@ -54,20 +54,20 @@ impl Node {
 
     /// What this node can tell without asking anybody: by its own data, and by whom it reaches. Others may know of more that
     /// cannot be read or written.
-    pub(crate) fn seen_from_here(&self, in_use: &InUse) -> Availability {
+    pub(crate) fn seen_from_here(&self, in_use: &RingsInUse) -> Availability {
         let kept = self.records.hints.owners();
         let says = in_use.layouts().members().map(|member| {
             let says = if member == in_use.me() {
-                Some(Said {
+                Some(MemberReport {
                     unreadable: self.unreadable(in_use),
                     full: self.refuses_writes().is_some(),
                     declines_hints: self.is_spent(kept.values().map(|count| count.bytes).sum()),
                     restores: self.restore_id().is_some(),
                     starts: self.trust.waits() || !self.trust.may_coordinate(),
-                    ..Said::default()
+                    ..MemberReport::default()
                 })
             } else {
-                self.peers.reachable(member).then(Said::default)
+                self.peers.reachable(member).then(MemberReport::default)
             };
             (member.clone(), says)
         });
@@ -80,14 +80,14 @@ impl Node {
         seen
     }
 
-    fn judge(&self, in_use: &InUse, says: &BTreeMap<MemberId, Option<Said>>) -> Availability {
+    fn judge(&self, in_use: &RingsInUse, says: &BTreeMap<MemberId, Option<MemberReport>>) -> Availability {
         availability::judge(in_use.layouts(), &self.needs(in_use), says, for_people)
     }
 
     /// What requests need; buckets with equal numbers are one entry.
-    fn needs(&self, in_use: &InUse) -> Vec<Needs> {
+    fn needs(&self, in_use: &RingsInUse) -> Vec<QuorumNeeds> {
         let quorum = |policy: &BucketPolicy| in_use.quorum_of(policy).ok();
-        let mut needs = vec![Needs {
+        let mut needs = vec![QuorumNeeds {
             buckets: Vec::new(),
             quorum: quorum(&BucketPolicy::unset("")),
         }];
@@ -96,7 +96,7 @@ impl Node {
             match needs.iter().position(|known| known.quorum == quorum) {
                 Some(0) => {}
                 Some(known) => needs[known].buckets.push(policy.name),
-                None => needs.push(Needs {
+                None => needs.push(QuorumNeeds {
                     buckets: vec![policy.name],
                     quorum,
                 }),
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// The partitions that this node holds and does not answer reads for.
-    pub(crate) fn unreadable(&self, in_use: &InUse) -> PartitionSet {
+    pub(crate) fn unreadable(&self, in_use: &RingsInUse) -> PartitionSet {
         if !self.trust.waits() && !self.trust.is_suspect_anywhere() {
             return PartitionSet::default();
         }
@@ -130,19 +130,19 @@ impl Node {
 }
 
 /// What follows from a member's status. `hash` and `partitions` are those of the ring by which it is judged.
-fn said(status: &StatusResponse, hash: u64, partitions: u32) -> Said {
-    let refuses = status.availability.as_ref().map(|seen| Refuses {
+fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
+    let refuses = status.availability.as_ref().map(|seen| UnavailablePartitions {
         reads: seen.unreadable,
         writes: seen.unwritable,
     });
     let now_ms = clock::wall_ms();
     // Uptimes are whole seconds. To the minute, the moment is the same each time, and no status is written anew.
     let began_ms = now_ms.saturating_sub(status.uptime_s * 1000);
-    let says = Said {
+    let says = MemberReport {
         starts: status.confirming,
         began_ms: began_ms.next_multiple_of(60_000).min(now_ms),
         refuses: refuses.unwrap_or_default(),
-        ..Said::default()
+        ..MemberReport::default()
     };
     let Some(data) = &status.data else {
         // An older release says only how many partitions it lacks, and how full its disk is.
@@ -152,7 +152,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> Said {
         } else {
             0
         };
-        return Said {
+        return MemberReport {
             unreadable: PartitionSet::all(lacks),
             full: disk.is_some_and(|(free, total)| free < free_bytes_min(total)),
             ..says
@@ -163,7 +163,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> Said {
         let member = MemberId::new(compared.member_id.clone()).ok()?;
         Some((member, compared.at_ms))
     });
-    Said {
+    MemberReport {
         // For a moment it may go by another ring, whose partitions have other numbers.
         unreadable: if unreadable.is_empty() || status.ring_hash == hash {
             unreadable

@@ -8,7 +8,7 @@ use dynamo_core::{
 
 use super::{
     Node,
-    in_use::{InUse, List},
+    in_use::{KeyNodes, RingsInUse},
 };
 use crate::{failure::Failure, storage::DataKey};
 
@@ -20,7 +20,7 @@ impl Node {
     ///
     /// # Errors
     /// UNAVAILABLE while this node must not coordinate reads.
-    pub(crate) fn get_candidates(&self, in_use: &InUse, key: &DataKey) -> Result<Candidates, Failure> {
+    pub(crate) fn get_candidates(&self, in_use: &RingsInUse, key: &DataKey) -> Result<Candidates, Failure> {
         let partition = in_use.read_partition_of(key)?;
         self.read_candidates(in_use, partition, self.bucket(key.bucket()).n)
     }
@@ -28,7 +28,7 @@ impl Node {
     /// As [`get_candidates`](Self::get_candidates), for a partition of the ring that reads go to.
     pub(crate) fn read_candidates(
         &self,
-        in_use: &InUse,
+        in_use: &RingsInUse,
         partition: PartitionId,
         replicas: Option<u32>,
     ) -> Result<Candidates, Failure> {
@@ -38,12 +38,12 @@ impl Node {
 
     /// Whom a write goes to: the primaries of the base ring, and while another ring is to follow, those of it that they are
     /// paired with.
-    pub(crate) fn put_candidates(&self, in_use: &InUse, key: &DataKey) -> Candidates {
+    pub(crate) fn put_candidates(&self, in_use: &RingsInUse, key: &DataKey) -> Candidates {
         let replicas = self.bucket(key.bucket()).n;
         self.candidates(in_use, in_use.write_list(key.hash(), replicas))
     }
 
-    pub(super) fn candidates(&self, in_use: &InUse, list: List<'_>) -> Candidates {
+    pub(super) fn candidates(&self, in_use: &RingsInUse, list: KeyNodes<'_>) -> Candidates {
         let candidate = |member: &Member| Candidate {
             member: member.id.clone(),
             zone: member.zone.clone(),

@@ -12,12 +12,12 @@ const WANTED_MAX: usize = 1024;
 
 /// The damaged records that were met.
 #[derive(Debug, Default)]
-pub(crate) struct Damaged {
+pub(crate) struct DamagedRecords {
     wanted: Mutex<BTreeSet<DataKey>>,
     due: Notify,
 }
 
-impl Damaged {
+impl DamagedRecords {
     /// A record cannot be read for its damage.
     pub(crate) fn want(&self, key: &DataKey) {
         let mut wanted = self.wanted.lock();

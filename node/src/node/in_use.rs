@@ -14,12 +14,12 @@ use dynamo_core::{
 use crate::{
     failure::{Failure, not_ready},
     messages::gossip::ring_version_to_proto,
-    peers::To,
+    peers::Destination,
     storage::DataKey,
 };
 
 /// The rings in use, by some moment's knowledge.
-pub(crate) struct InUse {
+pub(crate) struct RingsInUse {
     layouts: Layouts,
     /// Of the base ring, by partition; worked out when one is first needed.
     fallbacks: Vec<OnceLock<Box<[u16]>>>,
@@ -31,7 +31,7 @@ pub(crate) struct InUse {
 
 /// Who coordinated and how.
 #[derive(Debug, Clone)]
-pub(crate) struct Served {
+pub(crate) struct ServedBy {
     pub(crate) ring_epoch: u64,
     pub(crate) coordinator: MemberId,
     pub(crate) acks: u32,
@@ -42,14 +42,14 @@ pub(crate) struct Served {
 }
 
 /// The nodes of one key, in preference order.
-pub(crate) struct List<'a> {
+pub(crate) struct KeyNodes<'a> {
     pub(crate) primaries: Vec<&'a Member>,
     /// Of rings that are to follow, with the index of the primary that each is paired with.
     pub(crate) partners: Vec<(usize, &'a Member)>,
     pub(crate) fallbacks: Box<dyn Iterator<Item = &'a Member> + 'a>,
 }
 
-impl InUse {
+impl RingsInUse {
     pub(super) fn new(layouts: Layouts, me: MemberId, quorum: Quorum) -> Self {
         let ring = layouts.base().ring();
         let partitions = ring.partitions() as usize;
@@ -93,7 +93,7 @@ impl InUse {
     }
 
     /// A destination of what goes by these rings, also if there are newer ones by now.
-    pub(crate) fn stamped(&self, mut to: To) -> To {
+    pub(crate) fn stamped(&self, mut to: Destination) -> Destination {
         let stamp = (
             self.placement().ring().epoch(),
             self.epoch(),
@@ -168,7 +168,7 @@ impl InUse {
         &self,
         partition: PartitionId,
         replicas: Option<u32>,
-    ) -> Result<List<'_>, Failure> {
+    ) -> Result<KeyNodes<'_>, Failure> {
         let reading = self.reading()?;
         let (primaries, rest) = first(reading, partition, replicas);
         let fallbacks: Box<dyn Iterator<Item = &Member>> = if std::ptr::eq(reading, self.placement()) {
@@ -178,7 +178,7 @@ impl InUse {
             let members = reading.ring().members();
             Box::new(list.into_iter().map(|index| &members[index]))
         };
-        Ok(List {
+        Ok(KeyNodes {
             primaries,
             partners: Vec::new(),
             fallbacks: Box::new(rest.into_iter().chain(fallbacks)),
@@ -186,12 +186,12 @@ impl InUse {
     }
 
     /// Whom a write of a key with this hash goes to.
-    pub(crate) fn write_list(&self, hash: KeyHash, replicas: Option<u32>) -> List<'_> {
+    pub(crate) fn write_list(&self, hash: KeyHash, replicas: Option<u32>) -> KeyNodes<'_> {
         let partition = self.placement().ring().partition_of(hash);
         let (primaries, rest) = first(self.placement(), partition, replicas);
         let fallbacks = rest.into_iter().chain(self.fallbacks(partition));
         if !self.layouts.in_transition() {
-            return List {
+            return KeyNodes {
                 primaries,
                 partners: Vec::new(),
                 fallbacks: Box::new(fallbacks),
@@ -204,7 +204,7 @@ impl InUse {
             let next = self.layouts.next();
             next.is_none_or(|next| next.ring().index_of(&member.id).is_some())
         };
-        List {
+        KeyNodes {
             primaries,
             partners,
             fallbacks: Box::new(fallbacks.filter(stays)),
@@ -280,8 +280,8 @@ impl InUse {
         reading.ring().epoch()
     }
 
-    pub(crate) fn served(&self, quorum: &Quorum, acks: u32) -> Served {
-        Served {
+    pub(crate) fn served(&self, quorum: &Quorum, acks: u32) -> ServedBy {
+        ServedBy {
             ring_epoch: self.epoch(),
             coordinator: self.me.clone(),
             acks,

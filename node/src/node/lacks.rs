@@ -7,7 +7,7 @@ use crate::clock;
 
 /// What a node's data lack.
 #[derive(Debug, Default)]
-pub(crate) struct Lacks {
+pub(crate) struct DataGaps {
     /// Partitions that it holds and does not answer reads for.
     pub(crate) unreadable: Vec<PartitionId>,
     /// Of these, those that no other member can give back, since their copies are not whole either.
@@ -24,13 +24,13 @@ pub(crate) struct Lacks {
 
 impl Node {
     /// What this node's data lack now.
-    pub(crate) fn lacks(&self) -> Lacks {
+    pub(crate) fn lacks(&self) -> DataGaps {
         let (now_ms, wall_ms) = (clock::monotonic_ms(), clock::wall_ms());
-        let of_recovery = self.trust.recovery(|recovery| Lacks {
+        let of_recovery = self.trust.recovery(|recovery| DataGaps {
             unreadable: recovery.open().collect(),
             stuck: recovery.stuck().collect(),
             remaining_ms: recovery.remaining_ms(now_ms),
-            ..Lacks::default()
+            ..DataGaps::default()
         });
         let others = self.upkeep.with_schedule(|schedule| schedule.last_compared());
         let at_ms = |last_ms: u64| wall_ms.saturating_sub(now_ms.saturating_sub(last_ms));
@@ -40,7 +40,7 @@ impl Node {
         let older = self.trust.recovery(|recovery| recovery.older()).flatten();
         let me = older.zip(self.rings.in_use());
         let me = me.map(|(older, in_use)| (in_use.me().clone(), Some(older.as_of_ms).filter(|ms| *ms > 0)));
-        Lacks {
+        DataGaps {
             last_compared: me.into_iter().chain(others).collect(),
             returned_keys: self.trust.returned_keys(),
             ..of_recovery.unwrap_or_default()

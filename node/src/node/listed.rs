@@ -13,7 +13,7 @@ use crate::{
     failure::{Failure, Reason, not_ready},
     storage::{
         DataKey, ScanLimit, Store, StoreError,
-        listed::{self, Found, Wanted},
+        listed::{self, IndexPage, IndexQuery},
         look, records,
     },
 };
@@ -26,7 +26,7 @@ const COUNTED_MAX: usize = 10_000;
 impl Node {
     /// One page of this node's records in a range, values left out.
     pub(crate) async fn scan_local(&self, request: peer::ScanRequest) -> Result<peer::ScanResponse, Failure> {
-        let wanted = Wanted {
+        let wanted = IndexQuery {
             bucket: Some(request.bucket),
             prefix: request.prefix,
             hashes: request.hash_first..=request.hash_last,
@@ -57,7 +57,7 @@ impl Node {
         if self.trust.is_suspect_anywhere() {
             return Err(not_ready("its store is still to get back what it lost"));
         }
-        let wanted = Wanted {
+        let wanted = IndexQuery {
             bucket: Some(request.bucket).filter(|bucket| !bucket.is_empty()),
             prefix: Bytes::new(),
             hashes: request.hash_first..=request.hash_last,
@@ -87,10 +87,10 @@ impl Node {
     /// What `tell` makes of the next records that are wanted; and of the page, how far it went.
     async fn wanted<T: Send + 'static>(
         &self,
-        wanted: Wanted,
+        wanted: IndexQuery,
         entries: usize,
         tell: impl Fn(&DataKey, &KeyState, u64) -> T + Send + 'static,
-    ) -> Result<(Vec<T>, Found), Failure> {
+    ) -> Result<(Vec<T>, IndexPage), Failure> {
         let limit = ScanLimit {
             entries,
             bytes: SCAN_BYTES_MAX,
@@ -121,6 +121,6 @@ fn position(after: Bytes) -> Result<Option<DataKey>, Failure> {
     DataKey::parse(after).map(Some).map_err(invalid)
 }
 
-fn looked(found: Found) -> Bytes {
+fn looked(found: IndexPage) -> Bytes {
     found.looked.map(|key| key.as_bytes().clone()).unwrap_or_default()
 }

@@ -13,7 +13,7 @@ use dynamo_core::{
     membership::RingVersion,
     quorum::Quorum,
     ring::Ring,
-    transition::{Layouts, Local, Step},
+    transition::{Layouts, LocalProgress, Step},
     types::{MemberId, PartitionId},
 };
 use dynamo_lane::Traffic;
@@ -25,16 +25,15 @@ use crate::{
     failure::{Failure, Reason, not_ready},
     faults::Faults,
     membership::Membership,
-    peers::{Connect, Peers},
-    request::turns::Turns,
+    peers::{Connector, Peers},
+    request::key_locks::ConditionalWrites,
     security::Security,
-    storage::set_aside::{self, Fate},
-    telemetry::metrics::{Metrics, Operation},
+    storage::set_aside::{self, Disposal},
+    telemetry::metrics::{ClientOperation, Metrics},
     watch::Watches,
 };
 
 mod aside;
-mod asked;
 mod availability;
 mod candidates;
 mod checks;
@@ -49,27 +48,28 @@ mod records;
 mod replica;
 mod rings;
 mod room;
+mod searches;
 mod status;
 mod tick;
 
 mod trust;
 mod upkeep;
 
-use asked::Asked;
 use process::Process;
 use rings::Rings;
-use room::Room;
+use room::RequestLimiter;
+use searches::AnsweredSearches;
 use upkeep::Upkeep;
 
 pub(crate) use aside::keep_room;
-pub(crate) use damaged::Damaged;
-pub(crate) use in_use::{InUse, Served};
-pub(crate) use operations::Begun;
-pub(crate) use records::{Digest, Records, TRANSFER_BYTES_MAX};
-pub(crate) use replica::Unless;
+pub(crate) use damaged::DamagedRecords;
+pub(crate) use in_use::{RingsInUse, ServedBy};
+pub(crate) use operations::OperationGuard;
+pub(crate) use records::{RecordDigest, Records, TRANSFER_BYTES_MAX};
+pub(crate) use replica::ReadIfChanged;
 pub(crate) use room::Permit;
 pub(crate) use status::step_name;
-pub(crate) use trust::Trust;
+pub(crate) use trust::NodeTrust;
 
 /// The lowest W that a request may ask for.
 const LOWEST_W: u32 = 1;
@@ -80,7 +80,7 @@ pub(crate) struct Node {
     pub(crate) membership: Membership,
     pub(crate) peers: Peers,
     pub(crate) records: Records,
-    pub(crate) trust: Trust,
+    pub(crate) trust: NodeTrust,
     pub(crate) rings: Rings,
     pub(crate) upkeep: Upkeep,
     pub(crate) process: Process,
@@ -90,27 +90,27 @@ pub(crate) struct Node {
     /// What goes over the streams of clients.
     pub(crate) client_traffic: Arc<Traffic>,
     /// Searches that it has taken part in.
-    pub(crate) asked: Asked,
+    pub(crate) asked: AnsweredSearches,
     /// When all members were last asked for newer policies of buckets; held while they are.
     pub(crate) policies_asked: Mutex<Option<Instant>>,
     /// Of the conditional writes that it coordinates.
-    pub(crate) turns: Arc<Turns>,
+    pub(crate) turns: Arc<ConditionalWrites>,
     pub(crate) watches: Watches,
     /// The ring for which all members had got what they are to hold when this one last looked.
     synced_by_all: parking_lot::Mutex<Option<RingVersion>>,
     /// Held by whoever merges a store that was set aside: none is deleted meanwhile.
     pub(crate) salvages: Arc<()>,
-    room: Room,
+    room: RequestLimiter,
 }
 
 impl Node {
     pub(crate) fn new(
         config: Config,
         (records, watches): (Records, Watches),
-        trust: Trust,
+        trust: NodeTrust,
         faults: Faults,
         membership: Membership,
-        (security, connect): (Arc<Security>, Connect),
+        (security, connect): (Arc<Security>, Connector),
     ) -> anyhow::Result<Arc<Self>> {
         let peers = Peers::new(&config, faults.clone(), connect);
         let client_traffic = Arc::default();
@@ -125,10 +125,10 @@ impl Node {
         let node = Self {
             metrics: Metrics::new(&streams, &stores)?,
             upkeep: Upkeep::new(&config),
-            room: Room::new(&config),
+            room: RequestLimiter::new(&config),
             process: Process::new(),
             rings: Rings::default(),
-            asked: Asked::default(),
+            asked: AnsweredSearches::default(),
             policies_asked: Mutex::default(),
             turns: Arc::default(),
             synced_by_all: parking_lot::Mutex::default(),
@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// Notes how a client's request went, and how long it took: background work keeps out of the way of the next ones.
-    pub(crate) fn foreground(&self, operation: Operation, word: &'static str, latency: Duration) {
+    pub(crate) fn foreground(&self, operation: ClientOperation, word: &'static str, latency: Duration) {
         self.metrics.request(operation, word, latency);
         self.upkeep.foreground(operation, latency);
     }
@@ -176,7 +176,7 @@ impl Node {
     ///
     /// # Errors
     /// UNAVAILABLE while there is none that lists this node.
-    pub(crate) fn serving(&self) -> Result<Arc<InUse>, Failure> {
+    pub(crate) fn serving(&self) -> Result<Arc<RingsInUse>, Failure> {
         let rings = self.rings.in_use();
         rings.ok_or_else(|| not_ready(&self.membership.not_ready_reason()))
     }
@@ -185,7 +185,7 @@ impl Node {
     ///
     /// # Errors
     /// As there, and while the start waits for a peer's word.
-    pub(crate) fn coordinating(&self) -> Result<Arc<InUse>, Failure> {
+    pub(crate) fn coordinating(&self) -> Result<Arc<RingsInUse>, Failure> {
         if !self.trust.may_coordinate() {
             return Err(not_ready("it waits for a peer's word on its disk"));
         }
@@ -197,7 +197,7 @@ impl Node {
     ///
     /// # Errors
     /// As there, and while the start waits for a peer's word.
-    pub(crate) fn reading(&self) -> Result<Arc<InUse>, Failure> {
+    pub(crate) fn reading(&self) -> Result<Arc<RingsInUse>, Failure> {
         if self.trust.waits() {
             return Err(not_ready("it waits for a peer's word on its disk"));
         }
@@ -221,9 +221,9 @@ impl Node {
             return;
         };
         let (me, before) = (me.member, self.rings.in_use());
-        let layouts = Layouts::of(&transition, before.as_deref().map(InUse::layouts));
+        let layouts = Layouts::of(&transition, before.as_deref().map(RingsInUse::layouts));
         let ring = layouts.base().ring();
-        let left = layouts.has_left(before.as_deref().map(InUse::layouts), &me, &transition);
+        let left = layouts.has_left(before.as_deref().map(RingsInUse::layouts), &me, &transition);
         if left && (before.is_some() || (starts && self.records.any())) {
             self.rings.take_up(None);
             let handed_over = before.is_some_and(|before| self.has_handed_over(&before));
@@ -245,13 +245,13 @@ impl Node {
         }
         self.keep_trees(&layouts, &me);
         self.place_recovery(&layouts, &me);
-        let other_sources = |before: &Arc<InUse>| layouts.has_other_sources(before.layouts());
+        let other_sources = |before: &Arc<RingsInUse>| layouts.has_other_sources(before.layouts());
         if before.as_ref().is_some_and(other_sources) {
             self.rings.sync_again(&layouts, &me);
         } else {
             self.rings.place_sync(&layouts, &me);
         }
-        self.rings.take_up(Some(InUse::new(layouts, me, quorum)));
+        self.rings.take_up(Some(RingsInUse::new(layouts, me, quorum)));
         self.upkeep.transition_due();
     }
 
@@ -307,10 +307,10 @@ impl Node {
 
     /// Takes up partitions that were found here by the rings of `found_by`, though no ring gives them to this node; not if the
     /// rings are others by now, for then it is looked for again.
-    pub(crate) fn stray(&self, found_by: &InUse, found: impl IntoIterator<Item = PartitionId>) {
+    pub(crate) fn stray(&self, found_by: &RingsInUse, found: impl IntoIterator<Item = PartitionId>) {
         let _one = self.rings.taking_up();
         let same =
-            |now: &Arc<InUse>| now.placement().ring().version() == found_by.placement().ring().version();
+            |now: &Arc<RingsInUse>| now.placement().ring().version() == found_by.placement().ring().version();
         if let Some(now) = self.rings.in_use().filter(same) {
             self.rings
                 .with_strays(|strays| strays.place(now.layouts(), now.me(), found));
@@ -328,8 +328,8 @@ impl Node {
     }
 
     /// What the next step of a change of the ring depends on.
-    pub(crate) fn local(&self, in_use: &InUse) -> Local {
-        let local = Local {
+    pub(crate) fn local(&self, in_use: &RingsInUse) -> LocalProgress {
+        let local = LocalProgress {
             oldest: self.rings.oldest(),
             synced: self.synced_ring(in_use),
             unmarked: self.rings.last_unmarked(),
@@ -344,7 +344,7 @@ impl Node {
 
     /// Whether the members of the ring that came to serve had got everything from this one before it left. Not if it was declared
     /// dead before that, or if a later ring took the place of the one that they had got everything for.
-    fn has_handed_over(&self, before: &InUse) -> bool {
+    fn has_handed_over(&self, before: &RingsInUse) -> bool {
         let newest = before.newest();
         let layouts = before.layouts();
         // Who reads from a ring has given its last mark, perhaps before this start.
@@ -358,7 +358,7 @@ impl Node {
     }
 
     /// The newest ring, if everything that it makes this node hold is here, and nothing is kept here for others by one that leaves.
-    fn synced_ring(&self, in_use: &InUse) -> Option<RingVersion> {
+    fn synced_ring(&self, in_use: &RingsInUse) -> Option<RingVersion> {
         let next = in_use.layouts().next()?.ring();
         let newest = RingVersion::from(next.as_ref());
         let done = self
@@ -386,10 +386,13 @@ impl Node {
     fn leave(&self, base: &Ring, handed_over: bool) {
         let epoch = base.epoch();
         let (reason, fate) = if handed_over {
-            (format!("the member left with ring {epoch}"), Fate::Erased)
+            (format!("the member left with ring {epoch}"), Disposal::Erased)
         } else {
             let why = "while it was away or declared dead: others may lack what it has";
-            (format!("the member left with ring {epoch} {why}"), Fate::SetAside)
+            (
+                format!("the member left with ring {epoch} {why}"),
+                Disposal::SetAside,
+            )
         };
         tracing::warn!(
             reason,
@@ -402,11 +405,11 @@ impl Node {
     /// Ends the process; the next start sets its data aside, and gets back from others what it lacks then.
     pub(crate) fn set_data_aside(&self, reason: &str) {
         tracing::error!(reason, "setting the data aside");
-        self.begin_anew(reason, Fate::SetAside);
+        self.begin_anew(reason, Disposal::SetAside);
     }
 
     /// Ends the process; the next start begins with an empty store.
-    fn begin_anew(&self, reason: &str, fate: Fate) {
+    fn begin_anew(&self, reason: &str, fate: Disposal) {
         match set_aside::request(&self.config.data_dir, reason, fate) {
             Ok(()) => self.process.end("the node is to begin with an empty store"),
             Err(error) => tracing::error!(%error, "cannot ask the next start for an empty store"),

@@ -11,7 +11,7 @@ const REFUSED_MAX: usize = 1000;
 
 /// What was heard of them.
 #[derive(Default)]
-pub(crate) struct Names {
+pub(crate) struct NameConflicts {
     /// Another node runs by this one's name.
     namesake: Mutex<Option<String>>,
     /// This member answers in another place, too, though each is a member among its own.
@@ -22,7 +22,7 @@ pub(crate) struct Names {
     silent: Mutex<Option<(String, Instant)>>,
 }
 
-impl Names {
+impl NameConflicts {
     /// Others go with another node of this one's name.
     pub(crate) fn meets_namesake(&self, what: String) {
         let mut namesake = self.namesake.lock();

@@ -12,16 +12,16 @@ pub(crate) struct Operations(Mutex<BTreeMap<RingVersion, u64>>);
 
 /// One operation, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Begun {
+pub(crate) struct OperationGuard {
     all: Arc<Operations>,
     newest: RingVersion,
 }
 
 impl Operations {
     /// Begins one. `newest` must have been read before what the operation goes by.
-    pub(crate) fn begin(self: &Arc<Self>, newest: RingVersion) -> Begun {
+    pub(crate) fn begin(self: &Arc<Self>, newest: RingVersion) -> OperationGuard {
         *self.0.lock().entry(newest).or_default() += 1;
-        Begun {
+        OperationGuard {
             all: Arc::clone(self),
             newest,
         }
@@ -33,7 +33,7 @@ impl Operations {
     }
 }
 
-impl Drop for Begun {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
         let mut counts = self.all.0.lock();
         if let Some(count) = counts.get_mut(&self.newest) {

@@ -12,14 +12,14 @@ use crate::clock;
 pub(crate) struct Process {
     started_ms: u64,
     /// Cancelled once the node is about to stop.
-    drains: CancellationToken,
+    draining: CancellationToken,
     /// Cancelled once it refuses new requests.
-    stops: CancellationToken,
+    stopping: CancellationToken,
     /// Cancelled once it ends its connections with clients: it stops, or leaves the ring.
-    parts: CancellationToken,
+    clients_closing: CancellationToken,
     /// Cancelled once the last of them has ended.
-    parted: CancellationToken,
-    leaves: AtomicBool,
+    clients_closed: CancellationToken,
+    leaving: AtomicBool,
     end: Notify,
     end_reason: Mutex<String>,
 }
@@ -28,11 +28,11 @@ impl Process {
     pub(super) fn new() -> Self {
         Self {
             started_ms: clock::monotonic_ms(),
-            drains: CancellationToken::new(),
-            stops: CancellationToken::new(),
-            parts: CancellationToken::new(),
-            parted: CancellationToken::new(),
-            leaves: AtomicBool::new(false),
+            draining: CancellationToken::new(),
+            stopping: CancellationToken::new(),
+            clients_closing: CancellationToken::new(),
+            clients_closed: CancellationToken::new(),
+            leaving: AtomicBool::new(false),
             end: Notify::new(),
             end_reason: Mutex::default(),
         }
@@ -44,56 +44,56 @@ impl Process {
 
     /// The node is not ready any more, so that clients are sent to others. It still serves those that come.
     pub(crate) fn drain(&self) {
-        self.drains.cancel();
+        self.draining.cancel();
     }
 
     /// Cancelled once the node drains.
-    pub(crate) fn drains(&self) -> CancellationToken {
-        self.drains.clone()
+    pub(crate) fn draining(&self) -> CancellationToken {
+        self.draining.clone()
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        self.drains.is_cancelled()
+        self.draining.is_cancelled()
     }
 
     /// The node ends its connections from now on. What arrives on them before their clients know is served.
     pub(crate) fn stop(&self) {
         self.drain();
-        self.stops.cancel();
-        self.parts.cancel();
+        self.stopping.cancel();
+        self.clients_closing.cancel();
     }
 
     /// Whether the node is about to leave the ring, and so is not ready.
-    pub(crate) fn leaves(&self, leaves: bool) {
-        self.leaves.store(leaves, Relaxed);
+    pub(crate) fn set_leaving(&self, leaving: bool) {
+        self.leaving.store(leaving, Relaxed);
     }
 
     pub(crate) fn is_leaving(&self) -> bool {
-        self.leaves.load(Relaxed)
+        self.leaving.load(Relaxed)
     }
 
     /// The node ends its connections with clients from now on, and goes on otherwise.
-    pub(crate) fn part(&self) {
-        self.parts.cancel();
+    pub(crate) fn close_clients(&self) {
+        self.clients_closing.cancel();
     }
 
     /// Cancelled once the node ends its connections with clients.
-    pub(crate) fn parts(&self) -> CancellationToken {
-        self.parts.clone()
+    pub(crate) fn clients_closing(&self) -> CancellationToken {
+        self.clients_closing.clone()
     }
 
     /// To be cancelled once the node has no connection with a client any more.
-    pub(crate) fn parted(&self) -> CancellationToken {
-        self.parted.clone()
+    pub(crate) fn clients_closed(&self) -> CancellationToken {
+        self.clients_closed.clone()
     }
 
     /// Cancelled once the node ends its connections.
-    pub(crate) fn stops(&self) -> CancellationToken {
-        self.stops.clone()
+    pub(crate) fn stopping(&self) -> CancellationToken {
+        self.stopping.clone()
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stops.is_cancelled()
+        self.stopping.is_cancelled()
     }
 
     /// Has the process end. The next one begins anew.

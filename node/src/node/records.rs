@@ -8,13 +8,13 @@ use dynamo_core::{
     coordinator::{Ack, FailureKind, ReplicaFailure},
     entropy::{KeyPage, KeySummary, Tree, exchange::KEYS_PER_MESSAGE},
     listing::Position,
-    reap::{self, Mark, QuietTable},
+    reap::{self, QuietTable, ReapMark},
     types::PartitionId,
     version::{Hlc, KeyState, Stamp},
 };
 use parking_lot::Mutex;
 
-use super::damaged::Damaged;
+use super::damaged::DamagedRecords;
 use crate::{
     clock,
     storage::{
@@ -22,7 +22,7 @@ use crate::{
         keys::HashRange,
         listed::Index,
         look,
-        records::{self, Records as Page, Stored},
+        records::{self, RecordPage as Page, StoredPage},
         trees::{PartitionTrees, leaf_keys},
         writer::{WriteError, Writer},
     },
@@ -44,16 +44,16 @@ pub(crate) struct Records {
     /// When something last arrived for a record that may be removed.
     pub(crate) quiet: Arc<Mutex<QuietTable>>,
     /// Records that cannot be read, and are to be got from other members.
-    pub(crate) damaged: Damaged,
+    pub(crate) damaged: DamagedRecords,
     /// Gives new versions their stamps.
     pub(crate) hlc: Mutex<Hlc>,
 }
 
 /// Equal ones mean equal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Digest(pub(crate) u64);
+pub(crate) struct RecordDigest(pub(crate) u64);
 
-impl Digest {
+impl RecordDigest {
     pub(super) fn of(stored: &Bytes) -> Self {
         Self(records::digest(stored))
     }
@@ -66,17 +66,17 @@ impl Records {
     }
 
     /// The digest of this node's copy, if the store knows it without reading the record.
-    pub(super) fn cached_digest(&self, key: &DataKey) -> Option<Digest> {
-        self.store.digest(key.as_bytes()).map(Digest)
+    pub(super) fn cached_digest(&self, key: &DataKey) -> Option<RecordDigest> {
+        self.store.digest(key.as_bytes()).map(RecordDigest)
     }
 
     /// The digest of this node's copy, if there is one and no need to wait for the disk.
-    pub(crate) fn digest_now(&self, key: &DataKey) -> Option<Digest> {
+    pub(crate) fn digest_now(&self, key: &DataKey) -> Option<RecordDigest> {
         if let Some(digest) = self.cached_digest(key) {
             return Some(digest);
         }
         match self.store.get_cached(Space::Data, key.as_bytes()) {
-            Ok(Cached::Known(Some(stored))) => Some(Digest::of(&stored)),
+            Ok(Cached::Known(Some(stored))) => Some(RecordDigest::of(&stored)),
             _ => None,
         }
     }
@@ -246,7 +246,7 @@ impl Records {
         &self,
         hashes: &RangeInclusive<u64>,
         after: Option<&DataKey>,
-    ) -> Result<Stored, StoreError> {
+    ) -> Result<StoredPage, StoreError> {
         let range = range(hashes, after);
         let limit = ScanLimit {
             entries: usize::MAX,
@@ -267,10 +267,10 @@ impl Records {
     ///
     /// # Errors
     /// If it cannot be read.
-    pub(crate) async fn reap_replica(&self, key: &DataKey) -> Result<reap::Replica, StoreError> {
+    pub(crate) async fn reap_replica(&self, key: &DataKey) -> Result<reap::ReapReplica, StoreError> {
         let mark = self.mark(key).await?;
         let state = self.load(key).await?;
-        Ok(reap::Replica {
+        Ok(reap::ReapReplica {
             digest: state.as_ref().map(KeyState::digest),
             reapable: state
                 .as_ref()
@@ -285,14 +285,14 @@ impl Records {
         self.quiet.lock().runs(clock::monotonic_ms());
     }
 
-    async fn mark(&self, key: &DataKey) -> Result<Option<Mark>, StoreError> {
+    async fn mark(&self, key: &DataKey) -> Result<Option<ReapMark>, StoreError> {
         let key = key.clone();
         let mark = look(&self.store, "reading a mark", move |store| {
             records::read_mark(store, &(&key).into())
         })
         .await?;
         // A mark that cannot be read keeps its record out of exchanges no longer than until the next write.
-        Ok(mark.and_then(|bytes| Mark::decode(bytes).ok()))
+        Ok(mark.and_then(|bytes| ReapMark::decode(bytes).ok()))
     }
 }
 

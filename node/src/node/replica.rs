@@ -6,16 +6,16 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::BucketPolicy,
     coordinator::{FailureKind, ReplicaFailure, ReplicaRead},
-    reap::{Holdings, Standing},
+    reap::{Holdings, NodeCondition},
     types::{MemberId, PartitionId},
     version::{Actor, KeyState},
 };
 
-use super::{Node, records::Digest};
+use super::{Node, records::RecordDigest};
 use crate::storage::{
     Cached, DataKey, Space, StoreError,
     hints::HintError,
-    records::{self, Records as Page, Stored},
+    records::{self, RecordPage as Page, StoredPage},
     writer::{Committed, WriteError},
 };
 
@@ -24,8 +24,8 @@ mod former;
 pub(super) use former::Former;
 
 /// What a replica holds.
-pub(crate) enum Unless {
-    /// What the asker knows.
+pub(crate) enum ReadIfChanged {
+    /// What the requester knows.
     Same {
         suspect: bool,
     },
@@ -33,7 +33,7 @@ pub(crate) enum Unless {
 }
 
 /// What both stores have of a key.
-struct Found {
+struct LocalCopies {
     stored: Option<Bytes>,
     hinted: Option<KeyState>,
     suspect: bool,
@@ -78,22 +78,22 @@ impl Node {
     pub(crate) async fn read_unless(
         &self,
         key: &DataKey,
-        known: Option<Digest>,
-    ) -> Result<Unless, StoreError> {
+        known: Option<RecordDigest>,
+    ) -> Result<ReadIfChanged, StoreError> {
         let complete = self.complete(key).await;
         // In the order of `find`: a store can be whole by now, and not have been when it was read.
         let suspect = self.counts_for_no_read(key, complete);
         let cached = known.is_some() && self.records.cached_digest(key) == known;
         if cached && !self.trust.waits() && self.records.hints.is_empty() {
-            return Ok(Unless::Same { suspect });
+            return Ok(ReadIfChanged::Same { suspect });
         }
         let found = self.find(key, complete).await?;
-        let digest = || found.stored.as_ref().map(Digest::of);
+        let digest = || found.stored.as_ref().map(RecordDigest::of);
         if found.hinted.is_none() && known.is_some() && digest() == known {
             let suspect = found.suspect;
-            return Ok(Unless::Same { suspect });
+            return Ok(ReadIfChanged::Same { suspect });
         }
-        self.merged(key, found).map(Unless::Other)
+        self.merged(key, found).map(ReadIfChanged::Other)
     }
 
     fn counts_for_no_read(&self, key: &DataKey, complete: bool) -> bool {
@@ -101,28 +101,28 @@ impl Node {
         !complete || partition.is_some_and(|partition| self.is_suspect(partition))
     }
 
-    async fn find(&self, key: &DataKey, complete: bool) -> Result<Found, StoreError> {
+    async fn find(&self, key: &DataKey, complete: bool) -> Result<LocalCopies, StoreError> {
         let suspect = self.counts_for_no_read(key, complete);
         let stored = self.records.stored_record(key).await?;
         if self.trust.waits() {
             // What an old copy holds may have been removed everywhere since.
             let (stored, hinted) = (None, None);
-            return Ok(Found {
+            return Ok(LocalCopies {
                 stored,
                 hinted,
                 suspect,
             });
         }
         let hinted = self.records.hints.read(key).await?;
-        Ok(Found {
+        Ok(LocalCopies {
             stored,
             hinted,
             suspect,
         })
     }
 
-    fn merged(&self, key: &DataKey, found: Found) -> Result<ReplicaRead, StoreError> {
-        let Found {
+    fn merged(&self, key: &DataKey, found: LocalCopies) -> Result<ReplicaRead, StoreError> {
+        let LocalCopies {
             stored,
             hinted,
             suspect,
@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// This node's copy and its digest, if there is no need to wait for the disk, and nothing to be said but what is stored.
-    pub(crate) fn read_now(&self, key: &DataKey) -> Option<(ReplicaRead, Option<Digest>)> {
+    pub(crate) fn read_now(&self, key: &DataKey) -> Option<(ReplicaRead, Option<RecordDigest>)> {
         let in_use = self.rings.in_use()?;
         let suspect = self.is_suspect(in_use.partition_of(key));
         let Ok(Cached::Known(stored)) = self.records.store.get_cached(Space::Data, key.as_bytes()) else {
@@ -150,7 +150,7 @@ impl Node {
         if self.trust.waits() || !self.records.hints.is_empty() || self.may_lack(key) {
             return None;
         }
-        let digest = stored.as_ref().map(Digest::of);
+        let digest = stored.as_ref().map(RecordDigest::of);
         let state = stored
             .map(|stored| records::decode(&key.into(), stored))
             .transpose()
@@ -223,20 +223,20 @@ impl Node {
         &self,
         partition: PartitionId,
         after: Option<DataKey>,
-    ) -> Result<Stored, StoreError> {
+    ) -> Result<StoredPage, StoreError> {
         let ring = self
             .rings
             .in_use()
             .map(|in_use| Arc::clone(in_use.placement().ring()));
         let Some(ring) = ring.filter(|ring| partition.0 < ring.partitions()) else {
-            return Ok(Stored::default());
+            return Ok(StoredPage::default());
         };
         self.records.stored(&ring.range(partition), after.as_ref()).await
     }
 
     /// How this node stands when it is asked whether records may go.
-    pub(crate) fn standing(&self, partition: PartitionId) -> Standing {
-        Standing {
+    pub(crate) fn standing(&self, partition: PartitionId) -> NodeCondition {
+        NodeCondition {
             epoch: self
                 .rings
                 .in_use()

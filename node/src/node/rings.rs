@@ -6,25 +6,25 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::ArcSwapOption;
 use dynamo_core::{
     membership::RingVersion,
-    transition::{Layouts, Strays, Sync, SyncProgress},
+    transition::{Layouts, RingSync, Strays, SyncProgress},
     types::{MemberId, PartitionId},
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{
-    in_use::InUse,
-    operations::{Begun, Operations},
+    in_use::RingsInUse,
+    operations::{OperationGuard, Operations},
 };
 
 /// The rings of a node.
 #[derive(Default)]
 pub(crate) struct Rings {
-    in_use: ArcSwapOption<InUse>,
+    in_use: ArcSwapOption<RingsInUse>,
     taking_up: Mutex<()>,
     operations: Arc<Operations>,
     /// For the newest ring, while one is to follow the base.
-    sync: Mutex<Option<Sync>>,
+    sync: Mutex<Option<RingSync>>,
     /// The newest ring that was known when no record was marked for reaping any more.
     unmarked: Mutex<Option<RingVersion>>,
     /// When the first pull for it began.
@@ -34,7 +34,7 @@ pub(crate) struct Rings {
 
 impl Rings {
     /// Those in use, also while the node stops; none before the first.
-    pub(crate) fn in_use(&self) -> Option<Arc<InUse>> {
+    pub(crate) fn in_use(&self) -> Option<Arc<RingsInUse>> {
         self.in_use.load_full()
     }
 
@@ -43,13 +43,13 @@ impl Rings {
         self.taking_up.lock()
     }
 
-    pub(super) fn take_up(&self, rings: Option<InUse>) {
+    pub(super) fn take_up(&self, rings: Option<RingsInUse>) {
         self.in_use.store(rings.map(Arc::new));
     }
 
     /// Begins what a change of the ring has to wait for, such as a write; gives the rings that it goes by. `in_use` may have
     /// been read some time ago.
-    pub(crate) fn begin(&self, in_use: &Arc<InUse>) -> (Arc<Begun>, Arc<InUse>) {
+    pub(crate) fn begin(&self, in_use: &Arc<RingsInUse>) -> (Arc<OperationGuard>, Arc<RingsInUse>) {
         let operation = self.operations.begin(in_use.newest());
         // A ring that was taken up in between is gone by, whether the operation is counted as an older one or not.
         let in_use = self.in_use().unwrap_or_else(|| Arc::clone(in_use));
@@ -79,7 +79,7 @@ impl Rings {
     }
 
     /// Works with what is to be pulled, while a ring is to follow.
-    pub(crate) fn with_sync<T>(&self, with: impl FnOnce(&mut Sync) -> T) -> Option<T> {
+    pub(crate) fn with_sync<T>(&self, with: impl FnOnce(&mut RingSync) -> T) -> Option<T> {
         self.sync.lock().as_mut().map(with)
     }
 
@@ -91,15 +91,15 @@ impl Rings {
     pub(super) fn place_sync(&self, layouts: &Layouts, me: &MemberId) {
         let newest = layouts.next().map(|next| RingVersion::from(next.ring().as_ref()));
         let mut sync = self.sync.lock();
-        if sync.as_ref().map(Sync::ring) != newest {
-            *sync = Sync::new(layouts, me);
+        if sync.as_ref().map(RingSync::ring) != newest {
+            *sync = RingSync::new(layouts, me);
             *self.pulling_since.lock() = None;
         }
     }
 
     /// What was pulled is lost, or may be.
     pub(crate) fn sync_again(&self, layouts: &Layouts, me: &MemberId) {
-        *self.sync.lock() = Sync::new(layouts, me);
+        *self.sync.lock() = RingSync::new(layouts, me);
     }
 
     /// A pull for the newest ring begins.
@@ -117,7 +117,7 @@ impl Rings {
     }
 
     /// The base ring is another one: what this node held by the rings before, and does by none now, is handed to its owners.
-    pub(super) fn freed(&self, before: &InUse, layouts: &Layouts) {
+    pub(super) fn freed(&self, before: &RingsInUse, layouts: &Layouts) {
         let mut strays = self.strays.lock();
         let q = layouts.base().ring().partitions();
         // Who had a part in a partition that was cut in two has it in both halves.

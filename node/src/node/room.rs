@@ -11,7 +11,7 @@ use crate::{clock, config::Config};
 const PATIENCE_PARTS: u64 = 4;
 
 /// Room for requests. It shrinks while they take too long.
-pub(crate) struct Room(Arc<Mutex<Overload>>);
+pub(crate) struct RequestLimiter(Arc<Mutex<Overload>>);
 
 /// Room for one request, held while it is served; it goes back when this value goes.
 pub(crate) struct Permit {
@@ -20,7 +20,7 @@ pub(crate) struct Permit {
     began_ms: Option<u64>,
 }
 
-impl Room {
+impl RequestLimiter {
     pub(super) fn new(config: &Config) -> Self {
         let overload = Overload::new(
             config.limits.requests_in_flight_max as u64,

@@ -2,7 +2,7 @@
 
 use dynamo_core::{transition::Step, types::MemberId};
 
-use super::{Node, in_use::InUse};
+use super::{Node, in_use::RingsInUse};
 use crate::{clock, storage::set_aside, telemetry::metrics::Snapshot};
 
 impl Node {
@@ -62,7 +62,7 @@ impl Node {
     }
 
     /// Why a node that is joining does not serve yet.
-    fn joining(&self, in_use: &InUse) -> String {
+    fn joining(&self, in_use: &RingsInUse) -> String {
         let Some(next) = in_use.layouts().next() else {
             return "leaving: keeps what it holds until a ring without the dead takes the place of the one that serves".to_owned();
         };

@@ -7,19 +7,19 @@ use std::{
 
 use dynamo_core::{
     recovery::Recovery,
-    trust::{self, Exposed, Life, is_suspect},
+    trust::{self, DataLoss, LifeOrigin, is_suspect},
     types::{Incarnation, KeyHash, MemberId, PartitionId},
 };
 use parking_lot::Mutex;
 
-use super::names::Names;
-use crate::{clock, lives::copies::Copies};
+use super::names::NameConflicts;
+use crate::{clock, rollback::copies::CopiedVolumes};
 
 /// Deleted keys that came back are counted up to here.
 const RETURNED_KEYS_MAX: usize = 100_000;
 
 /// What this node knows of its own store.
-pub(crate) struct Trust {
+pub(crate) struct NodeTrust {
     rules: Mutex<trust::Trust>,
     /// Two answers of the rules that never change once they are true: every request asks for them.
     open: AtomicBool,
@@ -41,14 +41,14 @@ pub(crate) struct Trust {
     /// While the store may have lost writes.
     recovery: Mutex<Option<Recovery>>,
     /// What it knows of others that go by its name.
-    pub(crate) names: Names,
+    pub(crate) names: NameConflicts,
     /// What it knows of the copies with which it has begun a cluster.
-    pub(crate) copies: Copies,
+    pub(crate) copies: CopiedVolumes,
 }
 
-impl Trust {
+impl NodeTrust {
     /// `compared`: a peer had compared the store before this start. `away`: the store is not at home.
-    pub(crate) fn new(life: Life, compared: bool, away: bool, recovery: Option<Recovery>) -> Self {
+    pub(crate) fn new(life: LifeOrigin, compared: bool, away: bool, recovery: Option<Recovery>) -> Self {
         Self {
             rules: Mutex::new(trust::Trust::new(life, compared, clock::monotonic_ms())),
             open: AtomicBool::new(!compared),
@@ -61,8 +61,8 @@ impl Trust {
             removed: AtomicBool::new(false),
             returned_keys: Mutex::default(),
             recovery: Mutex::new(recovery),
-            names: Names::default(),
-            copies: Copies::default(),
+            names: NameConflicts::default(),
+            copies: CopiedVolumes::default(),
         }
     }
 
@@ -192,9 +192,9 @@ impl Trust {
     }
 
     /// Peers remember a life of this member that the store does not, or more of its own.
-    pub(crate) fn exposed(&self, own: Incarnation, remembered: Incarnation) -> Exposed {
+    pub(crate) fn exposed(&self, own: Incarnation, remembered: Incarnation) -> DataLoss {
         let exposed = self.rules.lock().exposed(own, remembered);
-        self.old.fetch_or(exposed == Exposed::Old, Relaxed);
+        self.old.fetch_or(exposed == DataLoss::Old, Relaxed);
         exposed
     }
 

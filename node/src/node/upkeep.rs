@@ -7,14 +7,14 @@ use std::{
 };
 
 use dynamo_core::{
-    admission::{Admission, Task, Window},
+    admission::{Admission, LatencyWindow, Task},
     entropy::Schedule,
 };
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::checks::Checks;
-use crate::{clock, config::Config, telemetry::metrics::Operation};
+use crate::{clock, config::Config, telemetry::metrics::ClientOperation};
 
 /// Least time between two rounds of gossip.
 const NEWS_DELAY: Duration = Duration::from_millis(20);
@@ -23,8 +23,8 @@ const NEWS_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct Upkeep {
     admission: Mutex<Admission>,
     /// Latencies of clients' gets, and of their writes, for people.
-    gets: Mutex<Window>,
-    writes: Mutex<Window>,
+    gets: Mutex<LatencyWindow>,
+    writes: Mutex<LatencyWindow>,
     last_request_ms: AtomicU64,
     schedule: Mutex<Schedule>,
     /// A member answers again, or this node has just started.
@@ -65,14 +65,14 @@ impl Upkeep {
     }
 
     /// Notes how long a client's request took.
-    pub(crate) fn foreground(&self, operation: Operation, latency: Duration) {
+    pub(crate) fn foreground(&self, operation: ClientOperation, latency: Duration) {
         let (latency_us, now_ms) = (latency.as_micros() as u64, clock::monotonic_ms());
         self.admission.lock().sample(latency_us, now_ms);
         self.last_request_ms.store(now_ms, Relaxed);
         let window = match operation {
-            Operation::Get => &self.gets,
-            Operation::Put | Operation::Delete | Operation::Update => &self.writes,
-            Operation::ListKeys => return,
+            ClientOperation::Get => &self.gets,
+            ClientOperation::Put | ClientOperation::Delete | ClientOperation::Update => &self.writes,
+            ClientOperation::ListKeys => return,
         };
         window.lock().add(latency_us, now_ms);
     }

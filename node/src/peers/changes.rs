@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use dynamo_proto::peer::{ChangesRequest, ChangesResponse};
 
-use super::{Peers, To, classify};
+use super::{Destination, Peers, classify};
 
 impl Peers {
     /// None if the peer does not answer, or its release does not know the question. The failure detector
     /// hears nothing of it: the answer is late on purpose.
-    pub(crate) async fn changes(&self, to: &To, mut request: ChangesRequest) -> Option<ChangesResponse> {
+    pub(crate) async fn changes(
+        &self,
+        to: &Destination,
+        mut request: ChangesRequest,
+    ) -> Option<ChangesResponse> {
         let peer = self.peer(to).ok()?;
         request.header = Some(to.header());
         let timeout = self.call_timeout + Duration::from_millis(request.wait_ms.into());

@@ -9,7 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::{host::Host, security::Security};
 
 /// Connects to an address.
-pub(crate) type Connect = Arc<dyn Fn(&str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> + Send + Sync>;
+pub(crate) type Connector =
+    Arc<dyn Fn(&str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> + Send + Sync>;
 
 /// A connection.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -17,7 +18,7 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 /// As the host does, and in TLS if the cluster has come that far.
-pub(crate) fn connect_on(host: impl Host, security: Arc<Security>) -> Connect {
+pub(crate) fn connect_on(host: impl Host, security: Arc<Security>) -> Connector {
     Arc::new(move |address| {
         let (connecting, tls) = (host.connect(address), security.dials());
         let connected = async move {

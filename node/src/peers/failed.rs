@@ -5,7 +5,7 @@ use dynamo_lane::Lost;
 use dynamo_proto::peer::Refusal;
 use tonic::{Code, Status};
 
-use super::To;
+use super::Destination;
 use crate::failure;
 
 /// How a call to a peer failed.
@@ -82,7 +82,7 @@ pub(super) fn refused(refusal: &Refusal) -> CallError {
 }
 
 /// An answer to another question than the one that was asked.
-pub(super) fn unfitting(to: &To) -> CallError {
+pub(super) fn unfitting(to: &Destination) -> CallError {
     let message = format!("{} answered another question", to.member);
     answered("", true, Status::internal(message))
 }

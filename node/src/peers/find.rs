@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dynamo_core::{
-    membership::Found,
+    membership::ProbeResult,
     types::{ClusterId, Incarnation, MemberId},
 };
 use dynamo_proto::peer::{Header, Standing};
@@ -12,9 +12,9 @@ use super::{Peers, handshake};
 impl Peers {
     /// Who answers at an address, and whether it goes by the name of `whom`. Asked without a name, so that
     /// nobody asks back.
-    pub(crate) async fn find(&self, address: &str, cluster: ClusterId, whom: &MemberId) -> Found {
+    pub(crate) async fn find(&self, address: &str, cluster: ClusterId, whom: &MemberId) -> ProbeResult {
         let Ok(mut client) = self.connect(address) else {
-            return Found::Nobody;
+            return ProbeResult::Nobody;
         };
         let request = handshake(Header {
             cluster_id: Bytes::copy_from_slice(&cluster.0),
@@ -23,20 +23,20 @@ impl Peers {
         // Somebody may wait for this before he answers a call himself.
         let answer = tokio::time::timeout(self.call_timeout / 2, client.handshake(request)).await;
         let answer = match answer {
-            Err(_) => return Found::Silent,
-            Ok(Err(_)) => return Found::Nobody,
+            Err(_) => return ProbeResult::Silent,
+            Ok(Err(_)) => return ProbeResult::Nobody,
             Ok(Ok(answer)) => answer.into_inner(),
         };
         let header = answer.header.as_ref();
         let life = header.and_then(|header| header.incarnation).unwrap_or_default();
         let named = header.is_some_and(|header| header.member_id == whom.as_str());
         match answer.standing() {
-            Standing::Copy => Found::Copy,
-            _ if named => Found::Namesake(Incarnation {
+            Standing::Copy => ProbeResult::Copy,
+            _ if named => ProbeResult::Namesake(Incarnation {
                 generation: life.generation,
                 id: life.id,
             }),
-            standing => Found::Mate {
+            standing => ProbeResult::Mate {
                 moving: standing == Standing::Moving,
             },
         }

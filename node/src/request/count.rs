@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::{
     failure::{Failure, Reason},
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
 };
 
 /// Partitions that are counted at a time.
@@ -25,12 +25,12 @@ const BUCKETS_PER_REPORT: usize = 1000;
 const BUCKETS_MAX: usize = 100_000;
 
 type Counts = BTreeMap<String, BucketCount>;
-type Reports = mpsc::Sender<Result<CountBucketsResponse, Status>>;
+type CountReports = mpsc::Sender<Result<CountBucketsResponse, Status>>;
 
 /// Begins to count one bucket, or all if none is named. Ends early if nobody reads the reports any more.
 pub(crate) fn start(
     node: &Arc<Node>,
-    in_use: Arc<InUse>,
+    in_use: Arc<RingsInUse>,
     bucket: String,
 ) -> mpsc::Receiver<Result<CountBucketsResponse, Status>> {
     let (reports_in, reports) = mpsc::channel(REPORTS);
@@ -48,7 +48,12 @@ pub(crate) fn start(
     reports
 }
 
-async fn run(node: &Arc<Node>, in_use: &InUse, bucket: &str, reports: &Reports) -> Result<(), Failure> {
+async fn run(
+    node: &Arc<Node>,
+    in_use: &RingsInUse,
+    bucket: &str,
+    reports: &CountReports,
+) -> Result<(), Failure> {
     let partitions = in_use.reading()?.ring().partitions();
     let mut report = CountBucketsResponse {
         partitions,
@@ -85,7 +90,7 @@ async fn run(node: &Arc<Node>, in_use: &InUse, bucket: &str, reports: &Reports) 
 }
 
 /// Members that have a say in what is removed, and do not answer.
-fn silent_members(node: &Node, in_use: &InUse) -> Vec<String> {
+fn silent_members(node: &Node, in_use: &RingsInUse) -> Vec<String> {
     let members = in_use
         .placement()
         .ring()
@@ -101,7 +106,7 @@ fn silent_members(node: &Node, in_use: &InUse) -> Vec<String> {
 /// None if no member of the partition can tell.
 async fn count_partition(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     partition: PartitionId,
     bucket: &str,
 ) -> Result<Option<Counts>, Failure> {
@@ -117,7 +122,7 @@ async fn count_partition(
 
 async fn ask(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     partition: PartitionId,
     bucket: &str,
     member: &MemberId,

@@ -11,12 +11,12 @@ use dynamo_core::{
 };
 use tokio::time::Instant;
 
-use super::{Deadline, UNKNOWN_ADDRESS, few::Few};
+use super::{Deadline, UNKNOWN_ADDRESS, task_set::SmallTaskSet};
 use crate::{
     clock,
     failure::Failure,
-    node::{InUse, Node, Served},
-    peers::{Known, Replication},
+    node::{Node, RingsInUse, ServedBy},
+    peers::{KnownRecord, ReplicaWriteOptions},
     storage::DataKey,
 };
 
@@ -26,12 +26,12 @@ pub(crate) struct Query {
     pub(crate) key: DataKey,
     pub(crate) quorum: Quorum,
     pub(crate) read_repair: ReadRepair,
-    pub(crate) ask: Ask,
+    pub(crate) ask: ReadFanout,
 }
 
 /// Which primaries a get asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum ReadFanout {
     /// As many as it needs, if this node's own copy is one of them and in memory; others if one of these is late or fails. Who is
     /// left out is [compared](crate::background::checks) afterwards.
     Enough,
@@ -49,13 +49,13 @@ const FOLLOW_UP_CALLS: u32 = 2;
 /// UNAVAILABLE while this node must not coordinate reads.
 pub(crate) async fn coordinate(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     query: Query,
     deadline: Deadline,
-) -> Result<(GetOutcome, Served), Failure> {
+) -> Result<(GetOutcome, ServedBy), Failure> {
     let candidates = node.get_candidates(in_use, &query.key)?;
     let quorum = query.quorum;
-    let mut read = Read {
+    let mut read = RunningGet {
         primaries: candidates
             .primaries
             .iter()
@@ -70,15 +70,15 @@ pub(crate) async fn coordinate(
         key: query.key,
         own: None,
         known: None,
-        running: Few::new(),
+        running: SmallTaskSet::new(),
         late_at: Instant::now(),
     };
     read.look_here();
-    if query.ask == Ask::Enough {
+    if query.ask == ReadFanout::Enough {
         read.hold_back();
     }
     let outcome = read.until_reply(deadline).await;
-    let served = Served {
+    let served = ServedBy {
         fastest: read.fastest.clone(),
         ..in_use.served(&quorum, outcome.acks)
     };
@@ -89,10 +89,10 @@ pub(crate) async fn coordinate(
 }
 
 /// One get while it runs.
-struct Read {
+struct RunningGet {
     node: Arc<Node>,
     me: MemberId,
-    in_use: Arc<InUse>,
+    in_use: Arc<RingsInUse>,
     key: DataKey,
     primaries: Vec<MemberId>,
     /// The primary that answered first with a state.
@@ -103,14 +103,14 @@ struct Read {
     /// What this node holds, until the machine takes it.
     own: Option<ReplicaRead>,
     /// The same, for those that need not send it.
-    known: Option<Arc<Known>>,
+    known: Option<Arc<KnownRecord>>,
     /// Reads and repairs under way.
-    running: Few<GetEvent>,
+    running: SmallTaskSet<GetEvent>,
     /// While primaries are held back: when those that are asked should have answered.
     late_at: Instant,
 }
 
-impl Read {
+impl RunningGet {
     async fn until_reply(&mut self, deadline: Deadline) -> GetOutcome {
         let mut late = pin!(deadline.reached());
         let mut effects = Vec::new();
@@ -208,7 +208,7 @@ impl Read {
         self.known = digest
             .zip(read.state.clone())
             .filter(|_| !read.suspect)
-            .map(|(digest, state)| Arc::new(Known { digest, state }));
+            .map(|(digest, state)| Arc::new(KnownRecord { digest, state }));
         self.own = Some(read);
     }
 
@@ -270,7 +270,7 @@ impl Read {
             } else if let Some(to) = to {
                 let written = node
                     .peers
-                    .write(&to, &key, state.encode(), Replication::default());
+                    .write(&to, &key, state.encode(), ReplicaWriteOptions::default());
                 written.await
             } else {
                 Err(UNKNOWN_ADDRESS)

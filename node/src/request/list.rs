@@ -8,7 +8,7 @@ use std::{future::ready, ops::RangeInclusive, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dynamo_core::{
     coordinator::FailureKind,
-    listing::{PageRequest, Position, Progress, RangeListing, ScanPage, ScannedKey},
+    listing::{ListingStep, PageRequest, Position, RangeListing, ScanPage, ScannedKey},
     types::{ClusterId, MemberId, PartitionId},
     version::{Context, KeyState},
 };
@@ -29,8 +29,8 @@ use crate::{
     clock::wall_ms,
     config::REQUEST_TIMEOUT_MS_MAX,
     failure::{Failure, Reason},
-    node::{InUse, Node, Permit},
-    telemetry::metrics::Operation,
+    node::{Node, Permit, RingsInUse},
+    telemetry::metrics::ClientOperation,
 };
 
 /// Pages that wait for the client.
@@ -66,7 +66,7 @@ type PageSender = mpsc::Sender<Result<v1::ListKeysResponse, Status>>;
 /// INVALID_ARGUMENT for a page token that is not one.
 pub(crate) fn stream(
     node: Arc<Node>,
-    in_use: Arc<InUse>,
+    in_use: Arc<RingsInUse>,
     listing: Listing,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<v1::ListKeysResponse, Status>> + Send + 'static, Failure> {
@@ -100,7 +100,8 @@ pub(crate) fn stream(
             Ok(()) => "ok",
             Err(failure) => failure.reason.name(),
         };
-        node.metrics.request(Operation::ListKeys, word, started.elapsed());
+        node.metrics
+            .request(ClientOperation::ListKeys, word, started.elapsed());
         let unsent = pager.finish(result).await;
         drop(permit);
         let _ = ended_in.send(unsent);
@@ -221,7 +222,7 @@ fn unread() -> Failure {
 
 async fn list(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     after: Option<Position>,
     pager: &mut Pager,
 ) -> Result<(), Failure> {
@@ -245,9 +246,9 @@ async fn list(
 }
 
 /// The listing of one partition.
-struct Partition<'a> {
+struct PartitionListing<'a> {
     node: &'a Arc<Node>,
-    in_use: &'a Arc<InUse>,
+    in_use: &'a Arc<RingsInUse>,
     bucket: &'a str,
     prefix: &'a Bytes,
     id: PartitionId,
@@ -257,11 +258,11 @@ struct Partition<'a> {
 /// Begins to list a partition: the first pages are here.
 async fn begin<'a>(
     node: &'a Arc<Node>,
-    in_use: &'a Arc<InUse>,
+    in_use: &'a Arc<RingsInUse>,
     (bucket, prefix): &'a (String, Bytes),
     partition: PartitionId,
     after: Option<Position>,
-) -> Result<Partition<'a>, Failure> {
+) -> Result<PartitionListing<'a>, Failure> {
     let policy = node.bucket(bucket);
     let listing = RangeListing::new(
         node.read_candidates(in_use, partition, policy.n)?.primaries,
@@ -269,7 +270,7 @@ async fn begin<'a>(
         after,
         wall_ms(),
     );
-    let mut begun = Partition {
+    let mut begun = PartitionListing {
         node,
         in_use,
         bucket,
@@ -281,7 +282,7 @@ async fn begin<'a>(
     Ok(begun)
 }
 
-impl Partition<'_> {
+impl PartitionListing<'_> {
     /// Lists all of it; false once the client has all it asked for.
     async fn finish(mut self, pager: &mut Pager) -> Result<bool, Failure> {
         loop {
@@ -294,9 +295,9 @@ impl Partition<'_> {
                 return Ok(false);
             }
             match self.listing.progress() {
-                Progress::Pages => self.fetch_next().await?,
-                Progress::Done => return Ok(true),
-                Progress::Unavailable { needed, got, .. } => {
+                ListingStep::Pages => self.fetch_next().await?,
+                ListingStep::Done => return Ok(true),
+                ListingStep::Unavailable { needed, got, .. } => {
                     let message = format!(
                         "partition {} has {got} replicas that can be listed of the {needed} that are needed; go on from the \
                          last page's token",

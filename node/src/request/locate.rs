@@ -28,7 +28,7 @@ pub(crate) const TTL_MAX: u32 = 16;
 const FAN_OUT: usize = 3;
 /// How long a search may take, in milliseconds.
 const TIMEOUT_MS: u32 = 2000;
-/// Time that a node keeps of what its asker still waits, for its answer's way back.
+/// Time that a node keeps of what its requester still waits, for its answer's way back.
 const MARGIN_MS: u32 = 50;
 
 /// A new question. `ttl`: over how many hops.

@@ -3,7 +3,7 @@
 
 pub(crate) mod count;
 
-mod few;
+mod task_set;
 
 pub(crate) mod get;
 
@@ -19,7 +19,7 @@ pub(crate) mod read;
 
 pub(crate) mod replica;
 
-pub(crate) mod turns;
+pub(crate) mod key_locks;
 
 pub(crate) mod write;
 
@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use crate::{
     config::REQUEST_TIMEOUT_MS_MAX,
     messages::convert,
-    node::{InUse, Served},
+    node::{RingsInUse, ServedBy},
 };
 
 /// A member whose address is not known cannot be asked.
@@ -76,9 +76,9 @@ impl Deadline {
     }
 }
 
-/// Lets the connection be looked at before a request is begun. One that was on its way for long may have been given up by
-/// its client, whose word of that is right behind it: then this never returns.
-pub(crate) async fn still_wanted() {
+/// Yields once, so that a cancellation that is already in the socket's buffer drops this future before the
+/// request begins.
+pub(crate) async fn yield_for_cancellation() {
     let mut asked = false;
     poll_fn(|cx| {
         if std::mem::replace(&mut asked, true) {
@@ -103,12 +103,12 @@ pub(crate) fn who_failed(failed: &[FailedReplica]) -> String {
 }
 
 /// The context that a client gets.
-fn context_bytes(in_use: &InUse, hash: KeyHash, seen: Seen) -> Bytes {
+fn context_bytes(in_use: &RingsInUse, hash: KeyHash, seen: Seen) -> Bytes {
     Context { seen }.encode(in_use.cluster_id(), hash)
 }
 
 /// Who coordinated a request and how, for its client.
-fn info(served: &Served, bucket_version: u64) -> v1::ResponseInfo {
+fn info(served: &ServedBy, bucket_version: u64) -> v1::ResponseInfo {
     v1::ResponseInfo {
         ring_epoch: served.ring_epoch,
         coordinator: served.coordinator.as_str().to_owned(),

@@ -9,7 +9,7 @@ use dynamo_core::{
         Ack, FailureKind, PutCoordinator, PutEffect, PutEvent, ReplicaFailure, WriteFailure, WriteOutcome,
         WriteState,
     },
-    crdt::{self, DataType, TypedUpdate, View},
+    crdt::{self, DataType, TypedUpdate, ValueView},
     replica::Update,
     types::MemberId,
     version::{Content, Context, KeyState, Seen},
@@ -17,14 +17,14 @@ use dynamo_core::{
 use dynamo_proto::v1;
 use futures::future::BoxFuture;
 
-use super::{Deadline, UNKNOWN_ADDRESS, few::Few, who_failed};
+use super::{Deadline, UNKNOWN_ADDRESS, task_set::SmallTaskSet, who_failed};
 use crate::{
     clock,
     config::DurabilityMode,
     failure::{Failure, Reason},
-    messages::write::{Command, Effect, Named},
-    node::{Begun, InUse, Node, Served},
-    peers::{Replication, To},
+    messages::write::{Command, NamedWrite, WriteEffect},
+    node::{Node, OperationGuard, RingsInUse, ServedBy},
+    peers::{Destination, ReplicaWriteOptions},
     storage::{
         DataKey,
         hints::HintError,
@@ -34,13 +34,13 @@ use crate::{
 
 /// A write that met its quorum.
 #[derive(Debug)]
-pub(crate) struct Written {
+pub(crate) struct QuorumWrite {
     /// What the client has seen now.
     pub(crate) context: Seen,
     pub(crate) outcome: v1::WriteOutcome,
-    pub(crate) served: Served,
+    pub(crate) served: ServedBy,
     /// The value of a data type that the write has led to, if it is wanted and this node has all of it.
-    pub(crate) value: Option<View>,
+    pub(crate) value: Option<ValueView>,
 }
 
 /// How many calls' time a write goes on after its reply: a failing primary, its stand-in, and the next one.
@@ -52,15 +52,15 @@ enum Arrival {
     Prepared {
         context: Seen,
         delta: Bytes,
-        value: Option<View>,
-        committed: Running,
+        value: Option<ValueView>,
+        committed: PendingArrival,
     },
     /// The local writer refuses the write, for a reason of the client's.
     Refused(Failure),
     Event(PutEvent),
 }
 
-type Running = BoxFuture<'static, Arrival>;
+type PendingArrival = BoxFuture<'static, Arrival>;
 
 /// Coordinates a write as one of the key's first N reachable nodes. What is still under way after the reply goes on by
 /// itself: slow primaries may yet need a stand-in that keeps a hint for them. One that is `named` is spread as it is.
@@ -69,15 +69,15 @@ type Running = BoxFuture<'static, Arrival>;
 /// With the truth about what may have been applied.
 pub(crate) async fn coordinate(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     command: Command,
-    named: Option<Box<Named>>,
+    named: Option<Box<NamedWrite>>,
     deadline: Deadline,
-) -> Result<Written, Failure> {
+) -> Result<QuorumWrite, Failure> {
     let (operation, in_use) = &node.rings.begin(in_use);
     let candidates = node.put_candidates(in_use, &command.key);
-    let mut unfinished = Unfinished(None);
-    let write = unfinished.0.insert(Write {
+    let mut unfinished = FinishOnDrop(None);
+    let write = unfinished.0.insert(RunningPut {
         machine: PutCoordinator::new(command.quorum, in_use.me().clone(), candidates),
         node: Arc::clone(node),
         _operation: Arc::clone(operation),
@@ -86,12 +86,12 @@ pub(crate) async fn coordinate(
         named,
         prepared: None,
         value: None,
-        running: Few::new(),
+        running: SmallTaskSet::new(),
     });
     let mut effects = Vec::new();
     write.machine.step(PutEvent::Start, &mut effects);
     let outcome = write.until_reply(effects, deadline).await?;
-    let served = Served {
+    let served = ServedBy {
         fallbacks_counted: outcome.fallbacks_counted,
         ..in_use.served(&write.command.quorum, outcome.acks)
     };
@@ -102,9 +102,9 @@ pub(crate) async fn coordinate(
 }
 
 /// A write whose request may go, with its answer or without: the write goes on.
-struct Unfinished(Option<Write>);
+struct FinishOnDrop(Option<RunningPut>);
 
-impl Drop for Unfinished {
+impl Drop for FinishOnDrop {
     fn drop(&mut self) {
         if let Some(write) = self.0.take()
             && write.goes_on()
@@ -115,24 +115,24 @@ impl Drop for Unfinished {
 }
 
 /// One write while it runs.
-struct Write {
+struct RunningPut {
     node: Arc<Node>,
     command: Command,
     /// Until it is carried out here.
-    named: Option<Box<Named>>,
+    named: Option<Box<NamedWrite>>,
     machine: PutCoordinator,
     /// A change of the ring waits for its end.
-    _operation: Arc<Begun>,
-    in_use: Arc<InUse>,
+    _operation: Arc<OperationGuard>,
+    in_use: Arc<RingsInUse>,
     /// The reply's context and the encoded delta, once the local replica has given the dot.
     prepared: Option<(Seen, Bytes)>,
-    /// See [`Written::value`].
-    value: Option<View>,
+    /// See [`QuorumWrite::value`].
+    value: Option<ValueView>,
     /// The local write, and those under way to peers.
-    running: Few<Arrival>,
+    running: SmallTaskSet<Arrival>,
 }
 
-impl Write {
+impl RunningPut {
     fn goes_on(&self) -> bool {
         self.machine.waiting() || !self.running.is_empty()
     }
@@ -231,7 +231,7 @@ impl Write {
         }
         let hint_for = hint_for.map(|owner| self.node.hint_owner(owner));
         let intent = self.command.intent(&self.node);
-        let typed = matches!(self.command.change, Effect::Typed(..));
+        let typed = matches!(self.command.change, WriteEffect::Typed(..));
         // Who keeps a hint, or has lost something, does not have all of the value.
         let is_whole = |_: &DataType| hint_for.is_none() && !self.node.trust.is_suspect_anywhere();
         let shown = self.command.shown().filter(is_whole);
@@ -278,7 +278,7 @@ impl Write {
     }
 
     /// The local half of a write that has its name. Nobody else hears that name before it is here for good.
-    fn take_in(&mut self, Named { delta, context }: Named) {
+    fn take_in(&mut self, NamedWrite { delta, context }: NamedWrite) {
         let (key, node) = (self.command.key.clone(), Arc::clone(&self.node));
         let shown = self.command.shown();
         let sync = self.command.quorum.dw > 0 || node.config.durability.mode == DurabilityMode::OneOfN;
@@ -303,11 +303,11 @@ impl Write {
     }
 
     /// Sends the delta to a peer.
-    fn write_to(&mut self, to: To, delta: Bytes, hint_for: Option<MemberId>) {
+    fn write_to(&mut self, to: Destination, delta: Bytes, hint_for: Option<MemberId>) {
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
         let node = Arc::clone(&self.node);
         self.running.push(Box::pin(async move {
-            let replication = Replication { sync, hint_for };
+            let replication = ReplicaWriteOptions { sync, hint_for };
             let result = node.peers.write(&to, &key, delta, replication).await;
             node.behind(&result);
             let member = to.member;
@@ -317,7 +317,7 @@ impl Write {
 }
 
 /// A write to a value of a data type holds all that it was built upon.
-fn value_in(data_type: DataType, delta: &KeyState) -> View {
+fn value_in(data_type: DataType, delta: &KeyState) -> ValueView {
     crdt::resolve(data_type, delta, clock::wall_ms()).view()
 }
 
@@ -325,7 +325,7 @@ impl Command {
     /// Of which type the value is that the reply shows; none: it shows no value.
     fn shown(&self) -> Option<DataType> {
         match &self.change {
-            Effect::Typed(data_type, _) if self.returns_value => Some(*data_type),
+            WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
             _ => None,
         }
     }
@@ -341,16 +341,16 @@ impl Command {
             expires_at_ms: self.expires_at_ms,
         };
         match &self.change {
-            Effect::Siblings(content) => Intent::Siblings(update(content)),
-            Effect::Lww(content) => Intent::Lww {
+            WriteEffect::Siblings(content) => Intent::Siblings(update(content)),
+            WriteEffect::Lww(content) => Intent::Lww {
                 update: update(content),
                 wall_ms: clock::wall_ms(),
             },
-            Effect::Stamped(content, stamp) => Intent::Siblings(Update {
+            WriteEffect::Stamped(content, stamp) => Intent::Siblings(Update {
                 stamp: *stamp,
                 ..update(content)
             }),
-            Effect::Typed(data_type, operation) => Intent::Typed {
+            WriteEffect::Typed(data_type, operation) => Intent::Typed {
                 data_type: *data_type,
                 update: TypedUpdate {
                     operation: operation.clone(),
@@ -397,12 +397,12 @@ fn finish(
     command: &Command,
     context: Option<Seen>,
     outcome: WriteOutcome,
-    served: Served,
-    value: Option<View>,
-) -> Result<Written, Failure> {
+    served: ServedBy,
+    value: Option<ValueView>,
+) -> Result<QuorumWrite, Failure> {
     let told = outcome_message(&outcome);
     match (outcome.failure, context) {
-        (None, Some(context)) => Ok(Written {
+        (None, Some(context)) => Ok(QuorumWrite {
             context,
             outcome: told,
             served,

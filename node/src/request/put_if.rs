@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{
     bucket::BucketPolicy,
-    conditional::{self, Asked, Verdict},
+    conditional::{self, ConditionVerdict, ConditionalWrite},
     coordinator::GetResult,
     crdt::{self, TypedUpdate},
     types::digest_u64,
@@ -17,16 +17,16 @@ use tonic::{Code, Status};
 
 use super::{
     Deadline,
-    get::{self, Ask, Query},
+    get::{self, Query, ReadFanout},
+    key_locks::ConditionalWrites,
     read,
-    turns::Turns,
     write::{self, Forwarded, forward},
 };
 use crate::{
     clock,
     failure::{self, Failure, Reason},
-    messages::write::{Command, Decided, Effect, Named, Rules, Write},
-    node::{InUse, Node, Permit, Served},
+    messages::write::{ClientWrite, Command, ConditionalReply, NamedWrite, WriteEffect, WriteRules},
+    node::{Node, Permit, RingsInUse, ServedBy},
     policies,
     storage::{DataKey, Space, StoreError, records},
     telemetry::traces,
@@ -39,17 +39,17 @@ const WRITE_MIN: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// With the truth about what may have been applied.
-pub(crate) async fn one(
+pub(crate) async fn serve(
     node: &Arc<Node>,
-    write: Write,
+    write: ClientWrite,
     deadline: Deadline,
     permit: Permit,
-) -> Result<Decided, Status> {
+) -> Result<ConditionalReply, Status> {
     let started = Instant::now();
     let operation = write::operation(&write);
     let is_named = !write.op_id().is_empty();
     let served = Arc::clone(node);
-    let mut result = to_its_end(permit, async move { serve(&served, write, deadline).await }).await;
+    let mut result = to_its_end(permit, async move { route(&served, write, deadline).await }).await;
     if let (Err(status), false) = (&mut result, is_named) {
         failure::not_again(status);
     }
@@ -61,17 +61,17 @@ pub(crate) async fn one(
 /// Coordinates a conditional write that another node has forwarded.
 ///
 /// # Errors
-/// As [`one`]; FAILED_PRECONDITION if another node is to coordinate it.
+/// As [`serve`]; FAILED_PRECONDITION if another node is to coordinate it.
 pub(super) async fn coordinate_forwarded(
     node: &Arc<Node>,
-    write: Write,
+    write: ClientWrite,
     deadline: Deadline,
     permit: Permit,
 ) -> Result<peer::CoordinateResponse, Status> {
     let node = Arc::clone(node);
-    let is_update = matches!(write, Write::Update(_));
+    let is_update = matches!(write, ClientWrite::Update(_));
     let decided = to_its_end(permit, async move {
-        let checked = Checked::new(&node, write, deadline).await?;
+        let checked = CheckedWrite::new(&node, write, deadline).await?;
         Ok(Box::pin(coordinate(&node, checked, deadline)).await?)
     });
     Ok(decided.await?.into_forwarded(is_update))
@@ -80,8 +80,8 @@ pub(super) async fn coordinate_forwarded(
 /// A client that gives up learns by its next attempt what became of this one: so each comes to its end.
 async fn to_its_end(
     permit: Permit,
-    decides: impl Future<Output = Result<Decided, Status>> + Send + 'static,
-) -> Result<Decided, Status> {
+    decides: impl Future<Output = Result<ConditionalReply, Status>> + Send + 'static,
+) -> Result<ConditionalReply, Status> {
     // Those that wait for their turn are not slow, and are no reason to take fewer requests.
     let permit = permit.untimed();
     let task = tokio::spawn(traces::along(async move {
@@ -97,19 +97,19 @@ async fn to_its_end(
 }
 
 /// A conditional write, by what holds for its bucket.
-struct Checked {
-    write: Write,
+struct CheckedWrite {
+    write: ClientWrite,
     policy: BucketPolicy,
     command: Command,
 }
 
-impl Checked {
-    async fn new(node: &Arc<Node>, write: Write, deadline: Deadline) -> Result<Self, Failure> {
+impl CheckedWrite {
+    async fn new(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Result<Self, Failure> {
         let checked = async {
             let in_use = node.coordinating()?;
             let (bucket, version) = write.bucket()?;
             let policy = policies::of(node, bucket, version, deadline).await?;
-            let command = write.command(&Rules {
+            let command = write.command(&WriteRules {
                 quorum: in_use.quorum_of(&policy)?,
                 cluster: in_use.cluster_id(),
                 value_bytes_max: node.config.limits.value_bytes_max,
@@ -126,8 +126,8 @@ impl Checked {
     }
 }
 
-async fn serve(node: &Arc<Node>, write: Write, deadline: Deadline) -> Result<Decided, Status> {
-    let checked = Checked::new(node, write, deadline).await?;
+async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Result<ConditionalReply, Status> {
+    let checked = CheckedWrite::new(node, write, deadline).await?;
     let in_use = node.coordinating().map_err(Failure::not_applied)?;
     let hash = checked.command.key.hash();
     let mut asked = None;
@@ -149,7 +149,7 @@ async fn serve(node: &Arc<Node>, write: Write, deadline: Deadline) -> Result<Dec
             .clone()
             .into_conditional(checked.command.bucket_version);
         match forward(node, request, hash, &first, deadline).await {
-            Ok(Forwarded::Done(response)) => return Decided::forwarded(*response),
+            Ok(Forwarded::Done(response)) => return ConditionalReply::forwarded(*response),
             Ok(Forwarded::NotSent) => asked = Some(first),
             Err(status) if does_not_know(&status) => {
                 let message = format!(
@@ -174,8 +174,12 @@ fn does_not_know(status: &Status) -> bool {
 }
 
 /// Decides about a write as the first primary of its key.
-async fn coordinate(node: &Arc<Node>, checked: Checked, deadline: Deadline) -> Result<Decided, Failure> {
-    let Checked {
+async fn coordinate(
+    node: &Arc<Node>,
+    checked: CheckedWrite,
+    deadline: Deadline,
+) -> Result<ConditionalReply, Failure> {
+    let CheckedWrite {
         policy, mut command, ..
     } = checked;
     let turns = &node.turns;
@@ -191,7 +195,7 @@ async fn coordinate(node: &Arc<Node>, checked: Checked, deadline: Deadline) -> R
         if command.returns_value {
             written.typed = read::value(node, &key, command.bucket_version, deadline).await;
         }
-        return Ok(Decided::Written(written));
+        return Ok(ConditionalReply::Written(written));
     }
     // Only now: the ring may have changed while others had their turn.
     let in_use = first_here(node, &key).await.map_err(Failure::not_applied)?;
@@ -202,32 +206,34 @@ async fn coordinate(node: &Arc<Node>, checked: Checked, deadline: Deadline) -> R
     let (found, served) = looked.await.map_err(Failure::not_applied)?;
 
     let nothing = Seen::new();
-    let asked = Asked {
+    let asked = ConditionalWrite {
         conflict: policy.conflict,
         context: command.context.as_ref().unwrap_or(&nothing),
         op_id: command.op_id,
         value: match &command.change {
-            Effect::Siblings(Content::Value(value)) | Effect::Lww(Content::Value(value)) => Some(value),
+            WriteEffect::Siblings(Content::Value(value)) | WriteEffect::Lww(Content::Value(value)) => {
+                Some(value)
+            }
             _ => None,
         },
     };
     let verdict = conditional::judge(&asked, found.as_ref(), clock::wall_ms());
     let named = match verdict {
-        Verdict::Refuse => {
+        ConditionVerdict::Refuse => {
             return read::there(&in_use, &key, &policy, found, served)
-                .map(Decided::There)
+                .map(ConditionalReply::There)
                 .map_err(Failure::not_applied);
         }
         // Some primary may still lack it.
-        Verdict::Repeats(dot) => {
+        ConditionVerdict::Repeats(dot) => {
             let delta = found.unwrap_or_default();
             let context = match asked.value {
                 Some(_) => Context::of_reply(asked.context, dot).seen,
                 None => crdt::reply_context(asked.context, dot, &delta),
             };
-            Some(Named { delta, context })
+            Some(NamedWrite { delta, context })
         }
-        Verdict::Write(covers) => {
+        ConditionVerdict::Write(covers) => {
             command.context = Some(covers);
             prepare(node, turns, &mut command, found.as_ref(), stamp).map_err(Failure::not_applied)?
         }
@@ -237,12 +243,12 @@ async fn coordinate(node: &Arc<Node>, checked: Checked, deadline: Deadline) -> R
     if deadline.remaining() < WRITE_MIN {
         return Err(too_late(&key));
     }
-    let written = write::run(node, &in_use, command, named.map(Box::new), deadline).await?;
+    let written = write::coordinate(node, &in_use, command, named.map(Box::new), deadline).await?;
     if let Some(name) = name {
         turns.remember(name, &written);
     }
     drop(turn);
-    Ok(Decided::Written(written))
+    Ok(ConditionalReply::Written(written))
 }
 
 fn too_late(key: &DataKey) -> Failure {
@@ -254,15 +260,17 @@ fn too_late(key: &DataKey) -> Failure {
 }
 
 /// Of what is to be written, so that an id that is used for something else as well says nothing.
-fn digest(change: &Effect) -> u64 {
+fn digest(change: &WriteEffect) -> u64 {
     match change {
-        Effect::Siblings(Content::Value(value)) | Effect::Lww(Content::Value(value)) => digest_u64(value),
+        WriteEffect::Siblings(Content::Value(value)) | WriteEffect::Lww(Content::Value(value)) => {
+            digest_u64(value)
+        }
         _ => 0,
     }
 }
 
 /// The rings by which this node is the first primary of the key that can be reached.
-async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<InUse>, Failure> {
+async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, Failure> {
     let in_use = node.coordinating()?;
     let first = || conditional::coordinator(&node.put_candidates(&in_use, key)).cloned();
     for asks in [true, false] {
@@ -284,19 +292,19 @@ async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<InUse>, Failu
 /// What the primaries hold, this node's own copy included.
 async fn look_up(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     key: &DataKey,
     policy: &BucketPolicy,
     quorum: dynamo_core::quorum::Quorum,
     deadline: Deadline,
-) -> Result<(Option<KeyState>, Served), Failure> {
+) -> Result<(Option<KeyState>, ServedBy), Failure> {
     // Who waits for a peer's word on its own disk answers no reads.
     node.reading()?;
     let query = Query {
         key: key.clone(),
         quorum,
         read_repair: policy.read_repair,
-        ask: Ask::Enough,
+        ask: ReadFanout::Enough,
     };
     let (outcome, served) = get::coordinate(node, in_use, query, deadline).await?;
     let found = match outcome.result {
@@ -332,15 +340,15 @@ async fn look_up(
 /// value of a data type is applied to just that value; its result has a name then.
 fn prepare(
     node: &Node,
-    turns: &Turns,
+    turns: &ConditionalWrites,
     command: &mut Command,
     found: Option<&KeyState>,
     stamp: Stamp,
-) -> Result<Option<Named>, Failure> {
+) -> Result<Option<NamedWrite>, Failure> {
     let (data_type, operation) = match &command.change {
-        Effect::Typed(data_type, operation) => (*data_type, operation.clone()),
-        Effect::Siblings(content) | Effect::Lww(content) | Effect::Stamped(content, _) => {
-            command.change = Effect::Stamped(content.clone(), stamp);
+        WriteEffect::Typed(data_type, operation) => (*data_type, operation.clone()),
+        WriteEffect::Siblings(content) | WriteEffect::Lww(content) | WriteEffect::Stamped(content, _) => {
+            command.change = WriteEffect::Stamped(content.clone(), stamp);
             return Ok(None);
         }
     };
@@ -361,7 +369,7 @@ fn prepare(
     if let Some(last) = done.entry {
         turns.named(&command.key, last);
     }
-    Ok(Some(Named {
+    Ok(Some(NamedWrite {
         context: crdt::reply_context(&covers, done.dot, &done.delta),
         delta: done.delta,
     }))

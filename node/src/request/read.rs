@@ -7,7 +7,7 @@ use dynamo_core::{
     bucket::{BucketPolicy, Conflict, ReadRepair},
     coordinator::{GetOutcome, GetResult},
     quorum::QuorumOverrides,
-    reading::{self, Shown},
+    reading::{self, VisibleRecord},
     types::{ClusterId, KeyHash},
     version::{Context, KeyState},
 };
@@ -17,17 +17,17 @@ use tokio::time::Instant;
 
 use super::{
     Deadline, context_bytes,
-    get::{self, Ask, Query},
+    get::{self, Query, ReadFanout},
     info, who_failed,
 };
 use crate::{
     clock,
     failure::{Failure, Reason},
     messages::{convert, data_types, fit},
-    node::{InUse, Node, Served},
+    node::{Node, RingsInUse, ServedBy},
     policies,
     storage::DataKey,
-    telemetry::metrics::Operation,
+    telemetry::metrics::ClientOperation,
 };
 
 /// What gRPC's libraries take in one message.
@@ -37,14 +37,14 @@ const REPLY_BYTES: u32 = 4 << 20;
 ///
 /// # Errors
 /// NOT_FOUND with the context of the tombstones; UNAVAILABLE or DEADLINE_EXCEEDED if too few replicas answer.
-pub(crate) async fn one(
+pub(crate) async fn serve(
     node: &Arc<Node>,
     request: v1::GetRequest,
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
     let started = Instant::now();
     let absent_ok = request.absent_ok;
-    let result = read(node, request, Covers::Shown, deadline).await;
+    let result = read(node, request, ContextScope::Shown, deadline).await;
     let word = match &result {
         Ok(response) => {
             node.metrics.siblings(response.versions.len());
@@ -55,9 +55,9 @@ pub(crate) async fn one(
     if let Err(failure) = &result
         && matches!(failure.reason, Reason::QuorumNotMet | Reason::ReadTimedOut)
     {
-        node.metrics.quorum_failure(Operation::Get);
+        node.metrics.quorum_failure(ClientOperation::Get);
     }
-    node.foreground(Operation::Get, word, started.elapsed());
+    node.foreground(ClientOperation::Get, word, started.elapsed());
     if absent_ok { absent_is_ok(result) } else { result }
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn replica(
 }
 
 /// What a client must know of a bucket to coordinate reads.
-fn rules(in_use: &InUse, policy: &BucketPolicy) -> Result<v1::ReadRules, Failure> {
+fn rules(in_use: &RingsInUse, policy: &BucketPolicy) -> Result<v1::ReadRules, Failure> {
     let typed = policy.conflict.data_type().is_some();
     Ok(v1::ReadRules {
         quorum: Some(convert::effective_quorum(&in_use.quorum_of(policy)?)),
@@ -115,7 +115,7 @@ fn rules(in_use: &InUse, policy: &BucketPolicy) -> Result<v1::ReadRules, Failure
 /// What a delete with `force` reads before it deletes.
 ///
 /// # Errors
-/// As [`one`].
+/// As [`serve`].
 pub(super) async fn context(
     node: &Arc<Node>,
     delete: &v1::DeleteRequest,
@@ -127,7 +127,7 @@ pub(super) async fn context(
         bucket_version: delete.bucket_version,
         ..v1::GetRequest::default()
     };
-    Ok(read(node, get, Covers::All, deadline).await?.context)
+    Ok(read(node, get, ContextScope::All, deadline).await?.context)
 }
 
 /// The value of a data type that a write has led to, where its coordinator does not have all of it. The write has succeeded, so
@@ -144,12 +144,12 @@ pub(super) async fn value(
         bucket_version,
         ..v1::GetRequest::default()
     };
-    read(node, get, Covers::Shown, deadline).await.ok()?.typed
+    read(node, get, ContextScope::Shown, deadline).await.ok()?.typed
 }
 
 /// What the context of a get covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Covers {
+enum ContextScope {
     /// What the reply shows.
     Shown,
     /// Everything that there is, to be deleted.
@@ -159,7 +159,7 @@ enum Covers {
 async fn read(
     node: &Arc<Node>,
     request: v1::GetRequest,
-    covers: Covers,
+    covers: ContextScope,
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
     let in_use = node.reading()?;
@@ -174,7 +174,7 @@ async fn read(
         quorum: convert::quorum(&in_use.quorum_of(&policy)?, &overrides)?,
         read_repair: policy.read_repair,
         key: key.clone(),
-        ask: Ask::Enough,
+        ask: ReadFanout::Enough,
     };
     let (outcome, served) = get::coordinate(node, &in_use, query, deadline).await?;
     let room = fit::room(request.reply_bytes_max);
@@ -182,18 +182,18 @@ async fn read(
 }
 
 fn answer(
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     policy: &BucketPolicy,
-    (covers, room): (Covers, usize),
-    (outcome, served): (GetOutcome, Served),
+    (covers, room): (ContextScope, usize),
+    (outcome, served): (GetOutcome, ServedBy),
 ) -> Result<v1::GetResponse, Failure> {
     match outcome.result {
         GetResult::Found(state) => {
             let Some(mut shown) = reading::show(policy.conflict, &state, clock::wall_ms()) else {
                 return Err(not_found(in_use, key, policy, Some(state), &served));
             };
-            if covers == Covers::All {
+            if covers == ContextScope::All {
                 shown.context.union(&state.context_seen());
             }
             Ok(v1::GetResponse {
@@ -214,7 +214,7 @@ pub(crate) fn found(
     cluster: ClusterId,
     hash: KeyHash,
     state: &KeyState,
-    shown: Shown<'_>,
+    shown: VisibleRecord<'_>,
     room: usize,
 ) -> Result<v1::GetResponse, Failure> {
     let typed = shown.typed.map(data_types::typed_value);
@@ -270,11 +270,11 @@ pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
 /// # Errors
 /// If it has no room in a reply.
 pub(super) fn there(
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     policy: &BucketPolicy,
     found: Option<KeyState>,
-    served: Served,
+    served: ServedBy,
 ) -> Result<v1::GetResponse, Failure> {
     let outcome = GetOutcome {
         acks: served.acks,
@@ -285,7 +285,7 @@ pub(super) fn there(
         in_use,
         key,
         policy,
-        (Covers::Shown, room),
+        (ContextScope::Shown, room),
         (outcome, served),
     ))
 }
@@ -306,11 +306,11 @@ fn absent_is_ok(result: Result<v1::GetResponse, Failure>) -> Result<v1::GetRespo
 }
 
 fn not_found(
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     policy: &BucketPolicy,
     state: Option<KeyState>,
-    served: &Served,
+    served: &ServedBy,
 ) -> Failure {
     let hash = key.hash();
     let context = state.map_or_else(Bytes::new, |state| {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dynamo_core::{types::MemberId, version::KeyState};
-use dynamo_lane::{Begun, Peers, Serves, link};
+use dynamo_lane::{PeerProtocol, Serves, StartedRequest, link};
 use dynamo_proto::peer::{
     ReadRequest, ReadResponse, Refusal, ReplicaRequest, ReplicaRequests, ReplicaResponse, WriteRequest,
     WriteResponse, replica_request::Request as Asked, replica_response::Response as Answer,
@@ -13,41 +13,48 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     failure::{Failure, Reason},
-    gate,
     messages::convert,
-    node::{Digest, Node, Unless},
-    security::{Asker, Other},
+    node::{Node, ReadIfChanged, RecordDigest},
+    peer_check,
+    security::{RemoteEnd, Requester},
     storage::hints::HintError,
     telemetry::traces,
 };
 
 /// Carries out one peer's requests.
-struct Replica {
+struct ReplicaService {
     node: Arc<Node>,
-    asker: Asker,
+    requester: Requester,
 }
 
 /// Serves one peer's connection until it ends or the node stops.
 pub(crate) async fn serve(
     node: Arc<Node>,
-    other: Option<Arc<Other>>,
+    other: Option<Arc<RemoteEnd>>,
     connection: impl AsyncRead + AsyncWrite + Send + 'static,
 ) {
-    let (stops, terms) = (node.process.stops().cancelled_owned(), node.peers.terms());
+    let (stops, terms) = (node.process.stopping().cancelled_owned(), node.peers.terms());
     let traffic = Arc::clone(node.peers.traffic());
-    let asker = Asker::on(other);
-    link::serve(Replica { node, asker }, connection, stops, terms, traffic).await;
+    let requester = Requester::on(other);
+    link::serve(
+        ReplicaService { node, requester },
+        connection,
+        stops,
+        terms,
+        traffic,
+    )
+    .await;
 }
 
-impl Serves for Replica {
-    type Protocol = Peers;
+impl Serves for ReplicaService {
+    type Protocol = PeerProtocol;
 
-    fn begin(&self, message: ReplicaRequests) -> Vec<Begun<ReplicaResponse>> {
+    fn begin(&self, message: ReplicaRequests) -> Vec<StartedRequest<ReplicaResponse>> {
         let header = message.header.as_ref();
         let node = &self.node;
-        let admitted = node.security.check_peer(&self.asker);
-        let early = admitted.is_ok() && gate::is_early(node, header);
-        let served = admitted.and_then(|()| gate::data(node, header));
+        let admitted = node.security.check_peer(&self.requester);
+        let early = admitted.is_ok() && peer_check::is_early(node, header);
+        let served = admitted.and_then(|()| peer_check::data(node, header));
         let sender: Arc<str> = header.map_or("", |header| header.member_id.as_str()).into();
         let begin = |request: ReplicaRequest| {
             // It is going to be one of the key's primaries.
@@ -55,7 +62,7 @@ impl Serves for Replica {
                 early && matches!(&request.request, Some(Asked::Write(write)) if write.hint_for.is_empty());
             let served = if early { Ok(()) } else { served.clone() };
             let (node, sender) = (Arc::clone(node), Arc::clone(&sender));
-            Begun {
+            StartedRequest {
                 bytes: request.encoded_len(),
                 answer: Box::pin(async move { answer(&node, &sender, served, request).await }),
             }
@@ -110,18 +117,18 @@ async fn read(node: &Arc<Node>, request: &ReadRequest) -> Result<ReadResponse, F
         );
         return Err(Failure::new(Reason::StaleRing, message));
     }
-    let known = request.known.map(Digest);
+    let known = request.known.map(RecordDigest);
     let read = node.read_unless(&key, known).await.map_err(|error| {
         let message = format!("key with hash {}: {error}", key.hash());
         Failure::new(Reason::CorruptRecord, message)
     })?;
     Ok(match read {
-        Unless::Same { suspect } => ReadResponse {
+        ReadIfChanged::Same { suspect } => ReadResponse {
             state: None,
             suspect,
             same: true,
         },
-        Unless::Other(read) => ReadResponse {
+        ReadIfChanged::Other(read) => ReadResponse {
             state: read.state.map(|state| state.encode()),
             suspect: read.suspect,
             same: false,

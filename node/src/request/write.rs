@@ -16,22 +16,26 @@ use crate::{
     failure::{self, Failure, Reason, relay},
     messages::{
         data_types,
-        write::{Command, Named, Rules, Write, Written},
+        write::{ClientWrite, Command, NamedWrite, WriteReply, WriteRules},
     },
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     policies,
-    telemetry::{metrics::Operation, traces},
+    telemetry::{metrics::ClientOperation, traces},
 };
 
 /// One write, counted.
 ///
 /// # Errors
 /// With the truth about what may have been applied.
-pub(crate) async fn one(node: &Arc<Node>, write: Write, deadline: Deadline) -> Result<Written, Status> {
+pub(crate) async fn serve(
+    node: &Arc<Node>,
+    write: ClientWrite,
+    deadline: Deadline,
+) -> Result<WriteReply, Status> {
     let started = Instant::now();
     let operation = operation(&write);
     let is_named = !write.op_id().is_empty();
-    let mut result = serve(node, write, deadline).await;
+    let mut result = route(node, write, deadline).await;
     if let (Err(status), false) = (&mut result, is_named) {
         failure::not_again(status);
     }
@@ -52,7 +56,7 @@ pub(crate) async fn one(node: &Arc<Node>, write: Write, deadline: Deadline) -> R
 /// Serves a write that another node has forwarded: as its coordinator or not at all, so that it hops once at most.
 ///
 /// # Errors
-/// As [`one`]; FAILED_PRECONDITION if this node is not in the key's preference list.
+/// As [`serve`]; FAILED_PRECONDITION if this node is not in the key's preference list.
 pub(crate) async fn coordinate_forwarded(
     node: &Arc<Node>,
     request: peer::CoordinateRequest,
@@ -62,14 +66,14 @@ pub(crate) async fn coordinate_forwarded(
     let permit = node.admit()?;
     let in_use = node.coordinating().map_err(Failure::not_applied)?;
     let write = match request.request {
-        Some(Asked::Put(put)) => Write::Put(put),
-        Some(Asked::Delete(delete)) => Write::Delete(delete),
-        Some(Asked::Update(update)) => Write::Update(update),
+        Some(Asked::Put(put)) => ClientWrite::Put(put),
+        Some(Asked::Delete(delete)) => ClientWrite::Delete(delete),
+        Some(Asked::Update(update)) => ClientWrite::Update(update),
         Some(Asked::PutIf(v1::PutIfRequest { put: Some(put) })) => {
-            return put_if::coordinate_forwarded(node, Write::Put(put), deadline, permit).await;
+            return put_if::coordinate_forwarded(node, ClientWrite::Put(put), deadline, permit).await;
         }
         Some(Asked::UpdateIf(v1::UpdateIfRequest { update: Some(update) })) => {
-            return put_if::coordinate_forwarded(node, Write::Update(update), deadline, permit).await;
+            return put_if::coordinate_forwarded(node, ClientWrite::Update(update), deadline, permit).await;
         }
         Some(Asked::PutIf(_) | Asked::UpdateIf(_)) => {
             let failure = Failure::invalid("a conditional write must say what to write");
@@ -77,7 +81,7 @@ pub(crate) async fn coordinate_forwarded(
         }
         None => return Err(Failure::invalid("a coordinate request must hold a write").into()),
     };
-    let command = command(node, &in_use, &write, deadline).await;
+    let command = validate(node, &in_use, &write, deadline).await;
     let command = command.map_err(Failure::not_applied)?;
     let candidates = node.put_candidates(&in_use, &command.key);
     if !candidates.takes_forwarded(in_use.me()) {
@@ -86,43 +90,43 @@ pub(crate) async fn coordinate_forwarded(
         let message = format!("others are to coordinate writes of the key with hash {hash}");
         return Err(Failure::new(Reason::StaleRing, message).not_applied().into());
     }
-    let written = run(node, &in_use, command, None, deadline).await?;
+    let written = coordinate(node, &in_use, command, None, deadline).await?;
     Ok(peer::CoordinateResponse {
         response: Some(match write {
-            Write::Put(_) => Answer::Put(written.into_put()),
-            Write::Delete(_) => Answer::Delete(written.into_delete()),
-            Write::Update(_) => Answer::Update(written.into_update()),
+            ClientWrite::Put(_) => Answer::Put(written.into_put()),
+            ClientWrite::Delete(_) => Answer::Delete(written.into_delete()),
+            ClientWrite::Update(_) => Answer::Update(written.into_update()),
         }),
     })
 }
 
-async fn serve(node: &Arc<Node>, mut write: Write, deadline: Deadline) -> Result<Written, Status> {
+async fn route(node: &Arc<Node>, mut write: ClientWrite, deadline: Deadline) -> Result<WriteReply, Status> {
     let in_use = node.coordinating().map_err(Failure::not_applied)?;
-    if let Write::Delete(delete) = &mut write
+    if let ClientWrite::Delete(delete) = &mut write
         && delete.force
         && delete.context.is_empty()
     {
         let context = read::context(node, delete, deadline).await;
         delete.context = context.map_err(Failure::not_applied)?;
     }
-    let command = command(node, &in_use, &write, deadline).await;
+    let command = validate(node, &in_use, &write, deadline).await;
     let command = command.map_err(Failure::not_applied)?;
     let candidates = node.put_candidates(&in_use, &command.key);
     // By the bucket's replicas, which may be fewer than the ring's.
     let mut primaries = candidates.primaries.iter();
     if primaries.any(|primary| primary.member == *in_use.me()) {
-        return Ok(run(node, &in_use, command, None, deadline).await?);
+        return Ok(coordinate(node, &in_use, command, None, deadline).await?);
     }
     let mut refused = None;
     for candidate in candidates.top_reachable() {
         // Only without a primary in reach does a fallback coordinate, and keeps the write as a hint.
         if candidate.member == *in_use.me() {
-            return Ok(run(node, &in_use, command, None, deadline).await?);
+            return Ok(coordinate(node, &in_use, command, None, deadline).await?);
         }
         // The coordinator goes by the same policy of the bucket, or a newer one.
         let request = write.clone().into_forwarded(command.bucket_version);
         match forward(node, request, command.key.hash(), &candidate.member, deadline).await? {
-            Forwarded::Done(answer) => return Written::forwarded(*answer),
+            Forwarded::Done(answer) => return WriteReply::forwarded(*answer),
             Forwarded::DiskFull(status) => refused = Some(status),
             Forwarded::NotSent => {}
         }
@@ -135,24 +139,24 @@ async fn serve(node: &Arc<Node>, mut write: Write, deadline: Deadline) -> Result
     Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
 }
 
-pub(super) fn operation(write: &Write) -> Operation {
+pub(super) fn operation(write: &ClientWrite) -> ClientOperation {
     match write {
-        Write::Put(_) => Operation::Put,
-        Write::Delete(_) => Operation::Delete,
-        Write::Update(_) => Operation::Update,
+        ClientWrite::Put(_) => ClientOperation::Put,
+        ClientWrite::Delete(_) => ClientOperation::Delete,
+        ClientWrite::Update(_) => ClientOperation::Update,
     }
 }
 
 /// Checks a write, by what holds for its bucket.
-async fn command(
+async fn validate(
     node: &Arc<Node>,
-    in_use: &InUse,
-    write: &Write,
+    in_use: &RingsInUse,
+    write: &ClientWrite,
     deadline: Deadline,
 ) -> Result<Command, Failure> {
     let (bucket, version) = write.bucket()?;
     let policy = policies::of(node, bucket, version, deadline).await?;
-    write.command(&Rules {
+    write.command(&WriteRules {
         quorum: in_use.quorum_of(&policy)?,
         cluster: in_use.cluster_id(),
         value_bytes_max: node.config.limits.value_bytes_max,
@@ -161,13 +165,13 @@ async fn command(
 }
 
 /// Runs a write as its coordinator; the reply's context is the request's and the new dot.
-pub(super) async fn run(
+pub(super) async fn coordinate(
     node: &Arc<Node>,
-    in_use: &Arc<InUse>,
+    in_use: &Arc<RingsInUse>,
     command: Command,
-    named: Option<Box<Named>>,
+    named: Option<Box<NamedWrite>>,
     deadline: Deadline,
-) -> Result<Written, Failure> {
+) -> Result<WriteReply, Failure> {
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
     let returns_value = command.returns_value;
     let written = put::coordinate(node, in_use, command, named, deadline).await?;
@@ -176,7 +180,7 @@ pub(super) async fn run(
         None if returns_value => read::value(node, &key, bucket_version, deadline).await,
         None => None,
     };
-    Ok(Written {
+    Ok(WriteReply {
         context: context_bytes(in_use, key.hash(), written.context),
         outcome: Some(written.outcome),
         info: Some(info(&written.served, bucket_version)),

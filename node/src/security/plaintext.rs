@@ -17,35 +17,35 @@ const TOLD_MAX: usize = 100;
 
 /// By their addresses.
 #[derive(Default)]
-pub(super) struct PlaintextClients(Mutex<BTreeMap<IpAddr, Client>>);
+pub(super) struct PlaintextClients(Mutex<BTreeMap<IpAddr, PlaintextUsage>>);
 
-struct Client {
+struct PlaintextUsage {
     connections: usize,
     since_s: u64,
     last_ms: u64,
 }
 
 /// An open connection of one of them.
-pub(super) struct Visit {
+pub(super) struct PlaintextConnection {
     clients: Arc<PlaintextClients>,
     from: IpAddr,
 }
 
 impl PlaintextClients {
     /// One has connected.
-    pub(super) fn visit(self: &Arc<Self>, from: IpAddr) -> Option<Visit> {
+    pub(super) fn visit(self: &Arc<Self>, from: IpAddr) -> Option<PlaintextConnection> {
         let mut clients = self.0.lock();
         forget(&mut clients);
         if clients.len() >= REMEMBERED_MAX && !clients.contains_key(&from) {
             return None;
         }
-        let client = clients.entry(from).or_insert_with(|| Client {
+        let client = clients.entry(from).or_insert_with(|| PlaintextUsage {
             connections: 0,
             since_s: now_s(),
             last_ms: 0,
         });
         client.connections += 1;
-        Some(Visit {
+        Some(PlaintextConnection {
             clients: Arc::clone(self),
             from,
         })
@@ -64,13 +64,13 @@ impl PlaintextClients {
     }
 }
 
-fn forget(clients: &mut BTreeMap<IpAddr, Client>) {
+fn forget(clients: &mut BTreeMap<IpAddr, PlaintextUsage>) {
     let now_ms = clock::monotonic_ms();
     let gone_ms = GONE_AFTER.as_millis() as u64;
     clients.retain(|_, client| client.connections > 0 || now_ms < client.last_ms.saturating_add(gone_ms));
 }
 
-impl Drop for Visit {
+impl Drop for PlaintextConnection {
     fn drop(&mut self) {
         if let Some(client) = self.clients.0.lock().get_mut(&self.from) {
             client.connections -= 1;

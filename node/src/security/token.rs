@@ -22,19 +22,19 @@ const SUBJECT: &str = "system:serviceaccount:";
 
 /// Whose tokens are taken.
 pub(super) struct Tokens {
-    keys: Vec<Key>,
+    keys: Vec<SigningKey>,
     issuer: String,
     audience: String,
 }
 
-struct Key {
+struct SigningKey {
     id: Option<String>,
     /// What a token that it has signed says of that.
     algorithm: &'static str,
-    public: Public,
+    public: PublicKey,
 }
 
-enum Public {
+enum PublicKey {
     Rsa {
         n: Vec<u8>,
         e: Vec<u8>,
@@ -97,7 +97,7 @@ impl Tokens {
             KeySet::deserialize(&policy.token_keys).context("tokenKeys")?.keys
         };
         Ok(Self {
-            keys: keys.into_iter().filter_map(Key::of).collect(),
+            keys: keys.into_iter().filter_map(SigningKey::of).collect(),
             issuer: policy.token_issuer.clone(),
             audience: policy.audience.clone(),
         })
@@ -118,7 +118,7 @@ impl Tokens {
         let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         let header: Header = json(header).ok_or_else(malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| malformed())?;
-        let signs = |key: &Key| key.is(&header) && key.verify(signed.as_bytes(), &signature);
+        let signs = |key: &SigningKey| key.is(&header) && key.verify(signed.as_bytes(), &signature);
         if header.crit.is_some() || !self.keys.iter().any(signs) {
             return Err("no key that this cluster trusts has signed it".to_owned());
         }
@@ -152,7 +152,7 @@ fn json<T: DeserializeOwned>(part: &str) -> Option<T> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-impl Key {
+impl SigningKey {
     fn of(jwk: Jwk) -> Option<Self> {
         let bytes = |field: Option<String>| URL_SAFE_NO_PAD.decode(field?).ok();
         let (algorithm, curve) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
@@ -162,8 +162,8 @@ impl Key {
             _ => return None,
         };
         let public = match curve {
-            Some(curve) => Public::Ecdsa(curve, [&[4][..], &bytes(jwk.x)?, &bytes(jwk.y)?].concat()),
-            None => Public::Rsa {
+            Some(curve) => PublicKey::Ecdsa(curve, [&[4][..], &bytes(jwk.x)?, &bytes(jwk.y)?].concat()),
+            None => PublicKey::Rsa {
                 n: bytes(jwk.n)?,
                 e: bytes(jwk.e)?,
             },
@@ -187,10 +187,10 @@ impl Key {
 
     fn verify(&self, signed: &[u8], signature: &[u8]) -> bool {
         match &self.public {
-            Public::Rsa { n, e } => RsaPublicKeyComponents { n, e }
+            PublicKey::Rsa { n, e } => RsaPublicKeyComponents { n, e }
                 .verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature)
                 .is_ok(),
-            Public::Ecdsa(curve, point) => UnparsedPublicKey::new(*curve, point)
+            PublicKey::Ecdsa(curve, point) => UnparsedPublicKey::new(*curve, point)
                 .verify(signed, signature)
                 .is_ok(),
         }

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
-    Batch, Cached, Estimate, Health, KeyRange, Page, Run, ScanLimit, Space, Store, StoreCounters, StoreError,
-    inside, until_bytes,
+    Batch, Cached, Estimate, Health, KeyRange, Page, ScanLimit, SortedRun, Space, Store, StoreCounters,
+    StoreError, inside, until_bytes,
 };
 
 /// A store whose unsynced writes wait in memory.
@@ -223,11 +223,11 @@ impl<S: Store> Store for BufferedStore<S> {
     fn write_run(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         self.inner.write_run(records)
     }
 
-    fn take_in(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn take_in(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         // The inner store must know what is to stay.
         self.sync()?;
         self.inner.take_in(run)

@@ -23,21 +23,21 @@ pub(crate) trait Subject {
 }
 
 /// The twin: its unsynced writes are safe from the end of a process that it does not have.
-pub(crate) struct Memory(pub(crate) MemoryStore);
+pub(crate) struct MemorySubject(pub(crate) MemoryStore);
 
 /// RocksDB in a directory of its own.
-pub(crate) struct Rocks {
+pub(crate) struct RocksSubject {
     pub(crate) store: Arc<RocksStore>,
     directory: tempfile::TempDir,
 }
 
 /// A buffer in front of each of them that is flushed now and then. It gives up what a kill takes, and nothing else.
-pub(crate) struct Buffered<S> {
+pub(crate) struct BufferedSubject<S> {
     store: BufferedStore<S>,
     _directory: Option<tempfile::TempDir>,
 }
 
-impl Subject for Buffered<MemoryStore> {
+impl Subject for BufferedSubject<MemoryStore> {
     fn create() -> Self {
         Self {
             store: BufferedStore::new(MemoryStore::new(), BUFFER_BYTES),
@@ -52,7 +52,7 @@ impl Subject for Buffered<MemoryStore> {
     fn kill(&mut self) {}
 }
 
-impl Subject for Buffered<RocksStore> {
+impl Subject for BufferedSubject<RocksStore> {
     fn create() -> Self {
         let directory = tempfile::tempdir().unwrap();
         Self {
@@ -71,7 +71,7 @@ impl Subject for Buffered<RocksStore> {
 /// So small that some writes of every test are flushed, and some are not.
 const BUFFER_BYTES: usize = 16;
 
-impl Subject for Memory {
+impl Subject for MemorySubject {
     fn create() -> Self {
         Self(MemoryStore::new())
     }
@@ -83,7 +83,7 @@ impl Subject for Memory {
     fn kill(&mut self) {}
 }
 
-impl Subject for Rocks {
+impl Subject for RocksSubject {
     fn create() -> Self {
         let directory = tempfile::tempdir().unwrap();
         Self {
@@ -172,15 +172,15 @@ macro_rules! suite {
     };
 }
 
-suite!(memory, Memory);
-suite!(rocks, Rocks);
-suite!(buffered_memory, Buffered<MemoryStore>);
-suite!(buffered_rocks, Buffered<RocksStore>);
+suite!(memory, MemorySubject);
+suite!(rocks, RocksSubject);
+suite!(buffered_memory, BufferedSubject<MemoryStore>);
+suite!(buffered_rocks, BufferedSubject<RocksStore>);
 
 #[test]
 fn a_killed_process_loses_nothing_of_the_stores_without_a_buffer() {
-    a_killed_process_loses_nothing(&mut Memory::create());
-    a_killed_process_loses_nothing(&mut Rocks::create());
+    a_killed_process_loses_nothing(&mut MemorySubject::create());
+    a_killed_process_loses_nothing(&mut RocksSubject::create());
 }
 
 fn the_sequence_counts_changes(subject: &impl Subject) {

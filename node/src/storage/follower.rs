@@ -7,7 +7,7 @@ use dynamo_core::{reap::QuietTable, version::KeyState};
 use parking_lot::Mutex;
 
 use super::{
-    keys::Place,
+    keys::RecordLocation,
     trees::PartitionTrees,
     writer::{Follower, RecordChange},
 };
@@ -47,7 +47,7 @@ pub(crate) fn may_go(state: &KeyState, actors_max: usize) -> bool {
 }
 
 impl Follower for DataFollower {
-    fn arrived(&self, place: &Place, state: &KeyState) {
+    fn arrived(&self, place: &RecordLocation, state: &KeyState) {
         if may_go(state, self.actors_max) {
             self.quiet.lock().touch(place.as_bytes(), clock::monotonic_ms());
         }

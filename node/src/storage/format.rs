@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 5;
 
 /// A value that has been checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opened {
+pub struct CheckedValue {
     /// Its format version, 1..=the newest one known.
     pub version: u8,
     /// Its content, sharing the value's memory.
@@ -71,7 +71,7 @@ pub fn open(
     key: &[u8],
     value: &Bytes,
     attempted: impl FnOnce() -> String,
-) -> Result<Opened, StoreError> {
+) -> Result<CheckedValue, StoreError> {
     if value.len() < HEADER_BYTES {
         let reason = format!("{} bytes, at least {HEADER_BYTES} expected", value.len());
         return Err(StoreError::Damaged {
@@ -102,7 +102,7 @@ pub fn open(
             found,
             known,
         }),
-        version => Ok(Opened { version, payload }),
+        version => Ok(CheckedValue { version, payload }),
     }
 }
 
@@ -166,7 +166,7 @@ fn checksum(key: &[u8], version: u8, payload: &[u8]) -> u32 {
 mod tests {
     use super::{super::memory::MemoryStore, *};
 
-    fn check(known: u8, key: &[u8], value: &[u8]) -> Result<Opened, StoreError> {
+    fn check(known: u8, key: &[u8], value: &[u8]) -> Result<CheckedValue, StoreError> {
         open(known, key, &Bytes::copy_from_slice(value), || {
             "reading x".to_owned()
         })

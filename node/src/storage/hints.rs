@@ -29,11 +29,11 @@ use parking_lot::Mutex;
 
 use super::{
     Cached, DataKey, Health, ScanLimit, Space, Store, StoreError,
-    keys::{HintRange, Place},
+    keys::{HintRange, RecordLocation},
     look, records,
     writer::{
-        Before, Committed, Expected, Failure, Follower, Intent, Mint, Prepared, RecordChange, Swap,
-        WriteError, Writer, WriterCounters, WriterOptions,
+        Committed, Expected, FailureSignal, Follower, Intent, Mint, Prepared, PreviousRecord, RecordChange,
+        Swap, WriteError, Writer, WriterCounters, WriterOptions,
     },
 };
 
@@ -98,7 +98,7 @@ pub struct Hint {
 
 /// A page of an owner's hints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hints {
+pub struct HintPage {
     /// Ascending.
     pub entries: Vec<Hint>,
     /// Hints whose bytes are damaged: they can only be given up, by [`HintStore::remove_corrupt`].
@@ -118,7 +118,7 @@ impl HintStore {
         mint: Mint,
         options: WriterOptions,
         bytes_max: u64,
-    ) -> Result<(Self, Failure), HintStartError> {
+    ) -> Result<(Self, FailureSignal), HintStartError> {
         let ledger = Arc::new(Ledger {
             bytes_max,
             counts: Mutex::new(count(&*store)?),
@@ -150,7 +150,10 @@ impl HintStore {
         delta: KeyState,
         sync: bool,
     ) -> Result<Committed, HintError> {
-        Ok(self.writer.merge(Place::hint(owner, key), delta, sync).await?)
+        Ok(self
+            .writer
+            .merge(RecordLocation::hint(owner, key), delta, sync)
+            .await?)
     }
 
     /// Coordinates a client's write as a fallback, and keeps it for its owner; see [`Writer::coordinate`]. The node's own
@@ -165,7 +168,7 @@ impl HintStore {
         intent: impl Into<Intent>,
         sync: bool,
     ) -> Result<Prepared, HintError> {
-        let place = Place::hint(owner, key);
+        let place = RecordLocation::hint(owner, key);
         Ok(self.writer.coordinate(place, intent, sync).await?)
     }
 
@@ -188,7 +191,7 @@ impl HintStore {
     /// # Errors
     /// As [`HintStore::read`].
     pub async fn read_for(&self, owner: &MemberId, key: &DataKey) -> Result<Option<KeyState>, StoreError> {
-        let place = Place::hint(owner, key);
+        let place = RecordLocation::hint(owner, key);
         let value = match self.store.get_cached(Space::Data, place.as_bytes())? {
             Cached::Known(value) => value,
             Cached::OnDisk => {
@@ -218,7 +221,7 @@ impl HintStore {
         owner: &MemberId,
         after: Option<&DataKey>,
         limit: ScanLimit,
-    ) -> Result<Hints, StoreError> {
+    ) -> Result<HintPage, StoreError> {
         let range = HintRange::of(owner, after);
         look(&self.store, READING, move |store| page(store, &range, limit)).await
     }
@@ -250,7 +253,7 @@ impl HintStore {
     /// See [`WriteError`].
     pub async fn remove_if(&self, owner: &MemberId, key: &DataKey, digest: u64) -> Result<bool, HintError> {
         let expected = Expected { digest, mark: None };
-        let place = Place::hint(owner, key);
+        let place = RecordLocation::hint(owner, key);
         let removed = self.writer.swap(place, expected, Swap::Delete, true).await?;
         Ok(removed.is_some())
     }
@@ -260,7 +263,9 @@ impl HintStore {
     /// # Errors
     /// See [`WriteError`].
     pub async fn remove_corrupt(&self, owner: &MemberId, key: &DataKey) -> Result<(), HintError> {
-        self.writer.remove_corrupt(Place::hint(owner, key)).await?;
+        self.writer
+            .remove_corrupt(RecordLocation::hint(owner, key))
+            .await?;
         Ok(())
     }
 
@@ -317,13 +322,13 @@ impl Follower for Ledger {
     fn committed(&self, changes: &[RecordChange]) {
         let mut counts = self.counts.lock();
         for RecordChange { place, before, after } in changes {
-            let Ok((owner, _)) = Place::parse_hint(place.as_bytes()) else {
+            let Ok((owner, _)) = RecordLocation::parse_hint(place.as_bytes()) else {
                 continue;
             };
             let before = match before {
-                Before::Known(before) => before.as_ref(),
+                PreviousRecord::Known(before) => before.as_ref(),
                 // Counted when it could be read; the next start counts anew.
-                Before::Unreadable => None,
+                PreviousRecord::Unreadable => None,
             };
             let count = counts.entry(owner.clone()).or_default();
             if let Some(state) = before {
@@ -384,7 +389,7 @@ fn count(store: &dyn Store) -> Result<BTreeMap<MemberId, HintCount>, StoreError>
             .map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_ref()));
         let page = store.scan(Space::Data, (lower, Bound::Unbounded), COUNT_PAGE)?;
         for (key, state) in &page.entries {
-            let (owner, _) = Place::parse_hint(key).map_err(|error| StoreError::Damaged {
+            let (owner, _) = RecordLocation::parse_hint(key).map_err(|error| StoreError::Damaged {
                 attempted: "counting hints".to_owned(),
                 reason: error.to_string(),
             })?;
@@ -397,12 +402,12 @@ fn count(store: &dyn Store) -> Result<BTreeMap<MemberId, HintCount>, StoreError>
     }
 }
 
-fn page(store: &dyn Store, range: &HintRange, limit: ScanLimit) -> Result<Hints, StoreError> {
+fn page(store: &dyn Store, range: &HintRange, limit: ScanLimit) -> Result<HintPage, StoreError> {
     let page = store.scan(Space::Data, range.as_range(), limit)?;
-    let mut hints = Hints::default();
+    let mut hints = HintPage::default();
     let mut last = None;
     for (bytes, value) in page.entries {
-        let (_, key) = Place::parse_hint(&bytes).map_err(|error| StoreError::Damaged {
+        let (_, key) = RecordLocation::parse_hint(&bytes).map_err(|error| StoreError::Damaged {
             attempted: "listing hints".to_owned(),
             reason: error.to_string(),
         })?;

@@ -258,13 +258,13 @@ impl EntryRange {
 
 /// Where a writer keeps a record: at its data key; in the store of hints, below the owner's id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct RecordLocation {
     bytes: Bytes,
     /// Where the data key begins.
     key_at: usize,
 }
 
-impl Place {
+impl RecordLocation {
     /// Of the hint that is kept for a member.
     pub fn hint(owner: &MemberId, key: &DataKey) -> Self {
         let mut bytes = owner_prefix(owner);
@@ -310,7 +310,7 @@ impl Place {
     }
 }
 
-impl From<DataKey> for Place {
+impl From<DataKey> for RecordLocation {
     fn from(key: DataKey) -> Self {
         Self {
             bytes: key.0,
@@ -319,13 +319,13 @@ impl From<DataKey> for Place {
     }
 }
 
-impl From<&DataKey> for Place {
+impl From<&DataKey> for RecordLocation {
     fn from(key: &DataKey) -> Self {
         key.clone().into()
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for RecordLocation {
     /// The hash alone, as for a data key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.hash())
@@ -345,7 +345,7 @@ impl HintRange {
         let hashes = Self::hashes(owner, &(0..=u64::MAX));
         match after {
             Some(key) => Self {
-                lower: Bound::Excluded(Place::hint(owner, key).bytes),
+                lower: Bound::Excluded(RecordLocation::hint(owner, key).bytes),
                 ..hashes
             },
             None => hashes,
@@ -521,14 +521,17 @@ mod tests {
             MemberId::new("node-1").unwrap(),
             DataKey::new("cart", b"user-7").unwrap(),
         );
-        let place = Place::hint(&owner, &key);
+        let place = RecordLocation::hint(&owner, &key);
         assert_eq!(hex(place.as_bytes()), format!("06{}{GOLDEN}", hex(b"node-1")));
         assert_eq!(place.hash(), key.hash());
-        assert_eq!(Place::parse_hint(place.as_bytes()), Ok((owner, key.clone())));
+        assert_eq!(
+            RecordLocation::parse_hint(place.as_bytes()),
+            Ok((owner, key.clone()))
+        );
         for bytes in [&b""[..], b"\x06node", b"\x06NODE-1", b"\x06node-1\x01"] {
-            Place::parse_hint(&Bytes::copy_from_slice(bytes)).unwrap_err();
+            RecordLocation::parse_hint(&Bytes::copy_from_slice(bytes)).unwrap_err();
         }
-        assert_eq!(Place::from(&key).as_bytes(), key.as_bytes());
+        assert_eq!(RecordLocation::from(&key).as_bytes(), key.as_bytes());
     }
 
     /// Owners whose ids begin alike, or have every length, keep their hints apart.
@@ -543,7 +546,7 @@ mod tests {
             let all = HintRange::of(owner, None);
             for other in &owners {
                 for key in &keys {
-                    let place = Place::hint(other, key);
+                    let place = RecordLocation::hint(other, key);
                     let inside = (all.lower.clone(), all.upper.clone()).contains(place.as_bytes());
                     assert_eq!(inside, owner == other, "{owner} {other}");
                 }
@@ -553,7 +556,7 @@ mod tests {
                 let range = HintRange::hashes(owner, &hashes);
                 for key in &keys {
                     let inside = (range.lower.clone(), range.upper.clone())
-                        .contains(Place::hint(owner, key).as_bytes());
+                        .contains(RecordLocation::hint(owner, key).as_bytes());
                     assert_eq!(inside, (key.hash().0 <= middle) == low);
                 }
             }

@@ -31,7 +31,7 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// How much of the store the index covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Listed {
+pub enum IndexCoverage {
     /// The records up to this data key, and those that are new since the index was begun.
     UpTo(Bytes),
     /// All.
@@ -43,7 +43,7 @@ pub enum Listed {
 pub struct Index {
     /// Of the process on this store, this one included.
     starts: u64,
-    listed: Mutex<Listed>,
+    listed: Mutex<IndexCoverage>,
 }
 
 /// Why a part of the index could not be made.
@@ -59,7 +59,7 @@ pub enum BuildError {
 
 impl Index {
     /// As the start found it.
-    pub fn new(starts: u64, listed: Listed) -> Self {
+    pub fn new(starts: u64, listed: IndexCoverage) -> Self {
         Self {
             starts,
             listed: Mutex::new(listed),
@@ -68,7 +68,7 @@ impl Index {
 
     /// Whether listings may go by it.
     pub fn is_whole(&self) -> bool {
-        *self.listed.lock() == Listed::Whole
+        *self.listed.lock() == IndexCoverage::Whole
     }
 
     /// Adds the next page of records, and gives their number. None: the index is whole.
@@ -81,7 +81,7 @@ impl Index {
         writer: &Writer,
         limit: ScanLimit,
     ) -> Result<Option<usize>, BuildError> {
-        let Listed::UpTo(last) = self.listed.lock().clone() else {
+        let IndexCoverage::UpTo(last) = self.listed.lock().clone() else {
             return Ok(None);
         };
         let page = look(store, "reading records for the index of listings", move |store| {
@@ -89,8 +89,8 @@ impl Index {
         })
         .await?;
         let listed = match page.entries.last() {
-            Some((key, _)) if !page.done => Listed::UpTo(key.clone()),
-            _ => Listed::Whole,
+            Some((key, _)) if !page.done => IndexCoverage::UpTo(key.clone()),
+            _ => IndexCoverage::Whole,
         };
         let mut batch = Batch::new();
         for (key, _) in &page.entries {
@@ -106,7 +106,7 @@ impl Index {
 
 /// Which records are wanted.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct IndexQuery {
     /// None: of all buckets.
     pub bucket: Option<String>,
     /// Of that bucket, those whose keys begin so.
@@ -119,7 +119,7 @@ pub struct Wanted {
 
 /// Records that were wanted.
 #[derive(Debug, Clone, Default)]
-pub struct Found {
+pub struct IndexPage {
     /// As they are stored, ascending.
     pub records: Vec<(DataKey, Bytes)>,
     /// The last position that was looked at; the next page begins behind it.
@@ -132,22 +132,27 @@ pub struct Found {
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn find(store: &dyn Store, wanted: &Wanted, limit: ScanLimit, index: bool) -> Result<Found, StoreError> {
+pub fn find(
+    store: &dyn Store,
+    wanted: &IndexQuery,
+    limit: ScanLimit,
+    index: bool,
+) -> Result<IndexPage, StoreError> {
     match &wanted.bucket {
         Some(bucket) if index => by_index(store, bucket, wanted, limit),
         _ => by_walking(store, wanted, limit),
     }
 }
 
-fn by_walking(store: &dyn Store, wanted: &Wanted, limit: ScanLimit) -> Result<Found, StoreError> {
+fn by_walking(store: &dyn Store, wanted: &IndexQuery, limit: ScanLimit) -> Result<IndexPage, StoreError> {
     let mut range = HashRange::all(&wanted.hashes);
     if let Some(after) = &wanted.after {
         range = range.after(after);
     }
     let page = store.scan(Space::Data, range.as_range(), limit)?;
-    let mut found = Found {
+    let mut found = IndexPage {
         done: page.done,
-        ..Found::default()
+        ..IndexPage::default()
     };
     for (key, state) in page.entries {
         let key = DataKey::parse(key).map_err(|error| not_a_key(&error))?;
@@ -161,7 +166,12 @@ fn by_walking(store: &dyn Store, wanted: &Wanted, limit: ScanLimit) -> Result<Fo
     Ok(found)
 }
 
-fn by_index(store: &dyn Store, bucket: &str, wanted: &Wanted, limit: ScanLimit) -> Result<Found, StoreError> {
+fn by_index(
+    store: &dyn Store,
+    bucket: &str,
+    wanted: &IndexQuery,
+    limit: ScanLimit,
+) -> Result<IndexPage, StoreError> {
     let range =
         EntryRange::new(bucket, &wanted.hashes, wanted.after.as_ref()).map_err(|error| not_a_key(&error))?;
     let entries = if wanted.prefix.is_empty() {
@@ -170,9 +180,9 @@ fn by_index(store: &dyn Store, bucket: &str, wanted: &Wanted, limit: ScanLimit) 
         ENTRIES_MAX
     };
     let page = store.scan(Space::Meta, range.as_range(), ScanLimit { entries, ..limit })?;
-    let mut found = Found {
+    let mut found = IndexPage {
         done: page.done,
-        ..Found::default()
+        ..IndexPage::default()
     };
     let mut keys = Vec::new();
     for (entry, _) in page.entries {

@@ -16,20 +16,20 @@ use super::{
 /// A [`Store`] in memory. A clone is another handle to the same store.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
-    state: std::sync::Arc<Mutex<State>>,
+    state: std::sync::Arc<Mutex<MemoryState>>,
     immediate: bool,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    written: Contents,
-    durable: Contents,
+struct MemoryState {
+    written: MemoryContents,
+    durable: MemoryContents,
     unsynced: VecDeque<Batch>,
     /// Changes of all that is written.
     sequence: u64,
 }
 
-type Contents = BTreeMap<(Space, Bytes), Bytes>;
+type MemoryContents = BTreeMap<(Space, Bytes), Bytes>;
 
 impl MemoryStore {
     /// An empty one.
@@ -70,7 +70,7 @@ impl MemoryStore {
     }
 }
 
-impl State {
+impl MemoryState {
     fn sync(&mut self) {
         while let Some(batch) = self.unsynced.pop_front() {
             apply(&mut self.durable, batch.changes());
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-fn apply(contents: &mut Contents, changes: &[KeyChange]) {
+fn apply(contents: &mut MemoryContents, changes: &[KeyChange]) {
     for change in changes {
         let place = (change.space, change.key.clone());
         match &change.value {

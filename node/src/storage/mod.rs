@@ -55,7 +55,7 @@ pub(crate) mod conformance;
 pub use hints::HintStore;
 pub use keys::DataKey;
 pub use rocks::RocksStore;
-pub use run::Run;
+pub use run::SortedRun;
 pub use writer::Writer;
 
 /// An ordered key-value store with one write-ahead log. Paper: §5 (the pluggable persistence component).
@@ -113,13 +113,13 @@ pub trait Store: Send + Sync + 'static {
     fn write_run(
         &self,
         _records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         Ok(None)
     }
 
     /// Adds a run's records, all of them or none, durably. Records that the store has between the run's ends stay as they are:
     /// gives their keys. None, and nothing is done, if that is more than [`run::KEPT_MAX`]. Nobody may write meanwhile.
-    fn take_in(&self, _run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn take_in(&self, _run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         Ok(None)
     }
 

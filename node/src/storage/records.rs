@@ -10,7 +10,7 @@ use dynamo_core::{entropy::record_hash, replica::EpochEntry, version::KeyState, 
 
 use super::{
     ScanLimit, Space, Store, StoreError,
-    keys::{DataKey, HashRange, KeyError, Place},
+    keys::{DataKey, HashRange, KeyError, RecordLocation},
 };
 
 /// Marks are counted so many at a time.
@@ -18,7 +18,7 @@ const MARKS_PER_PAGE: usize = 1024;
 
 /// A page of records.
 #[derive(Debug, Clone)]
-pub struct Records {
+pub struct RecordPage {
     /// Keys and states, ascending.
     pub entries: Vec<(DataKey, KeyState)>,
     /// The range holds nothing after the last entry.
@@ -54,7 +54,7 @@ pub fn digest(stored: &[u8]) -> u64 {
 ///
 /// # Errors
 /// `Damaged` if they are not what was written.
-pub fn decode(place: &Place, value: Bytes) -> Result<KeyState, StoreError> {
+pub fn decode(place: &RecordLocation, value: Bytes) -> Result<KeyState, StoreError> {
     KeyState::decode(value).map_err(|error| damaged("record", place, &error))
 }
 
@@ -62,7 +62,7 @@ pub fn decode(place: &Place, value: Bytes) -> Result<KeyState, StoreError> {
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_epoch(store: &dyn Store, place: &Place) -> Result<Option<EpochEntry>, StoreError> {
+pub fn read_epoch(store: &dyn Store, place: &RecordLocation) -> Result<Option<EpochEntry>, StoreError> {
     let stored = store.get(Space::Epochs, place.as_bytes())?;
     stored.map(|value| decode_epoch(place, value)).transpose()
 }
@@ -71,7 +71,7 @@ pub fn read_epoch(store: &dyn Store, place: &Place) -> Result<Option<EpochEntry>
 ///
 /// # Errors
 /// `Damaged` if they are not what was written.
-pub(crate) fn decode_epoch(place: &Place, value: Bytes) -> Result<EpochEntry, StoreError> {
+pub(crate) fn decode_epoch(place: &RecordLocation, value: Bytes) -> Result<EpochEntry, StoreError> {
     EpochEntry::decode(value).map_err(|error| damaged("epoch", place, &error))
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn decode_epoch(place: &Place, value: Bytes) -> Result<EpochEntry, St
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_mark(store: &dyn Store, place: &Place) -> Result<Option<Bytes>, StoreError> {
+pub fn read_mark(store: &dyn Store, place: &RecordLocation) -> Result<Option<Bytes>, StoreError> {
     store.get(Space::Marks, place.as_bytes())
 }
 
@@ -130,7 +130,7 @@ pub fn count_marks(store: &dyn Store) -> Result<u64, StoreError> {
 
 /// A page of records as they are stored.
 #[derive(Debug, Clone, Default)]
-pub struct Stored {
+pub struct StoredPage {
     /// Data keys and encoded states, ascending, without those that are marked for reaping.
     pub records: Vec<(Bytes, Bytes)>,
     /// Where the next page begins: behind this data key. None: there is none.
@@ -141,7 +141,7 @@ pub struct Stored {
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<Stored, StoreError> {
+pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<StoredPage, StoreError> {
     let page = store.scan(Space::Data, range.as_range(), limit)?;
     let next = page
         .entries
@@ -160,14 +160,14 @@ pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<
         let marked: BTreeSet<Bytes> = marks.entries.into_iter().map(|(key, _)| key).collect();
         records.retain(|(key, _)| !marked.contains(key));
     }
-    Ok(Stored { records, next })
+    Ok(StoredPage { records, next })
 }
 
 /// One page of a range. May block on the disk.
 ///
 /// # Errors
 /// If any of its records cannot be read or is damaged.
-pub fn scan(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<Records, StoreError> {
+pub fn scan(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<RecordPage, StoreError> {
     let page = store.scan(Space::Data, range.as_range(), limit)?;
     let record = |(key, value): (Bytes, Bytes)| {
         let key = DataKey::parse(key).map_err(|error| not_a_key(&error))?;
@@ -179,7 +179,7 @@ pub fn scan(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<Re
         .into_iter()
         .map(record)
         .collect::<Result<_, StoreError>>()?;
-    Ok(Records {
+    Ok(RecordPage {
         entries,
         done: page.done,
     })
@@ -192,7 +192,7 @@ pub(super) fn not_a_key(error: &KeyError) -> StoreError {
     }
 }
 
-fn damaged(what: &str, place: &Place, error: &DecodeError) -> StoreError {
+fn damaged(what: &str, place: &RecordLocation, error: &DecodeError) -> StoreError {
     StoreError::Damaged {
         attempted: format!("reading the {what} of the key with hash {}", place.hash()),
         reason: error.to_string(),

@@ -17,7 +17,7 @@ use rocksdb::{
 };
 
 use super::{
-    Batch, Cached, Disk, Estimate, Health, KeyRange, Page, Run, ScanLimit, Space, Store, StoreCounters,
+    Batch, Cached, Disk, Estimate, Health, KeyRange, Page, ScanLimit, SortedRun, Space, Store, StoreCounters,
     StoreError, format, inside, keys, until_bytes, writer::free_bytes_min,
 };
 
@@ -40,8 +40,8 @@ pub use options::RocksOptions;
 
 use open::{directory_error, open_error, prepare_directory, refuse_unknown_spaces};
 use options::{Sizes, database_options, family_name, family_options, without_waiting, write_options};
-use recent::Recent;
-use runs::Runs;
+use recent::RecordCache;
+use runs::RunFiles;
 
 /// So many keys, looked for in one go, may stay in memory with the blocks around them.
 const FEW_KEYS: usize = 64;
@@ -52,12 +52,12 @@ pub struct RocksStore {
     /// RocksDB's statistics belong to them.
     options: Options,
     blocks: Cache,
-    recent: Recent,
+    recent: RecordCache,
     reads: ReadOptions,
     synced: WriteOptions,
     unsynced: WriteOptions,
     at_once: WriteOptions,
-    runs: Runs,
+    runs: RunFiles,
     /// What all buffers together hold at most, and what a new log takes at once.
     buffers_bytes: u64,
     sizes: Sizes,
@@ -109,12 +109,12 @@ impl RocksStore {
             db,
             options: database,
             blocks,
-            recent: Recent::new(options.record_cache_bytes),
+            recent: RecordCache::new(options.record_cache_bytes),
             reads: ReadOptions::default(),
             synced: write_options(true),
             unsynced: write_options(false),
             at_once: without_waiting(),
-            runs: Runs::open(path, runs).map_err(|error| directory_error(path, &error))?,
+            runs: RunFiles::open(path, runs).map_err(|error| directory_error(path, &error))?,
             buffers_bytes: options.write_buffer_bytes as u64,
             sizes: Sizes::of(reserve),
         };
@@ -270,11 +270,11 @@ impl Store for RocksStore {
     fn write_run(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         self.runs.write(records)
     }
 
-    fn take_in(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn take_in(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.ingest(run)
     }
 

@@ -19,16 +19,16 @@ pub const KEPT_MAX: ScanLimit = ScanLimit {
 /// A synced file beside a store, which is no part of it until [`Store::take_in`](super::Store::take_in). Removed with this
 /// value; what a crash leaves, with the next opening of the store.
 #[derive(Debug)]
-pub struct Run {
+pub struct SortedRun {
     path: PathBuf,
     /// The first and the last key.
     ends: (Bytes, Bytes),
     bytes: u64,
     /// The entries of its records in the index of [listings](super::listed), in a file of their own.
-    entries: Option<Box<Run>>,
+    entries: Option<Box<SortedRun>>,
 }
 
-impl Run {
+impl SortedRun {
     /// Of a file that has one record.
     pub(super) fn new(path: PathBuf, first: Bytes, value: &[u8]) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for SortedRun {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(&self.path)
             && error.kind() != io::ErrorKind::NotFound

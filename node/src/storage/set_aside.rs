@@ -36,7 +36,7 @@ const ERASE: &str = "erase";
 
 /// What of a node's directory is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum StoreKind {
     /// Its own data, in `data`.
     Data,
     /// Hints, in `hints`. They carry nothing over, and their loss makes no store suspect.
@@ -80,7 +80,7 @@ pub enum SetAsideError {
 
 /// What becomes of a store that is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum Disposal {
     /// Only here may be what it holds, or people may want to look at it.
     SetAside,
     /// Others hold everything.
@@ -91,10 +91,10 @@ pub enum Fate {
 ///
 /// # Errors
 /// If the file cannot be written.
-pub fn request(data_dir: &Path, reason: &str, fate: Fate) -> io::Result<()> {
+pub fn request(data_dir: &Path, reason: &str, fate: Disposal) -> io::Result<()> {
     let reason = match fate {
-        Fate::SetAside => reason.to_owned(),
-        Fate::Erased => format!("{}\n{ERASE}\n", reason.trim()),
+        Disposal::SetAside => reason.to_owned(),
+        Disposal::Erased => format!("{}\n{ERASE}\n", reason.trim()),
     };
     let path = data_dir.join(REQUEST);
     fs::write(&path, reason)?;
@@ -108,7 +108,7 @@ pub fn request(data_dir: &Path, reason: &str, fate: Fate) -> io::Result<()> {
 /// If it cannot be opened for another reason (locked, forbidden, foreign, newer, incomplete), or not be moved.
 pub fn open(
     data_dir: &Path,
-    part: Part,
+    part: StoreKind,
     options: RocksOptions,
 ) -> Result<(RocksStore, Option<SetAside>), SetAsideError> {
     let paths = Paths::new(data_dir, part);
@@ -117,13 +117,13 @@ pub fn open(
         Some((reason, fate)) => (format!("requested: {reason}"), fate),
         None => match RocksStore::open(&paths.store, options) {
             Ok(store) => return Ok((store, None)),
-            Err(OpenError::Damaged { reason, .. }) => (reason, Fate::SetAside),
+            Err(OpenError::Damaged { reason, .. }) => (reason, Disposal::SetAside),
             Err(error) => return Err(error.into()),
         },
     };
     let carried = match part {
-        Part::Data => carry(&paths.store, options)?,
-        Part::Hints => Carried::default(),
+        StoreKind::Data => carry(&paths.store, options)?,
+        StoreKind::Hints => CarriedRecords::default(),
     };
     paths.prepare_new(part, &carried, options)?;
     let path = paths.swap(fate, &because)?;
@@ -163,20 +163,20 @@ pub fn names(data_dir: &Path) -> io::Result<Vec<String>> {
 
 /// The records that a new store takes over, as they are stored.
 #[derive(Default)]
-struct Carried {
+struct CarriedRecords {
     batch: Batch,
     names: Vec<&'static str>,
 }
 
 /// Reads what can be read of the store that is to be set aside. Incarnation and starts go together or not at all: alone
 /// they contradict each other. The mark of a clean stop stays behind: the next life is another one.
-fn carry(path: &Path, options: RocksOptions) -> Result<Carried, SetAsideError> {
-    let mut carried = Carried::default();
+fn carry(path: &Path, options: RocksOptions) -> Result<CarriedRecords, SetAsideError> {
+    let mut carried = CarriedRecords::default();
     let readable = match RocksStore::open(path, options) {
-        Ok(store) => Readable::Whole(Box::new(store)),
+        Ok(store) => ReadableStore::Whole(Box::new(store)),
         Err(OpenError::Damaged { .. } | OpenError::Incomplete { .. }) => {
             match Remains::open(path, &[Space::Meta]) {
-                Ok(remains) => Readable::Meta(remains),
+                Ok(remains) => ReadableStore::Meta(remains),
                 Err(_) => return Ok(carried),
             }
         }
@@ -199,12 +199,12 @@ fn carry(path: &Path, options: RocksOptions) -> Result<Carried, SetAsideError> {
     Ok(carried)
 }
 
-enum Readable {
+enum ReadableStore {
     Whole(Box<RocksStore>),
     Meta(Remains),
 }
 
-impl Readable {
+impl ReadableStore {
     /// The value of a named record, if it is there and whole.
     fn get(&self, key: &[u8]) -> Option<bytes::Bytes> {
         let value = match self {
@@ -227,10 +227,10 @@ struct Paths {
 }
 
 impl Paths {
-    fn new(data_dir: &Path, part: Part) -> Self {
+    fn new(data_dir: &Path, part: StoreKind) -> Self {
         let (name, aside, request) = match part {
-            Part::Data => ("data", "set-aside", Some(data_dir.join(REQUEST))),
-            Part::Hints => ("hints", "hints-set-aside", None),
+            StoreKind::Data => ("data", "set-aside", Some(data_dir.join(REQUEST))),
+            StoreKind::Hints => ("hints", "hints-set-aside", None),
         };
         Self {
             data_dir: data_dir.to_owned(),
@@ -259,24 +259,29 @@ impl Paths {
         }
     }
 
-    fn requested(&self) -> Result<Option<(String, Fate)>, SetAsideError> {
+    fn requested(&self) -> Result<Option<(String, Disposal)>, SetAsideError> {
         let Some(path) = &self.request else {
             return Ok(None);
         };
         match fs::read_to_string(path) {
             Ok(text) => Ok(Some(match text.trim().rsplit_once('\n') {
-                Some((reason, ERASE)) => (reason.to_owned(), Fate::Erased),
-                _ => (text.trim().to_owned(), Fate::SetAside),
+                Some((reason, ERASE)) => (reason.to_owned(), Disposal::Erased),
+                _ => (text.trim().to_owned(), Disposal::SetAside),
             })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(moving(path, source)),
         }
     }
 
-    fn prepare_new(&self, part: Part, carried: &Carried, options: RocksOptions) -> Result<(), SetAsideError> {
+    fn prepare_new(
+        &self,
+        part: StoreKind,
+        carried: &CarriedRecords,
+        options: RocksOptions,
+    ) -> Result<(), SetAsideError> {
         let store = RocksStore::open(&self.new, options)?;
         let mut batch = carried.batch.clone();
-        if part == Part::Data {
+        if part == StoreKind::Data {
             batch.append(durable::suspect(b""));
         }
         store.write(batch, true).map_err(|source| SetAsideError::Write {
@@ -286,12 +291,12 @@ impl Paths {
     }
 
     /// Gives where the old store is now, if it is to stay.
-    fn swap(&self, fate: Fate, because: &str) -> Result<Option<PathBuf>, SetAsideError> {
+    fn swap(&self, fate: Disposal, because: &str) -> Result<Option<PathBuf>, SetAsideError> {
         let mut aside = Some(PathBuf::new());
         if exists(&self.store)? {
             aside = match fate {
-                Fate::SetAside => Some(self.move_aside(because)?),
-                Fate::Erased => {
+                Disposal::SetAside => Some(self.move_aside(because)?),
+                Disposal::Erased => {
                     self.rename(&self.store, &self.store.with_extension(&kept::ERASED[1..]))?;
                     None
                 }

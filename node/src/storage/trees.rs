@@ -23,7 +23,7 @@ use super::{
     DataKey, ScanLimit, Space, Store, StoreError, Writer,
     keys::HashRange,
     records,
-    writer::{Before, Follower, RecordChange, WriteError},
+    writer::{Follower, PreviousRecord, RecordChange, WriteError},
 };
 
 /// The trees; shared by the writer, which updates them, and by everything that reads them.
@@ -143,11 +143,11 @@ impl PartitionTrees {
         writer.look(move |store| trees.fold_page(store, limit)).await?
     }
 
-    fn next(&self) -> Option<Step> {
+    fn next(&self) -> Option<FoldPosition> {
         let guard = self.trees.read();
         let trees = guard.as_ref()?;
         let (partition, after) = trees.next_rebuild()?;
-        Some(Step {
+        Some(FoldPosition {
             shape: trees.shape(),
             partition,
             after: after.cloned(),
@@ -193,7 +193,7 @@ impl Follower for PartitionTrees {
                 continue;
             }
             match (before, Position::decode(place.as_bytes().clone())) {
-                (Before::Known(before), Ok(position)) => {
+                (PreviousRecord::Known(before), Ok(position)) => {
                     trees.changed(&position, before.as_deref(), after.as_deref());
                 }
                 _ => trees.rebuild(partition),
@@ -203,27 +203,27 @@ impl Follower for PartitionTrees {
 }
 
 /// Where the fold goes on.
-struct Step {
+struct FoldPosition {
     shape: TreeShape,
     partition: PartitionId,
     after: Option<Position>,
 }
 
 /// What a step read.
-struct Read {
+struct FoldPage {
     hashes: Vec<(Position, u64)>,
     records: usize,
     /// The last record, marked or not; none at the partition's end.
     looked: Option<Position>,
 }
 
-impl Step {
+impl FoldPosition {
     fn is_next(&self, trees: &Trees) -> bool {
         trees.shape() == self.shape
             && trees.state(self.partition) == TreeState::Rebuilding(self.after.as_ref())
     }
 
-    fn read(&self, store: &dyn Store, limit: ScanLimit) -> Result<Read, StoreError> {
+    fn read(&self, store: &dyn Store, limit: ScanLimit) -> Result<FoldPage, StoreError> {
         let first = self.shape.leaf_range(self.partition, 0);
         let last = self.shape.leaf_range(self.partition, u32::MAX);
         let mut range = HashRange::all(&(*first.start()..=*last.end()));
@@ -231,7 +231,7 @@ impl Step {
             range = range.after(&key_at(position.as_bytes().clone())?);
         }
         let page = store.scan(Space::Data, range.as_range(), limit)?;
-        let mut read = Read {
+        let mut read = FoldPage {
             hashes: Vec::new(),
             records: page.entries.len(),
             looked: None,

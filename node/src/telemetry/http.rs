@@ -1,4 +1,4 @@
-//! Plain HTTP: `/livez`, `/readyz` and `/metrics`, for everybody; and the page ([`see`](crate::see)).
+//! Plain HTTP: `/livez`, `/readyz` and `/metrics`, for everybody; and the page ([`ui`](crate::ui)).
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -9,10 +9,10 @@ use axum::{
     routing::get,
     serve::Listener,
 };
-use dynamo_core::availability::Refuses;
+use dynamo_core::availability::UnavailablePartitions;
 use tokio_util::sync::CancellationToken;
 
-use crate::{admin::status, node::Node, see};
+use crate::{admin::status, node::Node, ui};
 
 /// Serves until `shutdown`.
 ///
@@ -27,7 +27,7 @@ pub(crate) async fn serve(
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
-        .merge(see::routes(&node))
+        .merge(ui::routes(&node))
         .with_state(node);
     axum::serve(listener, router)
         .with_graceful_shutdown(shutdown.cancelled_owned())
@@ -59,7 +59,7 @@ async fn readyz(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> (St
         }
     } else if let Some(in_use) = node.rings.in_use() {
         let seen = node.seen_from_here(&in_use);
-        lines.push(if seen.refuses == Refuses::default() {
+        lines.push(if seen.refuses == UnavailablePartitions::default() {
             "this is about this node; /readyz?verbose says which keys can be read and written".to_owned()
         } else {
             seen.sentence

@@ -30,7 +30,7 @@ const SECONDS: [f64; 16] = [
 
 /// A client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum ClientOperation {
     Get,
     Put,
     Delete,
@@ -38,7 +38,7 @@ pub(crate) enum Operation {
     ListKeys,
 }
 
-impl Operation {
+impl ClientOperation {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -71,7 +71,7 @@ pub(crate) struct Metrics {
     reaped: Counter<u64>,
     gossip_exchanges: Counter<u64>,
     gossip_entries: Counter<u64>,
-    peers: observed::Peers,
+    peers: observed::PeerReachability,
     change: observed::ChangeProgress,
     clocks: clocks::Clocks,
     gauges: Gauges,
@@ -210,10 +210,10 @@ impl Metrics {
                 "dynamo_quorum_failures",
                 "Requests that too few replicas answered",
                 &[
-                    Operation::Get,
-                    Operation::Put,
-                    Operation::Delete,
-                    Operation::Update,
+                    ClientOperation::Get,
+                    ClientOperation::Put,
+                    ClientOperation::Delete,
+                    ClientOperation::Update,
                 ]
                 .map(|operation| KeyValue::new("op", operation.name())),
             ),
@@ -333,7 +333,7 @@ impl Metrics {
         })
     }
 
-    pub(crate) fn request(&self, operation: Operation, result: &'static str, elapsed: Duration) {
+    pub(crate) fn request(&self, operation: ClientOperation, result: &'static str, elapsed: Duration) {
         let labels = [
             KeyValue::new("op", operation.name()),
             KeyValue::new("result", result),
@@ -341,7 +341,7 @@ impl Metrics {
         self.request_duration.record(elapsed.as_secs_f64(), &labels);
     }
 
-    pub(crate) fn quorum_failure(&self, operation: Operation) {
+    pub(crate) fn quorum_failure(&self, operation: ClientOperation) {
         self.quorum_failures
             .add(1, &[KeyValue::new("op", operation.name())]);
     }
@@ -512,7 +512,7 @@ mod tests {
         let store: Arc<dyn Store> =
             Arc::new(RocksStore::open(folder.path(), RocksOptions::default()).unwrap());
         let metrics = metrics(&store);
-        metrics.request(Operation::Get, "ok", Duration::from_millis(3));
+        metrics.request(ClientOperation::Get, "ok", Duration::from_millis(3));
         metrics.siblings(1);
         metrics.heard_time(
             &MemberId::new("demo-b-0").unwrap(),

@@ -12,13 +12,13 @@ use std::{ffi::OsStr, io::IsTerminal as _};
 use anyhow::Context as _;
 use tracing_subscriber::EnvFilter;
 
-use crate::config::{Log, LogFormat};
+use crate::config::{LogConfig, LogFormat};
 
 /// Starts logging to standard error.
 ///
 /// # Errors
 /// If the filter is not valid, or logging was started before.
-pub fn init_logging(log: &Log) -> anyhow::Result<()> {
+pub fn init_logging(log: &LogConfig) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(&log.level).with_context(|| {
         format!(
             "invalid log level {:?}: use error, warn, info, debug or trace",

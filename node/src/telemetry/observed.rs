@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use crate::storage::{Disk, Store, StoreCounters};
 
 /// The other members, and whether this node reaches them.
-pub(super) type Peers = Arc<Mutex<Vec<(String, bool)>>>;
+pub(super) type PeerReachability = Arc<Mutex<Vec<(String, bool)>>>;
 
-/// The metric of [`Peers`], which forgets those that are in it no more: what is observed is shown once, while
+/// The metric of [`PeerReachability`], which forgets those that are in it no more: what is observed is shown once, while
 /// what is recorded stays (`aggregate_fn` in `metrics/pipeline.rs` of `opentelemetry_sdk`).
-pub(super) fn peers(meter: &Meter) -> Peers {
-    let peers = Peers::default();
+pub(super) fn peers(meter: &Meter) -> PeerReachability {
+    let peers = PeerReachability::default();
     let known = Arc::clone(&peers);
     let observe = move |gauge: &dyn opentelemetry::metrics::AsyncInstrument<u64>| {
         for (peer, up) in known.lock().iter() {
@@ -32,10 +32,10 @@ pub(super) fn peers(meter: &Meter) -> Peers {
 
 /// Since when a change of the ring has come no further, as far as this node had heard each time it was asked.
 #[derive(Debug)]
-pub(super) struct ChangeProgress(Arc<Mutex<Option<Standing>>>);
+pub(super) struct ChangeProgress(Arc<Mutex<Option<LastProgress>>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Standing {
+struct LastProgress {
     epoch: u64,
     steps: usize,
     since_ms: u64,
@@ -45,7 +45,7 @@ struct Standing {
 impl ChangeProgress {
     /// Its metric is there only while the ring changes.
     pub(super) fn new(meter: &Meter) -> Self {
-        let standing = Arc::new(Mutex::new(None::<Standing>));
+        let standing = Arc::new(Mutex::new(None::<LastProgress>));
         let known = Arc::clone(&standing);
         meter
             .u64_observable_gauge("dynamo_ring_change_idle_seconds")
@@ -66,11 +66,11 @@ impl ChangeProgress {
         let mut standing = self.0.lock();
         *standing = change.map(|(epoch, steps)| match *standing {
             // A member that lost its disk takes its steps again, which brings nobody further.
-            Some(before) if before.epoch == epoch && steps <= before.steps => Standing {
+            Some(before) if before.epoch == epoch && steps <= before.steps => LastProgress {
                 idle_ms: now_ms.saturating_sub(before.since_ms),
                 ..before
             },
-            _ => Standing {
+            _ => LastProgress {
                 epoch,
                 steps,
                 since_ms: now_ms,

@@ -3,7 +3,7 @@
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 
 /// The instruments.
-pub(crate) struct Metrics {
+pub(crate) struct SecurityMetrics {
     registry: Registry,
     handshakes: IntCounterVec,
     denied: IntCounterVec,
@@ -17,7 +17,7 @@ pub(crate) struct Metrics {
     keys_age: IntGauge,
 }
 
-impl Metrics {
+impl SecurityMetrics {
     /// # Errors
     /// If a name is taken.
     pub(crate) fn new() -> anyhow::Result<Self> {

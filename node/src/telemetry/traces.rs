@@ -110,7 +110,7 @@ pub(crate) fn on() -> bool {
 }
 
 /// A part of a request. Only a traced one is put into a box: the others cost nothing.
-pub(crate) type Part<'a, F> = Either<F, BoxFuture<'a, <F as Future>::Output>>;
+pub(crate) type MaybeTraced<'a, F> = Either<F, BoxFuture<'a, <F as Future>::Output>>;
 
 /// Serves a request in a span of its own, below that of whoever asked. `why` says how it failed.
 pub(crate) fn served<'a, F: Future + Send + 'a>(
@@ -118,7 +118,7 @@ pub(crate) fn served<'a, F: Future + Send + 'a>(
     traceparent: String,
     request: F,
     why: fn(&F::Output) -> Option<String>,
-) -> Part<'a, F> {
+) -> MaybeTraced<'a, F> {
     let Some(tracer) = TRACER.get() else {
         return Either::Left(request);
     };
@@ -135,7 +135,7 @@ pub(crate) fn asked<'a, F: Future + Send + 'a>(
     member: &MemberId,
     ask: impl FnOnce(String) -> F,
     why: fn(&F::Output) -> Option<String>,
-) -> Part<'a, F> {
+) -> MaybeTraced<'a, F> {
     let traced = TRACER
         .get()
         .map(|tracer| (tracer, Context::current()))

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{TICK, What, topic::Topic};
+use super::{TICK, WatchTarget, topic::Topic};
 use crate::{clock, failure::Failure, node::Node};
 
 /// How long a member may keep its answer while nothing changes.
@@ -37,11 +37,11 @@ pub(super) struct Feed {
     pub(super) topics: Mutex<Topics>,
     /// Grows with each new watch. Members are then asked at once, for the topics that there are now.
     round: watch::Sender<u64>,
-    members: watch::Sender<BTreeMap<MemberId, Heard>>,
+    members: watch::Sender<BTreeMap<MemberId, JournalProgress>>,
 }
 
 /// A feed, and the handle that ends it when it is dropped.
-pub(super) type Running = (Arc<Feed>, AbortOnDropHandle<()>);
+pub(super) type RunningFeed = (Arc<Feed>, AbortOnDropHandle<()>);
 
 #[derive(Default)]
 pub(super) struct Topics {
@@ -50,7 +50,7 @@ pub(super) struct Topics {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Heard {
+enum JournalProgress {
     /// It has told all changes from before this round.
     Round(u64),
     Not,
@@ -58,7 +58,7 @@ enum Heard {
 
 /// How many replicas of a topic are followed.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Hearing {
+pub(super) struct ReplicaCoverage {
     pub(super) followed: u32,
     pub(super) replicas: u32,
     /// One of them has every acknowledged write.
@@ -66,8 +66,10 @@ pub(super) struct Hearing {
 }
 
 impl Feed {
-    pub(super) fn start(node: &Arc<Node>, bucket: &str) -> Running {
-        let unasked = members(node).into_iter().map(|member| (member, Heard::Round(0)));
+    pub(super) fn start(node: &Arc<Node>, bucket: &str) -> RunningFeed {
+        let unasked = members(node)
+            .into_iter()
+            .map(|member| (member, JournalProgress::Round(0)));
         let feed = Arc::new(Self {
             bucket: bucket.to_owned(),
             topics: Mutex::default(),
@@ -85,39 +87,39 @@ impl Feed {
             *last += 1;
             round = *last;
         });
-        let behind = |heard: &Heard| matches!(heard, Heard::Round(last) if *last < round);
+        let behind = |heard: &JournalProgress| matches!(heard, JournalProgress::Round(last) if *last < round);
         let mut members = self.members.subscribe();
         let caught_up = members.wait_for(|members| !members.values().any(behind));
         if timeout(CATCH_UP_MAX, caught_up).await.is_err() {
             self.members.send_modify(|members| {
                 let late = members.values_mut().filter(|heard| behind(heard));
-                late.for_each(|heard| *heard = Heard::Not);
+                late.for_each(|heard| *heard = JournalProgress::Not);
             });
         }
     }
 
     /// # Errors
     /// While this node must not read.
-    pub(super) fn hearing(&self, node: &Node, what: &What) -> Result<Hearing, Failure> {
+    pub(super) fn hearing(&self, node: &Node, what: &WatchTarget) -> Result<ReplicaCoverage, Failure> {
         let in_use = node.reading()?;
         let quorum = in_use.quorum_of(&node.bucket(&self.bucket))?;
         let placement = in_use.reading()?;
         let (ring, members) = (placement.ring(), self.members.borrow());
-        let is_heard = |id| matches!(members.get(id), Some(Heard::Round(1..)));
+        let is_heard = |id| matches!(members.get(id), Some(JournalProgress::Round(1..)));
         let heard: Vec<bool> = ring.members().iter().map(|member| is_heard(&member.id)).collect();
         let followed = |partition| {
             let primaries = placement.primaries(partition).iter().take(quorum.n as usize);
             primaries.filter(|index| heard[usize::from(**index)]).count() as u32
         };
         let followed = match what {
-            What::Key(key) => followed(ring.partition_of(KeyHash::of(&self.bucket, key))),
-            What::Prefix(_) => (0..ring.partitions())
+            WatchTarget::Key(key) => followed(ring.partition_of(KeyHash::of(&self.bucket, key))),
+            WatchTarget::Prefix(_) => (0..ring.partitions())
                 .map(PartitionId)
                 .map(followed)
                 .min()
                 .unwrap_or(0),
         };
-        Ok(Hearing {
+        Ok(ReplicaCoverage {
             followed,
             replicas: quorum.n,
             enough: followed >= quorum.absence(),
@@ -146,10 +148,10 @@ impl Feed {
 
     async fn follow(self: Arc<Self>, node: Arc<Node>, member: MemberId) {
         let mut rounds = self.round.subscribe();
-        let (mut cursor, mut heard) = (Bytes::new(), Heard::Not);
+        let (mut cursor, mut heard) = (Bytes::new(), JournalProgress::Not);
         loop {
             let round = *rounds.borrow_and_update();
-            let waits = heard == Heard::Round(round);
+            let waits = heard == JournalProgress::Round(round);
             let request = ChangesRequest {
                 header: None,
                 bucket: self.bucket.clone(),
@@ -163,15 +165,15 @@ impl Feed {
                 answer = asked => answer.ok().flatten(),
                 _ = rounds.changed(), if waits => continue,
             };
-            heard = Heard::Not;
+            heard = JournalProgress::Not;
             if let Some(answer) = answer {
-                heard = Heard::Round(round);
+                heard = JournalProgress::Round(round);
                 cursor = Bytes::copy_from_slice(&answer.cursor);
                 self.pass_on(&member, &answer);
             }
             self.members
                 .send_if_modified(|members| members.insert(member.clone(), heard) != Some(heard));
-            if heard == Heard::Not {
+            if heard == JournalProgress::Not {
                 sleep(RETRY_PAUSE).await;
             } else if waits {
                 sleep(ANSWER_PAUSE).await;
@@ -205,10 +207,13 @@ impl Feed {
 
 impl Topics {
     /// The topics of this kind, and the name of this one among them.
-    pub(super) fn like<'a>(&mut self, what: &'a What) -> (&mut BTreeMap<Bytes, Arc<Topic>>, &'a Bytes) {
+    pub(super) fn like<'a>(
+        &mut self,
+        what: &'a WatchTarget,
+    ) -> (&mut BTreeMap<Bytes, Arc<Topic>>, &'a Bytes) {
         match what {
-            What::Key(key) => (&mut self.keys, key),
-            What::Prefix(prefix) => (&mut self.prefixes, prefix),
+            WatchTarget::Key(key) => (&mut self.keys, key),
+            WatchTarget::Prefix(prefix) => (&mut self.prefixes, prefix),
         }
     }
 
@@ -234,7 +239,7 @@ async fn ask(node: Arc<Node>, member: MemberId, request: ChangesRequest) -> Opti
         .membership
         .to(&member)
         .filter(|_| node.peers.reachable(&member))?;
-    let stops = node.process.stops();
+    let stops = node.process.stopping();
     stops
         .run_until_cancelled(node.peers.changes(&to, request))
         .await?

@@ -38,19 +38,19 @@ const LOOK_PAUSE: Duration = Duration::from_millis(5);
 pub(super) struct Journal {
     /// Whether there is a bucket: all that a write looks at while nobody watches.
     followed: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<JournalState>,
 }
 
 #[derive(Default)]
-struct State {
-    buckets: BTreeMap<String, Log>,
+struct JournalState {
+    buckets: BTreeMap<String, BucketLog>,
     bytes: usize,
     /// When leases are looked at next.
     leases_at_ms: u64,
 }
 
 /// The changes of one bucket, numbered from 0.
-struct Log {
+struct BucketLog {
     /// Random, so that no cursor of another log or another process fits.
     id: u64,
     /// The number of the oldest change that is kept.
@@ -91,7 +91,7 @@ impl Journal {
         let log = state
             .buckets
             .entry(request.bucket.clone())
-            .or_insert_with(Log::new);
+            .or_insert_with(BucketLog::new);
         log.asked_ms = clock::monotonic_ms();
         if request.wait_ms == 0 {
             log.grown.send_modify(|count| *count += 1);
@@ -134,7 +134,7 @@ impl Follower for Journal {
     }
 }
 
-impl State {
+impl JournalState {
     fn forget(&mut self, now_ms: u64) {
         if now_ms >= self.leases_at_ms {
             self.leases_at_ms = now_ms + 1000;
@@ -154,7 +154,7 @@ impl State {
     }
 }
 
-impl Log {
+impl BucketLog {
     fn new() -> Self {
         Self {
             id: clock::random_u64(),
@@ -188,12 +188,12 @@ fn bytes_of(change: &ChangedKey) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{DataKey, writer::Before};
+    use crate::storage::{DataKey, writer::PreviousRecord};
 
     fn write(journal: &Journal, bucket: &str, key: &[u8]) {
         journal.committed(&[RecordChange {
             place: DataKey::new(bucket, key).unwrap().into(),
-            before: Before::Known(None),
+            before: PreviousRecord::Known(None),
             after: Some(Bytes::from_static(b"state")),
         }]);
     }

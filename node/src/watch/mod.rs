@@ -36,10 +36,10 @@ use tokio::sync::{Semaphore, watch};
 
 pub(crate) use self::watcher::open;
 use self::{
-    feed::{Feed, Running},
+    feed::{Feed, RunningFeed},
     journal::Journal,
-    picture::Lens,
-    topic::{Keeper, Topic},
+    picture::DisplayRules,
+    topic::{Topic, TopicUpdater},
 };
 use crate::{
     failure::{Failure, Reason, not_ready},
@@ -64,7 +64,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// What is watched.
 #[derive(Clone)]
-enum What {
+enum WatchTarget {
     Key(Bytes),
     Prefix(Bytes),
 }
@@ -72,7 +72,7 @@ enum What {
 /// The watches of one node, and what it notes for those of others.
 pub(crate) struct Watches {
     journal: Arc<Journal>,
-    feeds: Mutex<BTreeMap<String, Running>>,
+    feeds: Mutex<BTreeMap<String, RunningFeed>>,
     places: Arc<Semaphore>,
     reads: Semaphore,
     listings: Semaphore,
@@ -80,7 +80,7 @@ pub(crate) struct Watches {
 }
 
 /// Keeps a topic alive.
-struct Joined {
+struct Subscription {
     feed: Arc<Feed>,
     topic: Arc<Topic>,
     told: watch::Receiver<Option<Failure>>,
@@ -112,7 +112,12 @@ impl Watches {
         self.bytes.load(Relaxed)
     }
 
-    fn join(&self, node: &Arc<Node>, lens: Lens, what: &What) -> Result<Joined, Failure> {
+    fn join(
+        &self,
+        node: &Arc<Node>,
+        lens: DisplayRules,
+        what: &WatchTarget,
+    ) -> Result<Subscription, Failure> {
         let mut feeds = self.feeds.lock();
         if feeds.len() >= BUCKETS_MAX && !feeds.contains_key(&lens.bucket) {
             let message = format!("{BUCKETS_MAX} buckets are watched here; try another node, or later");
@@ -125,7 +130,7 @@ impl Watches {
         let (like, name) = topics.like(what);
         let topic = like.entry(name.clone()).or_insert_with(|| {
             let topic = Topic::new(what.clone(), lens);
-            let keeper = Keeper {
+            let keeper = TopicUpdater {
                 node: Arc::clone(node),
                 feed: Arc::clone(feed),
                 topic: Arc::clone(&topic),
@@ -133,7 +138,7 @@ impl Watches {
             tokio::spawn(keeper.run());
             topic
         });
-        Ok(Joined {
+        Ok(Subscription {
             feed: Arc::clone(feed),
             topic: Arc::clone(topic),
             told: topic.told.subscribe(),
@@ -183,7 +188,7 @@ impl Watches {
 
 /// Serves the feed of a member.
 pub(crate) async fn changes(node: &Node, request: ChangesRequest) -> Result<ChangesResponse, Failure> {
-    let stops = node.process.stops();
+    let stops = node.process.stopping();
     let changes = stops.run_until_cancelled(node.watches.journal.changes(request));
     changes.await.ok_or_else(|| not_ready("it stops"))
 }

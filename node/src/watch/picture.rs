@@ -13,7 +13,7 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::Conflict,
     entropy::record_hash,
-    reading::{self, Shown},
+    reading::{self, VisibleRecord},
     types::{ClusterId, KeyHash},
     version::{Context, KeyState},
     watch,
@@ -28,7 +28,7 @@ const ENTRY_BYTES: usize = 700;
 
 /// What decides how a record is shown.
 #[derive(Clone)]
-pub(super) struct Lens {
+pub(super) struct DisplayRules {
     pub(super) cluster: ClusterId,
     pub(super) bucket: String,
     pub(super) conflict: Conflict,
@@ -48,7 +48,7 @@ pub(super) struct Entry {
 }
 
 pub(super) struct Picture {
-    pub(super) lens: Lens,
+    pub(super) lens: DisplayRules,
     /// Each with the number of its last change.
     entries: BTreeMap<Bytes, (u64, Arc<Entry>)>,
     changes: BTreeMap<u64, Bytes>,
@@ -69,7 +69,7 @@ pub(super) struct Cursor {
     told: u64,
 }
 
-pub(super) enum Next {
+pub(super) enum NextEvent {
     Changed(Arc<Entry>),
     Ready,
     Nothing,
@@ -77,7 +77,7 @@ pub(super) enum Next {
     TooSlow,
 }
 
-impl Lens {
+impl DisplayRules {
     fn entry(&self, key: Bytes, stored: Bytes, wall_ms: u64) -> Entry {
         let state = decode(&stored);
         let shown = reading::show(self.conflict, &state, wall_ms);
@@ -91,7 +91,13 @@ impl Lens {
         }
     }
 
-    fn found(&self, key: &[u8], state: &KeyState, shown: Option<Shown<'_>>, room: usize) -> v1::GetResponse {
+    fn found(
+        &self,
+        key: &[u8],
+        state: &KeyState,
+        shown: Option<VisibleRecord<'_>>,
+        room: usize,
+    ) -> v1::GetResponse {
         let hash = KeyHash::of(&self.bucket, key);
         let Some(shown) = shown else {
             let seen = state.context_seen();
@@ -119,7 +125,12 @@ impl Entry {
     }
 
     /// For a client that has `room` bytes for values.
-    pub(super) fn changed(&self, lens: impl FnOnce() -> Lens, room: usize, wall_ms: u64) -> v1::Changed {
+    pub(super) fn changed(
+        &self,
+        lens: impl FnOnce() -> DisplayRules,
+        room: usize,
+        wall_ms: u64,
+    ) -> v1::Changed {
         let found = if self.found.encoded_len() <= room {
             self.found.clone()
         } else {
@@ -145,7 +156,7 @@ impl Entry {
 }
 
 impl Picture {
-    pub(super) fn new(lens: Lens) -> Self {
+    pub(super) fn new(lens: DisplayRules) -> Self {
         Self {
             lens,
             entries: BTreeMap::new(),
@@ -215,25 +226,25 @@ impl Picture {
     }
 
     /// What a watcher is to be told next.
-    pub(super) fn next(&self, cursor: &mut Cursor) -> Next {
+    pub(super) fn next(&self, cursor: &mut Cursor) -> NextEvent {
         if cursor.told < self.forgotten {
-            return Next::TooSlow;
+            return NextEvent::TooSlow;
         }
         if let Some(listed) = cursor.listed.take() {
             let mut rest = self.entries.range((Excluded(listed), Unbounded));
             let Some((key, (_, entry))) = rest.find(|(_, (_, entry))| entry.has_value()) else {
-                return Next::Ready;
+                return NextEvent::Ready;
             };
             cursor.listed = Some(key.clone());
-            return Next::Changed(Arc::clone(entry));
+            return NextEvent::Changed(Arc::clone(entry));
         }
         for (number, key) in self.changes.range(cursor.told + 1..) {
             cursor.told = *number;
             if let Some(entry) = self.get(key) {
-                return Next::Changed(entry);
+                return NextEvent::Changed(entry);
             }
         }
-        Next::Nothing
+        NextEvent::Nothing
     }
 
     fn put(&mut self, entry: Entry) {
@@ -318,7 +329,7 @@ mod tests {
 
     fn told(picture: &Picture, cursor: &mut Cursor, events: usize) -> String {
         let words = (0..events).map(|_| match picture.next(cursor) {
-            Next::Changed(entry) => {
+            NextEvent::Changed(entry) => {
                 let value = entry
                     .found
                     .versions
@@ -326,16 +337,16 @@ mod tests {
                     .map_or(&[][..], |version| &version.value);
                 format!("{}={}", entry.key.escape_ascii(), value.escape_ascii())
             }
-            Next::Ready => "ready".to_owned(),
-            Next::Nothing => "nothing".to_owned(),
-            Next::TooSlow => "slow".to_owned(),
+            NextEvent::Ready => "ready".to_owned(),
+            NextEvent::Nothing => "nothing".to_owned(),
+            NextEvent::TooSlow => "slow".to_owned(),
         });
         words.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn a_watcher_that_lags_gets_the_latest_values_and_never_misses_a_delete() {
-        let mut picture = Picture::new(Lens {
+        let mut picture = Picture::new(DisplayRules {
             cluster: ClusterId([7; 16]),
             bucket: "flags".to_owned(),
             conflict: Conflict::Siblings,

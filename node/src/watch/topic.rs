@@ -24,9 +24,9 @@ use tokio::{
 };
 
 use super::{
-    TICK, What,
+    TICK, WatchTarget,
     feed::Feed,
-    picture::{Lens, Picture},
+    picture::{DisplayRules, Picture},
 };
 use crate::{
     clock,
@@ -36,7 +36,7 @@ use crate::{
     node::Node,
     request::{
         Deadline,
-        get::{self, Ask, Query},
+        get::{self, Query, ReadFanout},
         list, read,
     },
 };
@@ -57,18 +57,18 @@ const COMPARE_PAUSES: u32 = 4;
 type Waiter = oneshot::Sender<Result<(), Failure>>;
 
 pub(super) struct Topic {
-    pub(super) what: What,
+    pub(super) what: WatchTarget,
     pub(super) picture: Mutex<Picture>,
     /// Wakes the watchers. Holds why the topic has ended, if it has.
     pub(super) told: watch::Sender<Option<Failure>>,
-    due: Mutex<Due>,
+    due: Mutex<PendingChanges>,
     to_read: Notify,
     to_compare: Notify,
     to_tell: Notify,
 }
 
 #[derive(Default)]
-struct Due {
+struct PendingChanges {
     /// By key: the members that have told of a change, and the digest of what each has.
     changed: BTreeMap<Bytes, BTreeMap<MemberId, u64>>,
     changed_bytes: usize,
@@ -80,14 +80,14 @@ struct Due {
 }
 
 impl Topic {
-    pub(super) fn new(what: What, lens: Lens) -> Arc<Self> {
+    pub(super) fn new(what: WatchTarget, lens: DisplayRules) -> Arc<Self> {
         Arc::new(Self {
             what,
             picture: Mutex::new(Picture::new(lens)),
             told: watch::Sender::new(None),
-            due: Mutex::new(Due {
+            due: Mutex::new(PendingChanges {
                 missed: true,
-                ..Due::default()
+                ..PendingChanges::default()
             }),
             to_read: Notify::new(),
             to_compare: Notify::new(),
@@ -123,7 +123,7 @@ impl Topic {
 }
 
 /// Keeps the picture of a topic.
-pub(super) struct Keeper {
+pub(super) struct TopicUpdater {
     pub(super) node: Arc<Node>,
     pub(super) feed: Arc<Feed>,
     pub(super) topic: Arc<Topic>,
@@ -132,10 +132,10 @@ pub(super) struct Keeper {
 /// Keys of which the picture has more than a get has found, each with the digest of the picture's record.
 type Doubts = BTreeMap<Bytes, u64>;
 
-impl Keeper {
+impl TopicUpdater {
     /// Until the last watcher is gone, or the topic must end.
     pub(super) async fn run(self) {
-        let (watches, parts) = (&self.node.watches, self.node.process.parts());
+        let (watches, clients_closing) = (&self.node.watches, self.node.process.clients_closing());
         let unwatched = async {
             loop {
                 self.topic.told.closed().await;
@@ -149,7 +149,7 @@ impl Keeper {
             () = self.read_changes() => {}
             () = self.compare_when_due() => {}
             () = self.tell() => {}
-            () = parts.cancelled() => {
+            () = clients_closing.cancelled() => {
                 watches.end(&self.feed, &self.topic, Some(not_ready("it stops, or leaves the ring")));
             }
         }
@@ -294,8 +294,8 @@ impl Keeper {
 
     async fn compare(&self) -> Result<Doubts, Failure> {
         let prefix = match &self.topic.what {
-            What::Key(key) => return self.get_all(vec![key.clone()]).await,
-            What::Prefix(prefix) => prefix.clone(),
+            WatchTarget::Key(key) => return self.get_all(vec![key.clone()]).await,
+            WatchTarget::Prefix(prefix) => prefix.clone(),
         };
         let _turn = self.node.watches.listings.acquire().await;
         let listing = list::Listing {
@@ -389,7 +389,7 @@ impl Keeper {
             quorum: convert::quorum(&quorum, &overrides)?,
             read_repair: policy.read_repair,
             key: key.clone(),
-            ask: Ask::Enough,
+            ask: ReadFanout::Enough,
         };
         let deadline = Deadline::within(None, node.config.limits.request_timeout_ms);
         match get::coordinate(node, &in_use, query, deadline).await?.0.result {

@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dynamo_core::access::{Right, Wish};
+use dynamo_core::access::{Action, Right};
 use dynamo_proto::v1::{self, watch_event::Event, watch_request};
 use futures::{Stream, stream};
 use tokio::{
@@ -13,17 +13,17 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    Joined, WATCHERS_MAX, What, again,
-    picture::{Cursor, Lens, Next},
+    Subscription, WATCHERS_MAX, WatchTarget, again,
+    picture::{Cursor, DisplayRules, NextEvent},
 };
 use crate::{
     clock,
     config::KEY_BYTES_MAX,
     failure::{Failure, Reason},
     messages::{convert, fit},
-    net::Line,
+    net::ConnectionInfo,
     node::Node,
-    security::Asker,
+    security::Requester,
 };
 
 /// As `kv.proto` promises. Rights are checked again as often.
@@ -33,8 +33,8 @@ const LAST_WORD_WAIT: Duration = Duration::from_secs(5);
 
 struct Watcher {
     node: Arc<Node>,
-    asker: Asker,
-    joined: Joined,
+    requester: Requester,
+    joined: Subscription,
     /// Bytes for values in one event.
     room: usize,
     /// Until the picture is current; then there is a cursor.
@@ -53,21 +53,21 @@ struct Watcher {
 pub(crate) async fn open(
     node: &Arc<Node>,
     request: v1::WatchRequest,
-    asker: Asker,
-    line: Line,
+    requester: Requester,
+    line: ConnectionInfo,
 ) -> Result<impl Stream<Item = Result<v1::WatchEvent, Failure>> + Send + use<>, Failure> {
     let bucket = convert::bucket_name(&request.bucket)?;
     let what = match request.what {
-        Some(watch_request::What::Key(key)) => What::Key(convert::record_key(bucket, &key)?.key()),
+        Some(watch_request::What::Key(key)) => WatchTarget::Key(convert::record_key(bucket, &key)?.key()),
         Some(watch_request::What::Prefix(prefix)) if prefix.len() <= KEY_BYTES_MAX => {
-            What::Prefix(Bytes::copy_from_slice(&prefix))
+            WatchTarget::Prefix(Bytes::copy_from_slice(&prefix))
         }
         _ => {
             let message = format!("a watch needs a key, or a prefix of at most {KEY_BYTES_MAX} bytes");
             return Err(Failure::invalid(message));
         }
     };
-    let lens = Lens {
+    let lens = DisplayRules {
         cluster: node.reading()?.cluster_id(),
         bucket: bucket.to_owned(),
         conflict: node.bucket(bucket).conflict,
@@ -83,16 +83,16 @@ pub(crate) async fn open(
     // A connection that has reached its age waits for its last stream. Watches that began together end apart.
     let age_ms = node.config.limits.connection_age_s * 1000;
     let age = (age_ms > 0).then(|| Duration::from_millis(age_ms + clock::random_u64() % (age_ms / 5)));
-    let parts = node.process.parts();
+    let clients_closing = node.process.clients_closing();
     let cut = tokio::spawn(async move {
         let aged = sleep(age.map_or(Duration::MAX, |age| age + ALIVE_INTERVAL));
-        parts.run_until_cancelled(aged).await;
+        clients_closing.run_until_cancelled(aged).await;
         sleep(LAST_WORD_WAIT).await;
         line.cut();
     });
     let watcher = Watcher {
         node: Arc::clone(node),
-        asker,
+        requester,
         room: fit::room(request.reply_bytes_max),
         catching_up: joined.topic.catch_up(),
         joined,
@@ -123,15 +123,15 @@ impl Watcher {
                 return Err(failure.clone());
             }
             match next {
-                Some(Next::Changed(entry)) => {
+                Some(NextEvent::Changed(entry)) => {
                     let lens = || self.joined.topic.picture.lock().lens.clone();
                     return Ok(Event::Changed(entry.changed(lens, self.room, clock::wall_ms())));
                 }
-                Some(Next::Ready) => return Ok(Event::Ready(v1::Ready {})),
-                Some(Next::TooSlow) => {
+                Some(NextEvent::Ready) => return Ok(Event::Ready(v1::Ready {})),
+                Some(NextEvent::TooSlow) => {
                     return Err(again("this watch was read too slowly to learn of every delete"));
                 }
-                Some(Next::Nothing) | None => {}
+                Some(NextEvent::Nothing) | None => {}
             }
             tokio::select! {
                 () = &mut self.alive => {}
@@ -145,11 +145,11 @@ impl Watcher {
     }
 
     fn alive(&mut self) -> Result<Event, Failure> {
-        let Joined { feed, topic, .. } = &self.joined;
-        let wish = Wish::Bucket(Right::Read, &feed.bucket);
+        let Subscription { feed, topic, .. } = &self.joined;
+        let wish = Action::Bucket(Right::Read, &feed.bucket);
         let security = &self.node.security;
         security
-            .check(&self.asker, wish)
+            .check(&self.requester, wish)
             .map_err(|failure| match failure.reason {
                 // The client may have a new token or certificate by now.
                 Reason::InvalidToken | Reason::NoIdentity => again(&failure.message),

@@ -11,7 +11,7 @@ use tonic::{
     codegen::http::{HeaderValue, Response, StatusCode},
 };
 
-use super::asked::token;
+use super::parse::token;
 use crate::failure::{Failure, reason_word};
 
 pub(super) const REASON: &str = "dynamo-reason";
@@ -20,11 +20,11 @@ const OUTCOME: &str = "dynamo-outcome";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
-pub(super) type Answer = Response<Body>;
+pub(super) type HttpResponse = Response<Body>;
 
 /// A request that has failed.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     status: StatusCode,
     pub(super) reason: &'static str,
     message: String,
@@ -32,7 +32,7 @@ pub(super) struct Refusal {
     outcome: &'static str,
 }
 
-impl Refusal {
+impl HttpError {
     /// Nothing was written.
     pub(super) fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl Refusal {
         }
     }
 
-    pub(super) fn into_response(self, is_write: bool) -> Answer {
+    pub(super) fn into_response(self, is_write: bool) -> HttpResponse {
         let mut answer = with_body(self.status, TEXT, format!("{}: {}\n", self.reason, self.message));
         set(&mut answer, REASON, self.reason);
         if is_write {
@@ -78,7 +78,7 @@ impl Refusal {
     }
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
         let reason = reason_word(&status);
         let code = match (reason, status.code()) {
@@ -100,26 +100,26 @@ impl From<Status> for Refusal {
     }
 }
 
-impl From<Failure> for Refusal {
+impl From<Failure> for HttpError {
     fn from(failure: Failure) -> Self {
         Status::from(failure).into()
     }
 }
 
-pub(super) fn with_body(status: StatusCode, kind: &str, content: impl Into<Content>) -> Answer {
+pub(super) fn with_body(status: StatusCode, kind: &str, content: impl Into<Content>) -> HttpResponse {
     let mut answer = Response::new(Body::new(content.into()));
     *answer.status_mut() = status;
     set(&mut answer, "content-type", kind);
     answer
 }
 
-pub(super) fn empty(status: StatusCode) -> Answer {
-    let mut answer = Answer::default();
+pub(super) fn empty(status: StatusCode) -> HttpResponse {
+    let mut answer = HttpResponse::default();
     *answer.status_mut() = status;
     answer
 }
 
-pub(super) fn set(answer: &mut Answer, name: &'static str, value: &str) {
+pub(super) fn set(answer: &mut HttpResponse, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         answer.headers_mut().insert(name, value);
     }
@@ -130,7 +130,7 @@ pub(super) fn values(found: &v1::GetResponse) -> usize {
 }
 
 /// The answer to a get: one value as it is, unless JSON is wanted, and several as JSON.
-pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> Answer {
+pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> HttpResponse {
     let status = match values(found) {
         0 => StatusCode::NOT_FOUND,
         1 => StatusCode::OK,
@@ -151,7 +151,7 @@ pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> Answer {
 }
 
 /// A condition does not hold. The answer shows what is there, as a get would.
-pub(super) fn in_the_way(there: &v1::GetResponse) -> Answer {
+pub(super) fn in_the_way(there: &v1::GetResponse) -> HttpResponse {
     let mut answer = found(there, false);
     *answer.status_mut() = StatusCode::PRECONDITION_FAILED;
     set(&mut answer, REASON, "CONDITION_FAILED");
@@ -159,7 +159,7 @@ pub(super) fn in_the_way(there: &v1::GetResponse) -> Answer {
     answer
 }
 
-pub(super) fn describe(answer: &mut Answer, found: &v1::GetResponse) {
+pub(super) fn describe(answer: &mut HttpResponse, found: &v1::GetResponse) {
     name_context(answer, &found.context, values(found) > 0);
     if let Some(at_ms) = expires_at_ms(found) {
         set(answer, "dynamo-expires", &at_ms.to_string());
@@ -169,7 +169,7 @@ pub(super) fn describe(answer: &mut Answer, found: &v1::GetResponse) {
     }
 }
 
-pub(super) fn name_context(answer: &mut Answer, context: &[u8], has_value: bool) {
+pub(super) fn name_context(answer: &mut HttpResponse, context: &[u8], has_value: bool) {
     let context = token(context);
     if has_value {
         set(answer, "etag", &format!("\"{context}\""));
@@ -179,7 +179,7 @@ pub(super) fn name_context(answer: &mut Answer, context: &[u8], has_value: bool)
     }
 }
 
-pub(super) fn typed(typed: &v1::TypedValue) -> Answer {
+pub(super) fn typed(typed: &v1::TypedValue) -> HttpResponse {
     match &typed.value {
         Some(Typed::Register(register)) => raw(&register.value),
         _ => with_body(StatusCode::OK, JSON, format!("{}\n", typed_json(typed))),
@@ -210,7 +210,7 @@ pub(super) fn event(event: Result<v1::WatchEvent, Status>) -> String {
     format!("event: {name}\ndata: {data}\n\n")
 }
 
-fn raw(value: &Bytes) -> Answer {
+fn raw(value: &Bytes) -> HttpResponse {
     let is_text = str::from_utf8(value).is_ok();
     with_body(
         StatusCode::OK,

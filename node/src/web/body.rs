@@ -14,10 +14,10 @@ use tonic::{
     codegen::http::{StatusCode, header, request::Parts},
 };
 
-use super::answer::Refusal;
+use super::answer::HttpError;
 use crate::{
     failure::{Failure, Reason},
-    grpc::inflow::{ARRIVAL, Room, SMALL_BYTES},
+    grpc::inflow::{ARRIVAL, ByteBudget, SMALL_BYTES},
 };
 
 /// How long the rest of a body is read that nobody wants.
@@ -27,8 +27,8 @@ const DISCARD_MAX: Duration = Duration::from_secs(1);
 pub(super) async fn read(
     body: &mut Body,
     bytes_max: usize,
-    room: &Room,
-) -> Result<(Bytes, Option<OwnedSemaphorePermit>), Refusal> {
+    room: &ByteBudget,
+) -> Result<(Bytes, Option<OwnedSemaphorePermit>), HttpError> {
     let too_large = || {
         Failure::new(
             Reason::PutTooLarge,
@@ -48,7 +48,7 @@ pub(super) async fn read(
         }
         let Ok(part) = timeout_at(until, next(body)).await else {
             let message = format!("the body did not come within {} s", ARRIVAL.as_secs());
-            return Err(Refusal::new(
+            return Err(HttpError::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "BODY_TIMED_OUT",
                 message,

@@ -5,7 +5,7 @@ use std::{convert::Infallible, future::ready, sync::Arc};
 use axum::body::Body as Content;
 use bytes::Bytes;
 use dynamo_core::{
-    access::{Right, Wish},
+    access::{Action, Right},
     bucket::Conflict,
     types::KeyHash,
     version::Seen,
@@ -23,22 +23,22 @@ use tonic::{
 };
 
 use super::{
-    answer::{self, Answer, CONTEXT, Refusal, TEXT},
-    asked::{self, Asked, Tag},
+    answer::{self, CONTEXT, HttpError, HttpResponse, TEXT},
     body,
+    parse::{self, ParsedRequest, Tag},
 };
 use crate::{
     clock,
     config::PAGE_KEYS_MAX,
     failure::Failure,
     grpc::{
-        inflow::Room,
-        kv::{KvService, may},
+        inflow::ByteBudget,
+        kv::{KvService, authorize},
     },
-    messages::{convert, write::Write},
+    messages::{convert, write::ClientWrite},
     node::Node,
     request::{Deadline, read},
-    security::Asker,
+    security::Requester,
 };
 
 /// How often a write with `If-Match: *` is tried while others change the value.
@@ -48,7 +48,7 @@ pub(super) struct Call<'a> {
     node: &'a Arc<Node>,
     kv: KvService,
     head: &'a Parts,
-    asked: Asked,
+    asked: ParsedRequest,
 }
 
 /// What a write does.
@@ -59,7 +59,7 @@ enum Change {
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn new(node: &'a Arc<Node>, head: &'a Parts, asked: Asked) -> Self {
+    pub(super) fn new(node: &'a Arc<Node>, head: &'a Parts, asked: ParsedRequest) -> Self {
         let kv = KvService::new(Arc::clone(node));
         Self {
             node,
@@ -69,7 +69,11 @@ impl<'a> Call<'a> {
         }
     }
 
-    pub(super) async fn serve(mut self, body: &mut Body, room: &Room) -> Result<Answer, Refusal> {
+    pub(super) async fn serve(
+        mut self,
+        body: &mut Body,
+        room: &ByteBudget,
+    ) -> Result<HttpResponse, HttpError> {
         let method = &self.head.method;
         let reads = matches!(*method, Method::GET | Method::HEAD);
         match (method, self.asked.key.clone()) {
@@ -82,12 +86,12 @@ impl<'a> Call<'a> {
             }
             (&Method::PUT | &Method::POST | &Method::DELETE, Some(key)) => {
                 // Strangers get no room for a body.
-                self.may(Right::Write)?;
+                self.authorize(Right::Write)?;
                 let (value, _room) = body::read(body, self.node.config.limits.value_bytes_max, room).await?;
                 let change = self.change(value)?;
                 self.write(key, change).await
             }
-            _ => Err(Refusal::new(
+            _ => Err(HttpError::new(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "UNKNOWN_METHOD",
                 "use GET, HEAD, PUT, POST or DELETE",
@@ -95,7 +99,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn get(mut self, key: Bytes) -> Result<Answer, Refusal> {
+    async fn get(mut self, key: Bytes) -> Result<HttpResponse, HttpError> {
         let request = v1::GetRequest {
             r: self.asked.replicas("r")?,
             pr: self.asked.replicas("pr")?,
@@ -105,7 +109,7 @@ impl<'a> Call<'a> {
         self.asked.finish()?;
         let found = self.kv.get(self.request(request)).await?.into_inner();
         // Tags of others, as from caches, are no reason to refuse a read.
-        let known = asked::tag(&self.head.headers, "if-none-match").unwrap_or(None);
+        let known = parse::tag(&self.head.headers, "if-none-match").unwrap_or(None);
         if answer::values(&found) == 1 && known.is_some_and(|known| self.matches(&known, &found)) {
             let mut answer = answer::empty(StatusCode::NOT_MODIFIED);
             answer::describe(&mut answer, &found);
@@ -114,7 +118,7 @@ impl<'a> Call<'a> {
         Ok(answer::found(&found, as_json))
     }
 
-    async fn list(mut self) -> Result<Answer, Refusal> {
+    async fn list(mut self) -> Result<HttpResponse, HttpError> {
         let limit = self.asked.parsed("limit", "1 to 1000", |text| {
             text.parse()
                 .ok()
@@ -122,7 +126,7 @@ impl<'a> Call<'a> {
         })?;
         let after = self
             .asked
-            .parsed("after", "the Dynamo-After of an answer", asked::from_token)?;
+            .parsed("after", "the Dynamo-After of an answer", parse::from_token)?;
         let request = v1::ListKeysRequest {
             bucket: self.asked.bucket.clone(),
             prefix: self.asked.one("prefix")?.unwrap_or_default(),
@@ -134,7 +138,7 @@ impl<'a> Call<'a> {
         let mut pages = self.kv.list_keys(self.request(request)).await?.into_inner();
         let lines = |keys: &[Bytes]| {
             keys.iter()
-                .map(|key| asked::escape(key) + "\n")
+                .map(|key| parse::escape(key) + "\n")
                 .collect::<String>()
         };
         // A status can tell only of what fails before the first key is sent.
@@ -152,12 +156,12 @@ impl<'a> Call<'a> {
         }
         let mut answer = answer::with_body(StatusCode::OK, TEXT, text);
         if !after.is_empty() {
-            answer::set(&mut answer, "dynamo-after", &asked::token(&after));
+            answer::set(&mut answer, "dynamo-after", &parse::token(&after));
         }
         Ok(answer)
     }
 
-    async fn watch(mut self) -> Result<Answer, Refusal> {
+    async fn watch(mut self) -> Result<HttpResponse, HttpError> {
         let what = match self.asked.key.clone() {
             Some(key) => What::Key(key),
             None => What::Prefix(self.asked.one("prefix")?.unwrap_or_default()),
@@ -176,7 +180,7 @@ impl<'a> Call<'a> {
         Ok(answer)
     }
 
-    async fn ensure_bucket(mut self) -> Result<Answer, Refusal> {
+    async fn ensure_bucket(mut self) -> Result<HttpResponse, HttpError> {
         let conflict = self.asked.parsed(
             "conflict",
             "siblings, lww, counter, set, map, flag or register",
@@ -247,20 +251,20 @@ impl<'a> Call<'a> {
         }))
     }
 
-    async fn write(mut self, key: Bytes, change: Change) -> Result<Answer, Refusal> {
+    async fn write(mut self, key: Bytes, change: Change) -> Result<HttpResponse, HttpError> {
         let only_adds = self.head.method == Method::POST
             && !matches!(&change, Change::Update(Operation::Set(set)) if !set.remove.is_empty());
         let blind = matches!(change, Change::Put(_)) && self.asked.flag("blind")?;
         let write = self.write_request(key.clone(), change)?;
         self.asked.finish()?;
-        let tag = |name| asked::tag(&self.head.headers, name);
+        let tag = |name| parse::tag(&self.head.headers, name);
         match (tag(CONTEXT)?, tag("if-match")?, tag("if-none-match")?) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
             (None, None, None) => {
                 // As for a delete with `force`, the right to write is enough: the client is shown no value.
                 let deadline = Deadline::within(None, self.node.config.limits.request_timeout_ms);
                 let place = self.node.admit()?;
-                let there = read::one(self.node, self.get_request(key), deadline).await?;
+                let there = read::serve(self.node, self.get_request(key), deadline).await?;
                 drop(place);
                 let removes = self.head.method != Method::PUT;
                 if removes && answer::values(&there) == 0 {
@@ -269,7 +273,7 @@ impl<'a> Call<'a> {
                 self.send(write, there.context).await
             }
             (Some(Tag::Context(context)), None, None) => self.send(write, context).await,
-            (None, None, Some(Tag::Any)) if !matches!(write, Write::Delete(_)) => {
+            (None, None, Some(Tag::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
                 self.send_if(write, Bytes::new()).await
             }
             (None, Some(tag), None) => self.write_if_match(key, write, &tag).await,
@@ -281,7 +285,12 @@ impl<'a> Call<'a> {
     }
 
     /// Reads first: `PutIf` also writes where the value that was seen has expired, and HTTP refuses that.
-    async fn write_if_match(&self, key: Bytes, write: Write, tag: &Tag) -> Result<Answer, Refusal> {
+    async fn write_if_match(
+        &self,
+        key: Bytes,
+        write: ClientWrite,
+        tag: &Tag,
+    ) -> Result<HttpResponse, HttpError> {
         let mut rounds = 1..ANY_ROUNDS;
         loop {
             let there = self
@@ -289,7 +298,7 @@ impl<'a> Call<'a> {
                 .get(self.request(self.get_request(key.clone())))
                 .await?
                 .into_inner();
-            let is_delete = matches!(write, Write::Delete(_));
+            let is_delete = matches!(write, ClientWrite::Delete(_));
             if answer::values(&there) == 0 || (is_delete && !self.matches(tag, &there)) {
                 return Ok(answer::in_the_way(&there));
             }
@@ -310,20 +319,20 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn send(&self, write: Write, context: Bytes) -> Result<Answer, Refusal> {
+    async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
         let sent = match write {
-            Write::Put(put) => {
+            ClientWrite::Put(put) => {
                 let sent = self.kv.put(self.request(v1::PutRequest { context, ..put })).await;
                 sent.map(|sent| self.written(&sent.get_ref().context, None))
             }
-            Write::Delete(delete) => {
+            ClientWrite::Delete(delete) => {
                 let sent = self
                     .kv
                     .delete(self.request(v1::DeleteRequest { context, ..delete }))
                     .await;
                 sent.map(|sent| self.written(&sent.get_ref().context, None))
             }
-            Write::Update(update) => {
+            ClientWrite::Update(update) => {
                 let sent = self
                     .kv
                     .update(self.request(v1::UpdateRequest { context, ..update }))
@@ -331,15 +340,15 @@ impl<'a> Call<'a> {
                 sent.map(|sent| self.written(&sent.get_ref().context, sent.get_ref().typed.as_ref()))
             }
         };
-        sent.map_err(Refusal::of_write)
+        sent.map_err(HttpError::of_write)
     }
 
-    async fn send_if(&self, write: Write, context: Bytes) -> Result<Answer, Refusal> {
+    async fn send_if(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
         let answer = match write {
-            Write::Put(put) => {
+            ClientWrite::Put(put) => {
                 let put = Some(v1::PutRequest { context, ..put });
                 let sent = self.kv.put_if(self.request(v1::PutIfRequest { put })).await;
-                sent.map_err(Refusal::of_write)?
+                sent.map_err(HttpError::of_write)?
                     .into_inner()
                     .result
                     .map(|result| match result {
@@ -347,13 +356,13 @@ impl<'a> Call<'a> {
                         put_if_response::Result::There(there) => answer::in_the_way(&there),
                     })
             }
-            Write::Update(update) => {
+            ClientWrite::Update(update) => {
                 let update = Some(v1::UpdateRequest { context, ..update });
                 let sent = self
                     .kv
                     .update_if(self.request(v1::UpdateIfRequest { update }))
                     .await;
-                sent.map_err(Refusal::of_write)?
+                sent.map_err(HttpError::of_write)?
                     .into_inner()
                     .result
                     .map(|result| match result {
@@ -363,24 +372,24 @@ impl<'a> Call<'a> {
                         update_if_response::Result::There(there) => answer::in_the_way(&there),
                     })
             }
-            Write::Delete(_) => None,
+            ClientWrite::Delete(_) => None,
         };
         answer.ok_or_else(|| Failure::invalid("this write cannot have a condition").into())
     }
 
-    fn written(&self, context: &[u8], value: Option<&v1::TypedValue>) -> Answer {
+    fn written(&self, context: &[u8], value: Option<&v1::TypedValue>) -> HttpResponse {
         let mut answer = value.map_or_else(|| answer::empty(StatusCode::NO_CONTENT), answer::typed);
         answer::name_context(&mut answer, context, self.head.method != Method::DELETE);
         answer
     }
 
     /// Without its context.
-    fn write_request(&mut self, key: Bytes, change: Change) -> Result<Write, Failure> {
-        let (bucket, op_id) = (self.asked.bucket.clone(), asked::op_id(&self.head.headers));
+    fn write_request(&mut self, key: Bytes, change: Change) -> Result<ClientWrite, Failure> {
+        let (bucket, op_id) = (self.asked.bucket.clone(), parse::op_id(&self.head.headers));
         let [w, pw, dw, zones] = ["w", "pw", "dw", "zones"].map(|name| self.asked.replicas(name));
         let (w, pw, dw, zones) = (w?, pw?, dw?, zones?);
         Ok(match change {
-            Change::Put(value) => Write::Put(v1::PutRequest {
+            Change::Put(value) => ClientWrite::Put(v1::PutRequest {
                 bucket,
                 key,
                 value,
@@ -392,7 +401,7 @@ impl<'a> Call<'a> {
                 ttl_ms: self.asked.ttl_ms()?,
                 ..v1::PutRequest::default()
             }),
-            Change::Delete => Write::Delete(v1::DeleteRequest {
+            Change::Delete => ClientWrite::Delete(v1::DeleteRequest {
                 bucket,
                 key,
                 op_id,
@@ -402,11 +411,11 @@ impl<'a> Call<'a> {
                 zones,
                 ..v1::DeleteRequest::default()
             }),
-            Change::Update(operation) => Write::Update(v1::UpdateRequest {
+            Change::Update(operation) => ClientWrite::Update(v1::UpdateRequest {
                 return_value: self
                     .node
                     .security
-                    .allows(&self.asker(), Wish::Bucket(Right::Read, &bucket)),
+                    .allows(&self.requester(), Action::Bucket(Right::Read, &bucket)),
                 bucket,
                 key,
                 op_id,
@@ -449,12 +458,12 @@ impl<'a> Call<'a> {
         seen.ok().filter(|seen| !seen.is_empty())
     }
 
-    fn may(&self, right: Right) -> Result<(), Failure> {
-        may(self.node, &self.asker(), right, &self.asked.bucket)
+    fn authorize(&self, right: Right) -> Result<(), Failure> {
+        authorize(self.node, &self.requester(), right, &self.asked.bucket)
     }
 
-    fn asker(&self) -> Asker {
-        Asker::of(&self.request(()))
+    fn requester(&self) -> Requester {
+        Requester::of(&self.request(()))
     }
 
     /// From the same sender.

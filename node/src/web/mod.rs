@@ -10,7 +10,7 @@
 
 mod answer;
 
-mod asked;
+mod parse;
 
 mod body;
 
@@ -34,8 +34,8 @@ use tonic::{
     },
 };
 
-use self::{answer::Refusal, asked::Asked, call::Call};
-use crate::{grpc::inflow::Room, node::Node, telemetry::traces};
+use self::{answer::HttpError, call::Call, parse::ParsedRequest};
+use crate::{grpc::inflow::ByteBudget, node::Node, telemetry::traces};
 
 /// What every answer says to browsers: a stored value is never a page, a script or a picture of another site.
 const HEADERS: [(&str, &str); 4] = [
@@ -54,7 +54,7 @@ pub(crate) struct Web<S> {
     pub(crate) grpc: S,
     pub(crate) node: Arc<Node>,
     /// Large bodies share it with large messages of gRPC.
-    pub(crate) room: Arc<Room>,
+    pub(crate) room: Arc<ByteBudget>,
 }
 
 impl<S> Service<Request<Body>> for Web<S>
@@ -92,14 +92,14 @@ where
     }
 }
 
-async fn serve(node: Arc<Node>, room: Arc<Room>, request: Request<Body>) -> Response<Body> {
+async fn serve(node: Arc<Node>, room: Arc<ByteBudget>, request: Request<Body>) -> Response<Body> {
     let (head, mut body) = request.into_parts();
     let served = async {
         origin::check(&node.config, &head)?;
-        let asked = Asked::of(&head)?;
+        let asked = ParsedRequest::of(&head)?;
         Box::pin(Call::new(&node, &head, asked).serve(&mut body, &room)).await
     };
-    let served: Result<_, Refusal> = served.await;
+    let served: Result<_, HttpError> = served.await;
     let mut response = served.unwrap_or_else(|refusal| refusal.into_response(!head.method.is_safe()));
     body::discard(&head, &mut body).await;
     for (name, value) in HEADERS {

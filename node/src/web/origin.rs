@@ -3,11 +3,11 @@
 
 use tonic::codegen::http::{Method, StatusCode, request::Parts, uri::Authority};
 
-use super::answer::Refusal;
+use super::answer::HttpError;
 use crate::{
     config::Config,
-    net::Line,
-    see::host::{self, Sender},
+    net::ConnectionInfo,
+    ui::host::{self, BrowserHeaders},
 };
 
 /// What a form can post. Older browsers do not say whose form it is.
@@ -17,9 +17,9 @@ const FORMS: [&str; 3] = [
     "text/plain",
 ];
 
-pub(super) fn check(config: &Config, head: &Parts) -> Result<(), Refusal> {
+pub(super) fn check(config: &Config, head: &Parts) -> Result<(), HttpError> {
     let said = |name: &str| head.headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-    let sender = Sender {
+    let sender = BrowserHeaders {
         host: head
             .uri
             .authority()
@@ -28,9 +28,9 @@ pub(super) fn check(config: &Config, head: &Parts) -> Result<(), Refusal> {
         origin: said("origin"),
         fetch_site: said("sec-fetch-site"),
     };
-    let refuse = |reason, message: String| Err(Refusal::new(StatusCode::FORBIDDEN, reason, message));
+    let refuse = |reason, message: String| Err(HttpError::new(StatusCode::FORBIDDEN, reason, message));
     // With TLS the browser has checked the name against this node's certificate.
-    let tls = Line::of(&head.extensions)
+    let tls = ConnectionInfo::of(&head.extensions)
         .other
         .is_some_and(|other| other.is_tls());
     if let Some(name) = sender.host.map(host::name_of).filter(|_| !tls) {

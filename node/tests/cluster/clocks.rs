@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
-use dynamo_node::{Config, Running, Simulated};
+use dynamo_node::{Config, RunningNode, Simulated};
 use dynamo_proto::{
     admin::{Bucket, bucket::Conflict},
     v1::{self, typed_value::Value, update_request::Operation},
@@ -77,7 +77,7 @@ fn alone(test: &str, run: impl Future<Output = ()>) {
 }
 
 /// Starts the next node on threads of its own.
-fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
+fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningNode>> {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let node = NEXT.fetch_add(1, Relaxed);
     let mut threads = tokio::runtime::Builder::new_multi_thread();

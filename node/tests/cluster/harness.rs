@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_node::{Config, Running, config::Listen};
+use dynamo_node::{Config, RunningNode, config::ListenConfig};
 use dynamo_proto::{
     admin::{
         BootstrapRequest, Bucket, HintsRequest, HintsResponse, InspectRequest, JoinRequest, LocalGetRequest,
@@ -50,7 +50,7 @@ pub(crate) struct Shape {
     /// In addition, for one node.
     pub(crate) configure_node: fn(usize, &mut Config),
     /// How a node starts.
-    pub(crate) start: fn(Config) -> BoxFuture<'static, anyhow::Result<Running>>,
+    pub(crate) start: fn(Config) -> BoxFuture<'static, anyhow::Result<RunningNode>>,
     /// With `nodes`, their security folder, and `user`, the credentials by which they know the test. None: no
     /// TLS.
     pub(crate) security: Option<PathBuf>,
@@ -115,7 +115,7 @@ pub(crate) fn apart(config: &mut Config) {
 pub(crate) struct Cluster {
     pub(crate) shape: Shape,
     dirs: Vec<TempDir>,
-    nodes: Vec<Option<Running>>,
+    nodes: Vec<Option<RunningNode>>,
     /// Where each node has run last.
     ports: Vec<u16>,
     /// Nodes come back there, as pods do. Otherwise the first one alone does, which is everybody's seed.
@@ -265,7 +265,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn node(&self, index: usize) -> &Running {
+    pub(crate) fn node(&self, index: usize) -> &RunningNode {
         self.nodes[index].as_ref().unwrap()
     }
 
@@ -275,7 +275,7 @@ impl Cluster {
             ..Config::default()
         };
         let any = "127.0.0.1:0".parse().unwrap();
-        config.listen = Listen {
+        config.listen = ListenConfig {
             client: any,
             peer: any,
             admin: any,
@@ -663,9 +663,9 @@ impl Cluster {
 }
 
 async fn started(
-    start: fn(Config) -> BoxFuture<'static, anyhow::Result<Running>>,
+    start: fn(Config) -> BoxFuture<'static, anyhow::Result<RunningNode>>,
     config: Config,
-) -> Running {
+) -> RunningNode {
     // RUST_LOG=dynamo=debug shows what the nodes of one test say.
     if std::env::var_os("RUST_LOG").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();

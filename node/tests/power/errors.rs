@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use dynamo_core::version::Seen;
 use dynamo_fault_fs::{Fault, Unsynced};
 use dynamo_node::{
-    durable::{self, Life},
+    durable::{self, LifeOrigin},
     storage::{
         Store, Writer,
         writer::{Committed, Durability, WriteError},
@@ -85,7 +85,10 @@ fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
         }
         assert!(found.keys().all(|place| *place <= 10), "{case}: {found:?}");
         let next = durable::start(&store, 8, "").unwrap();
-        assert!(matches!(next.life, Life::Renewed { .. }), "{case}: {next:?}");
+        assert!(
+            matches!(next.life, LifeOrigin::Renewed { .. }),
+            "{case}: {next:?}"
+        );
         assert_ne!(next.incarnation, first.incarnation, "{case}");
     }
 }

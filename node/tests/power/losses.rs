@@ -9,7 +9,7 @@ use dynamo_core::{
 };
 use dynamo_fault_fs::{Fault, Unsynced};
 use dynamo_node::{
-    durable::{self, Life, Started},
+    durable::{self, LifeOrigin, Started},
     storage::{
         RocksStore, Store, Writer,
         buffered::BufferedStore,
@@ -209,15 +209,15 @@ impl Node {
             Stop::Clean(incarnation) => {
                 assert_eq!(
                     (started.life, started.incarnation),
-                    (Life::Kept, incarnation),
+                    (LifeOrigin::Kept, incarnation),
                     "{name}"
                 );
                 assert_eq!(lost, 0, "{name}");
             }
             Stop::Used(incarnation) if started.incarnation == incarnation => {
-                assert_eq!(started.life, Life::Kept, "{name}");
+                assert_eq!(started.life, LifeOrigin::Kept, "{name}");
             }
-            Stop::Used(_) | Stop::Unclean => assert_ne!(started.life, Life::Kept, "{name}"),
+            Stop::Used(_) | Stop::Unclean => assert_ne!(started.life, LifeOrigin::Kept, "{name}"),
         }
         assert_ne!(started.suspect.as_deref(), Some(&b""[..]), "{name}: set aside");
     }

@@ -11,10 +11,10 @@ use std::{
 use dynamo_core::version::KeyState;
 use dynamo_history::explored;
 use dynamo_node::{
-    durable::{self, Life},
+    durable::{self, LifeOrigin},
     storage::{
         RocksStore, ScanLimit, Space, Store, Writer, records,
-        set_aside::{self, Part},
+        set_aside::{self, StoreKind},
         writer::Durability,
     },
 };
@@ -109,7 +109,7 @@ fn flip_one(images: &[Image], seed: u64, flip: u64, totals: &mut Totals) {
 }
 
 fn judge(directory: &Path, history: &History<u8>, synced: u64, what: &str, totals: &mut Totals) {
-    let Ok((store, aside)) = set_aside::open(directory, Part::Data, SMALL) else {
+    let Ok((store, aside)) = set_aside::open(directory, StoreKind::Data, SMALL) else {
         totals.refused += 1;
         return;
     };
@@ -144,7 +144,7 @@ fn judge(directory: &Path, history: &History<u8>, synced: u64, what: &str, total
             "{what}: {} of {synced} recovered",
             started.recovered
         );
-        assert!(!matches!(started.life, Life::Kept), "{what}");
+        assert!(!matches!(started.life, LifeOrigin::Kept), "{what}");
         totals.shorter += 1;
     } else if failed {
         totals.failed_reads += 1;
@@ -191,7 +191,7 @@ impl Image {
         let mut other = minter(1_000_000);
         let mut synced = 0;
         for life in 0..=restarts {
-            let (store, _) = set_aside::open(directory.path(), Part::Data, SMALL).unwrap();
+            let (store, _) = set_aside::open(directory.path(), StoreKind::Data, SMALL).unwrap();
             let started = durable::start(&store, life, "").unwrap();
             let store: Arc<dyn Store> = Arc::new(store);
             runtime().block_on(async {

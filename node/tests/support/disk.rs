@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_node::{
     Config, Host, Machine, Stores,
     storage::{
-        Batch, Cached, Estimate, Health, KeyRange, Page, Run, ScanLimit, Space, Store, StoreCounters,
+        Batch, Cached, Estimate, Health, KeyRange, Page, ScanLimit, SortedRun, Space, Store, StoreCounters,
         StoreError,
     },
 };
@@ -87,11 +87,11 @@ impl Store for Wrapped {
     fn write_run(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         self.0.write_run(records)
     }
 
-    fn take_in(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    fn take_in(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         self.0.take_in(run)
     }
 

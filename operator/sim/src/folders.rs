@@ -7,7 +7,7 @@ use dynamo_proto::admin::{PlaintextClient, SecurityStatus};
 use dynamo_tls::{
     Loaded, connect,
     files::Files,
-    nodes::{CERTIFICATE, PEER_NAME, Step},
+    nodes::{CERTIFICATE, PEER_NAME, TlsStep},
     rustls::{ClientConfig, pki_types::UnixTime, time_provider::TimeProvider},
     tokio_rustls::TlsAcceptor,
 };
@@ -75,7 +75,7 @@ impl Folder {
     }
 
     /// The step that it goes by; `None` while it never had a good folder.
-    pub(crate) fn step(&self) -> Option<Step> {
+    pub(crate) fn step(&self) -> Option<TlsStep> {
         self.loaded.as_ref().map(|loaded| loaded.policy.step)
     }
 
@@ -102,7 +102,7 @@ pub(crate) async fn admits(
     let folder = folder.and_then(|folder| folder.loaded.as_ref());
     let credentials = credentials.filter(|credentials| credentials.nodes.contains(&ip));
     match (credentials, folder) {
-        (None, Some(folder)) if folder.policy.step == Step::Require => {
+        (None, Some(folder)) if folder.policy.step == TlsStep::Require => {
             Admitted::No("it refuses plaintext".into())
         }
         (None, _) => Admitted::Yes,
@@ -122,7 +122,7 @@ pub(crate) async fn admits(
 impl World {
     /// Passes and turns of Kubernetes until all nodes go by this step and by the newest content, and nothing
     /// is left to do; or the operator is dead. `None` is plaintext.
-    pub async fn reach(&self, operator: &Operator, step: Option<Step>) {
+    pub async fn reach(&self, operator: &Operator, step: Option<TlsStep>) {
         for _ in 0..80 {
             let writes = operator.faults.writes().len();
             let _ = operator.pass(&self.get("demo").await).await;
@@ -160,9 +160,11 @@ pub(crate) async fn misunderstandings(folders: &BTreeMap<String, Option<Folder>>
                 from.as_ref().and_then(Folder::loaded),
                 to.as_ref().and_then(Folder::loaded),
             );
-            let dials = from.filter(|from| from.policy.step != Step::Accept);
+            let dials = from.filter(|from| from.policy.step != TlsStep::Accept);
             let why = match (dials, to) {
-                (None, Some(to)) if to.policy.step >= Step::Guard => Some("it refuses plaintext".to_owned()),
+                (None, Some(to)) if to.policy.step >= TlsStep::Guard => {
+                    Some("it refuses plaintext".to_owned())
+                }
                 (None, _) => None,
                 (Some(_), None) => Some("it speaks no TLS".to_owned()),
                 (Some(from), Some(to)) if from.revision == to.revision => None,

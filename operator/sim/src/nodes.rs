@@ -12,7 +12,7 @@ use dynamo_core::{
 };
 use dynamo_operator::admin::{Admin, AdminError, Credentials, NodeReport, NodeState};
 use dynamo_proto::admin as pb;
-use dynamo_tls::{files::Files, nodes::Step};
+use dynamo_tls::{files::Files, nodes::TlsStep};
 
 use crate::{
     copies::REBUILD_TURNS,
@@ -109,7 +109,7 @@ impl Nodes {
     }
 
     /// The steps that nodes go by, one for each that runs; `None` for those without certificates.
-    pub fn steps(&self) -> Vec<Option<Step>> {
+    pub fn steps(&self) -> Vec<Option<TlsStep>> {
         let state = self.0.lock().unwrap();
         let folders = state.running.keys().map(|ip| state.folders.get(ip));
         folders.map(|folder| folder.and_then(Folder::step)).collect()

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dynamo_core::{
-    ring::{Member, Placement, Plan, Ring, Target, plan},
+    ring::{DesiredRing, Member, Placement, Plan, Ring, plan},
     types::{ClusterId, MemberId, Zone},
 };
 use dynamo_proto::admin as pb;
@@ -127,19 +127,19 @@ fn ids(ring: &Ring) -> BTreeSet<String> {
 }
 
 /// What is asked for, in the core's words.
-pub fn target_of(base: &Ring, target: &pb::RingTarget) -> Target {
+pub fn target_of(base: &Ring, target: &pb::RingTarget) -> DesiredRing {
     let member = |member: &pb::TargetMember| Member {
         id: MemberId::new(member.member_id.clone()).unwrap(),
         zone: Zone::new(member.zone.clone()).unwrap(),
         weight: member.weight,
     };
-    Target {
+    DesiredRing {
         members: target.members.iter().map(member).collect(),
         partitions: match target.partitions {
             0 => base.partitions(),
             partitions => partitions,
         },
-        ..Target::default()
+        ..DesiredRing::default()
     }
 }
 
@@ -150,7 +150,7 @@ pub(super) fn read(ring: &Arc<Ring>) -> Result<Arc<Placement>, String> {
 }
 
 /// The plan of a change. The same changes are planned in thousands of runs.
-fn worked_out(base: &Arc<Ring>, epoch: u64, target: &Target) -> Result<Arc<Plan>, String> {
+fn worked_out(base: &Arc<Ring>, epoch: u64, target: &DesiredRing) -> Result<Arc<Plan>, String> {
     let plan = || {
         let plan = plan(&Placement::new(base.clone()), epoch, target);
         plan.map(Arc::new).map_err(|error| error.to_string())

@@ -454,7 +454,7 @@ pub async fn has_account(client: &Client, cluster: &DynamoCluster) -> Result<boo
 }
 
 /// Who makes and restores backups has the rights of administrators, beside the grants of the spec.
-pub fn let_in(cluster: &mut ValidatedCluster, has_account: bool) {
+pub fn grant_backup_rights(cluster: &mut ValidatedCluster, has_account: bool) {
     let needed = has_account || cluster.restore == Some(restore::State::Pending);
     let security = cluster.spec.security.as_mut().filter(|_| needed);
     if let Some(security) = security {

@@ -193,7 +193,7 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
             return Ok(Action::requeue(WHILE_STALLED));
         }
     };
-    backup::let_in(&mut cluster, observed.backup_account);
+    backup::grant_backup_rights(&mut cluster, observed.backup_account);
     status::forget_copied(&mut source, &cluster);
     observed.preview = preview(admin, &cluster, &observed).await;
     let members = members::members(&cluster, &observed);
@@ -220,7 +220,7 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
         members::told(&plan.members).map_or(0, |word| word.stuck),
     );
     status::secure(&source, &cluster, &observed, renewal.as_ref(), &mut status);
-    backup::restore::see_to(context, &source, &cluster, &mut status).await;
+    backup::restore::advance(context, &source, &cluster, &mut status).await;
     let notes = status::notes(&source, &status, &done);
     apply::patch_status(client, &source, &status).await?;
     publish(context, &source, notes).await;

@@ -16,7 +16,7 @@ use super::{
         asked::asked,
         network,
         renewal::{Stored, Vault},
-        steps::Step,
+        steps::TlsStep,
         tokens::Tokens,
     },
     names,
@@ -139,7 +139,7 @@ pub fn credentials(
         nodes: nodes.collect(),
         plaintext_too: vault
             .written(cluster)
-            .is_some_and(|written| written.step != Step::Require),
+            .is_some_and(|written| written.step != TlsStep::Require),
     }))
 }
 

@@ -1,7 +1,7 @@
 //! TLS under the chart's RBAC, with objects that a real API server takes, and its own keys of tokens.
 
 use dynamo_operator_sim::world::truth;
-use dynamo_tls::nodes::Step;
+use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams};
 use serde_json::{Value, json};
@@ -13,14 +13,14 @@ async fn a_cluster_goes_to_tls_and_back_and_its_nodes_know_the_keys_of_tokens() 
     let (world, operator) = world::serving("tls", json!({"ring": {"partitions": 16}})).await;
     let security = json!({"tls": "Required", "grants": [{"certificate": "billing", "read": ["*"]}]});
     world.change("demo", json!({"security": security})).await.unwrap();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_eq!(truth(&world.status("demo").await, "Secured"), "True");
     world
         .api::<Secret>()
         .delete("demo-nodes", &DeleteParams::default())
         .await
         .unwrap();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     let secret = world.api::<Secret>().get("demo-nodes").await.unwrap();
     let policy: Value = serde_json::from_slice(&secret.data.unwrap()["security.json"].0).unwrap();
     assert!(

@@ -14,7 +14,7 @@ use dynamo_operator_sim::{
     faults::{Call, Fate, Faults},
     world::{Operator, Simulated, World, later, message, now, ready_reason, truth},
 };
-use dynamo_tls::nodes::Step;
+use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::api::{
     batch::v1::{CronJob, Job},
     core::v1::{Event, Pod, Secret, Service},
@@ -324,7 +324,7 @@ async fn with_tls_the_nodes_know_who_makes_backups() {
     let world = world.world;
     let operator = world.operator();
     let accounts = async || {
-        world.reach(&operator, Some(Step::Require)).await;
+        world.reach(&operator, Some(TlsStep::Require)).await;
         let secret = world.api::<Secret>().get("demo-nodes").await.unwrap();
         let policy: Value = serde_json::from_slice(&secret.data.unwrap()["security.json"].0).unwrap();
         let grants = policy["grants"].as_array().unwrap().clone();

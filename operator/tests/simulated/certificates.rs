@@ -24,7 +24,7 @@ use dynamo_proto::admin::{PlaintextClient, SecurityStatus};
 use dynamo_tls::{
     Loaded, Signer,
     files::Files,
-    nodes::{self, CERTIFICATE, PUBLIC_CERTIFICATE, Policy, Step},
+    nodes::{self, CERTIFICATE, PUBLIC_CERTIFICATE, Policy, TlsStep},
     rustls::{pki_types::UnixTime, time_provider::TimeProvider},
 };
 use jiff::Timestamp;
@@ -270,10 +270,10 @@ impl Town {
         for (caller, from) in running() {
             for (called, to) in running() {
                 let understood = match (&from.loaded, &to.loaded) {
-                    (Some(from), to) if from.policy.step != Step::Accept => {
+                    (Some(from), to) if from.policy.step != TlsStep::Accept => {
                         to.as_ref().is_some_and(|to| trusts(from, to) && trusts(to, from))
                     }
-                    (_, to) => to.as_ref().is_none_or(|to| to.policy.step < Step::Guard),
+                    (_, to) => to.as_ref().is_none_or(|to| to.policy.step < TlsStep::Guard),
                 };
                 let step = |pod: &Pod| pod.loaded.as_ref().map(|loaded| loaded.policy.step);
                 assert!(
@@ -299,20 +299,20 @@ fn a_running_cluster_goes_to_tls_step_by_step_and_back() {
     let mut town = Town::new(&json!({"tls": "Required"}));
     let renewal = town.pass(usize::MAX);
     assert_eq!(news(&renewal), ["TlsStep"]);
-    assert_eq!((town.policy().step, town.mounts), (Step::Accept, true));
+    assert_eq!((town.policy().step, town.mounts), (TlsStep::Accept, true));
     for member in 0..3 {
         town.pass(usize::MAX);
         assert_eq!(
             town.policy().step,
-            Step::Accept,
+            TlsStep::Accept,
             "{member} has no certificates yet"
         );
         town.restart(member);
     }
     for (step, before) in [
-        (Step::Dial, Step::Accept),
-        (Step::Guard, Step::Dial),
-        (Step::Require, Step::Guard),
+        (TlsStep::Dial, TlsStep::Accept),
+        (TlsStep::Guard, TlsStep::Dial),
+        (TlsStep::Require, TlsStep::Guard),
     ] {
         town.pods.get_mut("demo-1").unwrap().silent = true;
         town.pass(usize::MAX);
@@ -327,7 +327,7 @@ fn a_running_cluster_goes_to_tls_step_by_step_and_back() {
     }
     town.ask(json!({"tls": "Optional"}));
     town.settle();
-    assert_eq!(town.policy().step, Step::Guard);
+    assert_eq!(town.policy().step, TlsStep::Guard);
     town.ask(json!({"tls": "Disabled"}));
     town.settle();
     assert!(!town.mounts && town.decide().is_none());
@@ -338,11 +338,11 @@ fn a_step_that_some_members_cannot_take_can_be_taken_back() {
     let mut town = Town::settled(&json!({"tls": "Optional"}));
     town.ask(json!({"tls": "Required"}));
     town.pass(usize::MAX);
-    assert_eq!(town.policy().step, Step::Require);
+    assert_eq!(town.policy().step, TlsStep::Require);
     town.pods.get_mut("demo-2").unwrap().silent = true;
     town.ask(json!({"tls": "Optional"}));
     town.pass(usize::MAX);
-    assert_eq!(town.policy().step, Step::Guard);
+    assert_eq!(town.policy().step, TlsStep::Guard);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn clients_without_tls_are_shut_out_when_none_comes_any_more_or_somebody_says_so
             .push(client);
         town.ask(json!({"tls": "Required"}));
         town.settle();
-        assert_eq!(town.policy().step, Step::Guard);
+        assert_eq!(town.policy().step, TlsStep::Guard);
         if by_hand {
             let annotations = town.source.metadata.annotations.as_mut().unwrap();
             annotations.insert(names::REFUSE_PLAINTEXT.into(), "true".into());
@@ -368,7 +368,7 @@ fn clients_without_tls_are_shut_out_when_none_comes_any_more_or_somebody_says_so
             town.pods.get_mut("demo-1").unwrap().plaintext_clients.clear();
         }
         town.settle();
-        assert_eq!(town.policy().step, Step::Require);
+        assert_eq!(town.policy().step, TlsStep::Require);
     }
 }
 
@@ -381,10 +381,10 @@ fn clients_without_tls_are_not_shut_out_after_an_outage_of_all_nodes() {
     }
     town.ask(json!({"tls": "Required"}));
     town.settle();
-    assert_eq!(town.policy().step, Step::Guard);
+    assert_eq!(town.policy().step, TlsStep::Guard);
     town.now_s += 60;
     town.settle();
-    assert_eq!(town.policy().step, Step::Require);
+    assert_eq!(town.policy().step, TlsStep::Require);
 }
 
 /// Also with a Secret that an earlier operator has written, which says all that is known.
@@ -521,7 +521,7 @@ fn what_is_deleted_is_made_again_and_members_go_on_understanding_each_other() {
         town.vault.own.remove(deleted).unwrap();
         for _ in 0..3 {
             town.settle();
-            assert_eq!(town.policy().step, Step::Require, "{deleted}");
+            assert_eq!(town.policy().step, TlsStep::Require, "{deleted}");
             town.now_s += 8 * DAY_S;
         }
         assert_eq!(town.vault.own.len(), 5, "{deleted}");
@@ -533,9 +533,9 @@ fn what_is_deleted_is_made_again_and_members_go_on_understanding_each_other() {
 #[test]
 fn whom_nodes_refuse_they_still_refuse_when_all_secrets_are_gone() {
     for (tls, told, waits_for, step) in [
-        ("Required", "require", json!(["demo-0"]), Step::Require),
-        ("Optional", "dial", json!([]), Step::Guard),
-        ("Optional", "dial", json!(["demo-0"]), Step::Dial),
+        ("Required", "require", json!(["demo-0"]), TlsStep::Require),
+        ("Optional", "dial", json!([]), TlsStep::Guard),
+        ("Optional", "dial", json!(["demo-0"]), TlsStep::Dial),
     ] {
         let mut town = Town::settled(&json!({"tls": tls}));
         let status = json!({"security": {"step": told, "waitsFor": waits_for}});

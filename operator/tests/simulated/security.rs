@@ -14,7 +14,7 @@ use dynamo_operator_sim::{
     faults::{Faults, When},
     world::{Simulated, World, later, now, truth},
 };
-use dynamo_tls::nodes::Step;
+use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::{
     ByteString,
     api::{
@@ -60,7 +60,7 @@ async fn a_cluster_in_plaintext_goes_to_tls_and_back() {
         json!([{"serviceAccount": "cart", "read": ["*"]}, {"certificate": "billing", "admin": ["*"]}]);
     let change = json!({"security": {"tls": "Required", "grants": grants}});
     world.change("demo", change).await.unwrap();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     let names = [
         "demo-ca",
         "demo-client-billing",
@@ -88,7 +88,7 @@ async fn a_cluster_in_plaintext_goes_to_tls_and_back() {
     );
     assert_eq!(app_protocol(&world).await, None);
     world.happened(&["Normal TlsStep", "Normal RollingRestart"]).await;
-    for (tls, step) in [("Optional", Some(Step::Guard)), ("Disabled", None)] {
+    for (tls, step) in [("Optional", Some(TlsStep::Guard)), ("Disabled", None)] {
         world
             .change("demo", json!({"security": {"tls": tls}}))
             .await
@@ -109,10 +109,10 @@ async fn security_that_is_left_out_stays_even_if_the_nodes_secret_goes() {
     let security = json!({"tls": "Required", "grants": grants});
     let world = Simulated::serving(spec(&security)).await.world;
     let operator = world.operator();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     world.change("demo", json!({"security": null})).await.unwrap();
     for _ in 0..2 {
-        world.reach(&operator, Some(Step::Require)).await;
+        world.reach(&operator, Some(TlsStep::Require)).await;
         let status = world.status("demo").await;
         assert_eq!(secured(&status), "LeftOut");
         assert_eq!(truth(&status, "Secured"), "True");
@@ -133,14 +133,14 @@ async fn security_that_is_left_out_stays_even_if_the_nodes_secret_goes() {
 async fn tightened_grants_are_in_force_when_all_nodes_have_them() {
     let world = Simulated::serving(spec(&json!({"tls": "Required"}))).await.world;
     let operator = world.operator();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     let tightened = json!({"security": {"grants": [{"serviceAccount": "cart", "read": ["*"]}]}});
     world.change("demo", tightened).await.unwrap();
     for _ in 0..3 {
         let _ = operator.pass(&world.get("demo").await).await;
         assert_eq!(secured(&world.status("demo").await), "GrantsChanged");
     }
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_eq!(secured(&world.status("demo").await), "AsWanted");
 }
 
@@ -148,11 +148,11 @@ async fn tightened_grants_are_in_force_when_all_nodes_have_them() {
 async fn clients_without_tls_are_named_while_the_last_step_waits_for_them() {
     let world = Simulated::serving(spec(&json!({"tls": "Optional"}))).await.world;
     let operator = world.operator();
-    world.reach(&operator, Some(Step::Guard)).await;
+    world.reach(&operator, Some(TlsStep::Guard)).await;
     world.nodes.come_without_tls(&["10.0.0.7", "10.0.0.9"]);
     let required = json!({"security": {"tls": "Required"}});
     world.change("demo", required).await.unwrap();
-    world.reach(&operator, Some(Step::Guard)).await;
+    world.reach(&operator, Some(TlsStep::Guard)).await;
     let status = world.status("demo").await;
     let told = find(&status.conditions, "Secured").unwrap();
     assert_eq!(
@@ -168,7 +168,7 @@ async fn clients_without_tls_are_named_while_the_last_step_waits_for_them() {
         assert!(told.message.contains(part), "{part}: {}", told.message);
     }
     world.nodes.come_without_tls(&[]);
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
 }
 
 /// It goes once the nodes guard their port themselves. Where the user's own policies are for the same pods, that would
@@ -196,7 +196,11 @@ async fn the_network_policy_of_an_earlier_operator_goes_when_that_closes_and_ope
         let optional = json!({"security": {"tls": "Optional", "grants": []}});
         world.change("demo", optional).await.unwrap();
         for _ in 0..80 {
-            let guarded = world.nodes.steps().iter().all(|step| *step >= Some(Step::Guard));
+            let guarded = world
+                .nodes
+                .steps()
+                .iter()
+                .all(|step| *step >= Some(TlsStep::Guard));
             let _ = operator.pass(&world.get("demo").await).await;
             if policies.get("demo-peers").await.is_err() {
                 assert!(guarded, "it was needed");
@@ -212,7 +216,7 @@ async fn the_network_policy_of_an_earlier_operator_goes_when_that_closes_and_ope
             let now = DeleteParams::default();
             policies.delete("demo-peers", &now).await.unwrap();
         }
-        world.reach(&operator, Some(Step::Guard)).await;
+        world.reach(&operator, Some(TlsStep::Guard)).await;
         assert_eq!(secured(&world.status("demo").await), "AsWanted");
         let told = if limited {
             "Warning EarlierNetworkPolicy"
@@ -232,7 +236,7 @@ async fn app_protocol(world: &World) -> Option<String> {
 async fn a_new_cluster_begins_where_it_is_to_be_and_costs_no_writes_later() {
     let world = Simulated::serving(spec(&json!({"tls": "Required"}))).await.world;
     let operator = world.operator();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert!(!world.events().await.contains(&"Normal RollingRestart".to_owned()));
     assert_eq!(secured(&world.status("demo").await), "OpenToEveryone");
     let writes = operator.faults.writes().len();
@@ -261,10 +265,10 @@ async fn an_operator_that_is_killed_at_any_write_of_the_way_leaves_no_node_alone
         for write in (0..).step_by(super::step()) {
             let world = begun.fork().world;
             let dying = world.operator_with(Faults::dying_at(write, when));
-            world.reach(&dying, Some(Step::Require)).await;
+            world.reach(&dying, Some(TlsStep::Require)).await;
             let died = dying.faults.dead();
             world.kubelet.turn().await;
-            world.reach(&world.operator(), Some(Step::Require)).await;
+            world.reach(&world.operator(), Some(TlsStep::Require)).await;
             if !died {
                 assert!(write > 20, "only {write} writes");
                 break;
@@ -278,7 +282,7 @@ async fn a_secret_that_is_deleted_is_written_again_and_no_pod_restarts() {
     let begun = Simulated::serving(spec(&json!({"tls": "Required"}))).await;
     begun
         .world
-        .reach(&begun.world.operator(), Some(Step::Require))
+        .reach(&begun.world.operator(), Some(TlsStep::Require))
         .await;
     for name in secrets(&begun.world).await {
         let world = begun.fork().world;
@@ -289,7 +293,7 @@ async fn a_secret_that_is_deleted_is_written_again_and_no_pod_restarts() {
             .await
             .unwrap();
         for _ in 0..3 {
-            world.reach(&operator, Some(Step::Require)).await;
+            world.reach(&operator, Some(TlsStep::Require)).await;
             later(8 * DAY);
         }
         assert!(secrets(&world).await.contains(&name), "{name}");
@@ -311,7 +315,7 @@ async fn the_ca_is_rolled_without_a_restart() {
         .await
         .unwrap();
     for _ in 0..3 {
-        world.reach(&operator, Some(Step::Require)).await;
+        world.reach(&operator, Some(TlsStep::Require)).await;
         later(7 * DAY);
     }
     let second = file(&world, "demo-ca", "tls.crt").await;
@@ -341,7 +345,7 @@ async fn a_copied_secret_is_replaced() {
         .await
         .unwrap();
     let operator = world.serve(spec(&json!({"tls": "Required"}))).await;
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_ne!(file(&world, "demo-ca", "tls.crt").await, copied.certificate);
 }
 
@@ -365,7 +369,7 @@ async fn a_certificate_that_does_not_fit_its_key_changes_nothing_and_is_told() {
         .unwrap();
     let security = json!({"tls": "Required", "publicCertificate": "public", "grants": []});
     let operator = world.serve(spec(&security)).await;
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_eq!(secured(&world.status("demo").await), "AsWanted");
     let patch = Patch::Merge(json!({"data": data(&other.certificate)}));
     world
@@ -373,7 +377,7 @@ async fn a_certificate_that_does_not_fit_its_key_changes_nothing_and_is_told() {
         .patch("public", &PatchParams::default(), &patch)
         .await
         .unwrap();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_eq!(secured(&world.status("demo").await), "CertificateRejected");
     assert_eq!(file(&world, "demo-nodes", "public.crt").await, good.certificate);
     world.happened(&["Warning CertificateRejected"]).await;
@@ -395,7 +399,7 @@ async fn nodes_of_an_older_image_stay_in_plaintext_and_are_named() {
         .change("demo", json!({"image": "dynamo-node:new"}))
         .await
         .unwrap();
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     assert_eq!(secured(&world.status("demo").await), "OpenToEveryone");
 }
 
@@ -405,14 +409,14 @@ async fn a_new_key_of_the_api_server_reaches_the_nodes_within_a_minute() {
     simulated.server.sign_with(&["old"]);
     let world = &simulated.world;
     let operator = world.serve(spec(&json!({"tls": "Required"}))).await;
-    world.reach(&operator, Some(Step::Require)).await;
+    world.reach(&operator, Some(TlsStep::Require)).await;
     simulated.server.sign_with(&["new"]);
     for (passes, expected) in [
         (Duration::from_mins(1), ["new", "old"].as_slice()),
         (Duration::from_mins(61), &["new"]),
     ] {
         later(passes);
-        world.reach(&operator, Some(Step::Require)).await;
+        world.reach(&operator, Some(TlsStep::Require)).await;
         let policy: Value = serde_json::from_str(&file(world, "demo-nodes", "security.json").await).unwrap();
         let keys = policy["tokenKeys"]["keys"].as_array().unwrap().iter();
         assert_eq!(
@@ -429,7 +433,7 @@ async fn k23_certificates_of_a_paused_cluster_are_renewed_and_nothing_else_chang
     let security = json!({"tls": "Optional", "grants": grants});
     let world = Simulated::serving(spec(&security)).await.world;
     let operator = world.operator();
-    world.reach(&operator, Some(Step::Guard)).await;
+    world.reach(&operator, Some(TlsStep::Guard)).await;
     let told = async || {
         let policy: Value = serde_json::from_str(&file(&world, "demo-nodes", "security.json").await).unwrap();
         (policy["step"].clone(), policy["grants"].clone())

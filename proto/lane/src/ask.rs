@@ -24,7 +24,7 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// A stream of requests, opened when it is needed, and again when it has broken. Dropped, it ends.
 pub struct Lane<P: Protocol> {
-    shared: Arc<Shared<P>>,
+    shared: Arc<LaneShared<P>>,
 }
 
 /// Why there is no answer.
@@ -38,16 +38,16 @@ pub enum Lost {
     Sent(Status),
 }
 
-struct Shared<P: Protocol> {
-    state: Mutex<State<P>>,
+struct LaneShared<P: Protocol> {
+    state: Mutex<LaneState<P>>,
     traffic: Arc<Traffic>,
 }
 
-struct State<P: Protocol> {
+struct LaneState<P: Protocol> {
     next_id: u64,
-    waiting: VecDeque<Waiting<P>>,
+    waiting: VecDeque<QueuedRequest<P>>,
     waiting_bytes: usize,
-    sent: HashMap<u64, Sender<P>>,
+    sent: HashMap<u64, ResponseSender<P>>,
     /// A task carries the stream.
     carried: bool,
     /// Streams that are gone: what is left of one sends nothing any more.
@@ -58,22 +58,22 @@ struct State<P: Protocol> {
     waker: Option<Waker>,
 }
 
-type Sender<P> = oneshot::Sender<Result<<P as Protocol>::Response, Lost>>;
+type ResponseSender<P> = oneshot::Sender<Result<<P as Protocol>::Response, Lost>>;
 
-struct Waiting<P: Protocol> {
+struct QueuedRequest<P: Protocol> {
     id: u64,
     group: P::Group,
     request: P::Request,
     bytes: usize,
-    answer: Sender<P>,
+    answer: ResponseSender<P>,
 }
 
 impl<P: Protocol> Lane<P> {
     /// Nothing is opened yet; `traffic` counts what will go over it.
     pub fn new(traffic: Arc<Traffic>) -> Self {
-        let state = Mutex::new(State::new());
+        let state = Mutex::new(LaneState::new());
         Self {
-            shared: Arc::new(Shared { state, traffic }),
+            shared: Arc::new(LaneShared { state, traffic }),
         }
     }
 
@@ -86,7 +86,7 @@ impl<P: Protocol> Lane<P> {
         &self,
         group: P::Group,
         asked: P::Asked,
-        open: impl FnOnce(Leaving<P>) -> F,
+        open: impl FnOnce(OutgoingRequests<P>) -> F,
     ) -> Result<P::Response, Lost>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
@@ -99,11 +99,11 @@ impl<P: Protocol> Lane<P> {
             (id, std::mem::replace(&mut state.carried, true))
         };
         if !carried {
-            let leaving = Leaving::new(Arc::clone(&self.shared));
+            let leaving = OutgoingRequests::new(Arc::clone(&self.shared));
             let stream = leaving.stream;
             tokio::spawn(carry(stream, open(leaving), Arc::clone(&self.shared)));
         }
-        let _waits = Waits {
+        let _waits = WaitGuard {
             shared: &self.shared,
             id,
         };
@@ -130,18 +130,18 @@ impl<P: Protocol> fmt::Debug for Lane<P> {
 }
 
 /// Forgets a request that nobody waits for any more.
-struct Waits<'a, P: Protocol> {
-    shared: &'a Shared<P>,
+struct WaitGuard<'a, P: Protocol> {
+    shared: &'a LaneShared<P>,
     id: u64,
 }
 
-impl<P: Protocol> Drop for Waits<'_, P> {
+impl<P: Protocol> Drop for WaitGuard<'_, P> {
     fn drop(&mut self) {
         self.shared.state.lock().forget(self.id);
     }
 }
 
-impl<P: Protocol> State<P> {
+impl<P: Protocol> LaneState<P> {
     fn new() -> Self {
         Self {
             next_id: 0,
@@ -155,7 +155,7 @@ impl<P: Protocol> State<P> {
         }
     }
 
-    fn push(&mut self, group: P::Group, asked: P::Asked, answer: Sender<P>) -> Result<u64, Lost> {
+    fn push(&mut self, group: P::Group, asked: P::Asked, answer: ResponseSender<P>) -> Result<u64, Lost> {
         let id = self.next_id;
         let request = P::request(id, asked);
         let bytes = request.encoded_len();
@@ -166,7 +166,7 @@ impl<P: Protocol> State<P> {
         }
         self.next_id += 1;
         self.waiting_bytes += bytes;
-        self.waiting.push_back(Waiting {
+        self.waiting.push_back(QueuedRequest {
             id,
             group,
             request,
@@ -241,7 +241,7 @@ impl<P: Protocol> State<P> {
 async fn carry<P: Protocol, A: Stream<Item = Result<P::Responses, Status>> + Unpin>(
     stream: u64,
     opened: impl Future<Output = Result<A, Status>>,
-    shared: Arc<Shared<P>>,
+    shared: Arc<LaneShared<P>>,
 ) {
     let status = match opened.await {
         Ok(mut answers) => loop {
@@ -268,16 +268,16 @@ fn ended() -> Status {
 }
 
 /// What leaves: pulled by the connection whenever it can write.
-pub struct Leaving<P: Protocol> {
-    shared: Arc<Shared<P>>,
+pub struct OutgoingRequests<P: Protocol> {
+    shared: Arc<LaneShared<P>>,
     /// Streams that had broken before this one.
     stream: u64,
     /// Others that are ready to run have had their turn, and added what they want to send.
     yielded: bool,
 }
 
-impl<P: Protocol> Leaving<P> {
-    fn new(shared: Arc<Shared<P>>) -> Self {
+impl<P: Protocol> OutgoingRequests<P> {
+    fn new(shared: Arc<LaneShared<P>>) -> Self {
         let stream = shared.state.lock().broken;
         Self {
             stream,
@@ -298,7 +298,7 @@ impl<P: Protocol> Leaving<P> {
     }
 }
 
-impl<P: Protocol> fmt::Debug for Leaving<P> {
+impl<P: Protocol> fmt::Debug for OutgoingRequests<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Leaving")
             .field("stream", &self.stream)
@@ -306,7 +306,7 @@ impl<P: Protocol> fmt::Debug for Leaving<P> {
     }
 }
 
-impl<P: Protocol> Stream for Leaving<P> {
+impl<P: Protocol> Stream for OutgoingRequests<P> {
     type Item = P::Requests;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<P::Requests>> {

@@ -8,7 +8,7 @@
 //!
 //! Nothing waits for a timer, so a single request leaves at once. The price of a message is shared by all that came while
 //! the one before it was written. Clients and nodes speak so over gRPC ([`Clients`]), and nodes with each other over connections of
-//! their own ([`Peers`], [`link`]).
+//! their own ([`PeerProtocol`], [`link`]).
 #![warn(missing_docs)]
 
 mod ask;
@@ -21,9 +21,9 @@ mod serve;
 
 mod traffic;
 
-pub use ask::{Lane, Leaving, Lost};
-pub use protocol::{Clients, Peers, Protocol};
-pub use serve::{Begun, Bounds, Serves, Serving, serve};
+pub use ask::{Lane, Lost, OutgoingRequests};
+pub use protocol::{Clients, PeerProtocol, Protocol};
+pub use serve::{Bounds, Serves, Serving, StartedRequest, serve};
 pub use traffic::{Flow, Traffic};
 
 /// Requests, or responses, of one message.

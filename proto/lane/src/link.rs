@@ -30,7 +30,7 @@ use tokio_util::{
 };
 use tonic::Status;
 
-use crate::{Bounds, Leaving, Protocol, Serves, Traffic, serve::work};
+use crate::{Bounds, OutgoingRequests, Protocol, Serves, Traffic, serve::work};
 
 /// How a link begins: with as many bytes as HTTP/2 does.
 pub const PREFACE: [u8; 24] = *b"dynamo replica stream 1\n";
@@ -59,7 +59,7 @@ pub struct Terms {
 /// The answers to what a [`Lane`](crate::Lane) sends, which leaves while they are waited for.
 pub struct Link<P: Protocol, C> {
     connection: Framed<C, Frames<P::Responses, P::Requests>>,
-    leaving: Leaving<P>,
+    leaving: OutgoingRequests<P>,
     silence_max: Duration,
     /// Something was asked since the last answer.
     asked: bool,
@@ -71,7 +71,7 @@ pub struct Link<P: Protocol, C> {
 
 impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Link<P, C> {
     /// On a new connection.
-    pub fn new(connection: C, leaving: Leaving<P>, terms: Terms) -> Self {
+    pub fn new(connection: C, leaving: OutgoingRequests<P>, terms: Terms) -> Self {
         let mut connection = Framed::with_capacity(connection, Frames::new(terms), BUFFER_BYTES);
         connection.write_buffer_mut().put_slice(&PREFACE);
         Self {
@@ -151,7 +151,7 @@ pub async fn serve<S: Serves>(
     traffic: Arc<Traffic>,
 ) {
     let (read, write) = tokio::io::split(connection);
-    let mut frames = FramedRead::with_capacity(read, Served::<S::Protocol>::new(terms), BUFFER_BYTES);
+    let mut frames = FramedRead::with_capacity(read, ServerFrames::<S::Protocol>::new(terms), BUFFER_BYTES);
     let mut abandoned = Box::pin(sleep(ABANDONED));
     let gone = CancellationToken::new();
     let ended = gone.clone();
@@ -170,7 +170,7 @@ pub async fn serve<S: Serves>(
     let (work, answers) = work(service, arriving, stops, BOUNDS, traffic);
     let sending = answers
         .map(Ok)
-        .forward(FramedWrite::new(write, Served::<S::Protocol>::new(terms)));
+        .forward(FramedWrite::new(write, ServerFrames::<S::Protocol>::new(terms)));
     // Who is gone, or takes no more answers, is not worked for.
     select(pin!(gone.cancelled()), pin!(try_join(work.map(Ok), sending))).await;
 }
@@ -180,7 +180,7 @@ fn broke(error: &io::Error) -> Status {
 }
 
 /// At the end that serves.
-type Served<P> = Frames<<P as Protocol>::Requests, <P as Protocol>::Responses>;
+type ServerFrames<P> = Frames<<P as Protocol>::Requests, <P as Protocol>::Responses>;
 
 /// Messages on a connection: `I` come in, `O` go out.
 struct Frames<I, O> {

@@ -87,9 +87,9 @@ impl Protocol for Clients {
 
 /// `ReplicaRequests` and `ReplicaResponses` of `dynamo.peer.v1`. Requests of one message go by the same rings.
 #[derive(Debug)]
-pub struct Peers;
+pub struct PeerProtocol;
 
-impl Protocol for Peers {
+impl Protocol for PeerProtocol {
     type Group = Arc<Header>;
     /// With the trace that it belongs to.
     type Asked = (String, peer::replica_request::Request);

@@ -29,18 +29,18 @@ pub trait Serves: Send + 'static {
     fn begin(
         &self,
         message: <Self::Protocol as Protocol>::Requests,
-    ) -> Vec<Begun<<Self::Protocol as Protocol>::Response>>;
+    ) -> Vec<StartedRequest<<Self::Protocol as Protocol>::Response>>;
 }
 
 /// A request that is carried out.
-pub struct Begun<R> {
+pub struct StartedRequest<R> {
     /// Of the request.
     pub bytes: usize,
     /// None: there is to be no answer.
     pub answer: BoxFuture<'static, Option<R>>,
 }
 
-impl<R> Future for Begun<R> {
+impl<R> Future for StartedRequest<R> {
     type Output = (usize, Option<R>);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -49,7 +49,7 @@ impl<R> Future for Begun<R> {
     }
 }
 
-impl<R> fmt::Debug for Begun<R> {
+impl<R> fmt::Debug for StartedRequest<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Begun")
             .field("bytes", &self.bytes)
@@ -87,8 +87,8 @@ pub(crate) fn work<S: Serves>(
     stops: impl Future<Output = ()> + Send + 'static,
     bounds: Bounds,
     traffic: Arc<Traffic>,
-) -> (impl Future<Output = ()>, Answers<S::Protocol>) {
-    let done = Arc::new(Mutex::new(Done {
+) -> (impl Future<Output = ()>, ResponseStream<S::Protocol>) {
+    let done = Arc::new(Mutex::new(ReadyResponses {
         responses: VecDeque::new(),
         bytes: 0,
         ended: false,
@@ -108,24 +108,24 @@ pub(crate) fn work<S: Serves>(
     };
     (
         poll_fn(move |context| work.poll(context)),
-        Answers { done, traffic },
+        ResponseStream { done, traffic },
     )
 }
 
 /// The answers. Dropped, as when the connection is gone, all that runs is dropped as well.
 pub struct Serving<P: Protocol> {
-    answers: Answers<P>,
+    answers: ResponseStream<P>,
     work: AbortHandle,
 }
 
 /// Answers as they are done, until all are.
-pub(crate) struct Answers<P: Protocol> {
-    done: Arc<Mutex<Done<P>>>,
+pub(crate) struct ResponseStream<P: Protocol> {
+    done: Arc<Mutex<ReadyResponses<P>>>,
     traffic: Arc<Traffic>,
 }
 
 /// Answers that wait to be sent.
-struct Done<P: Protocol> {
+struct ReadyResponses<P: Protocol> {
     responses: VecDeque<(usize, P::Response)>,
     bytes: usize,
     /// No more will come.
@@ -143,10 +143,10 @@ struct Work<S: Serves, A> {
     ended: bool,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     bounds: Bounds,
-    running: FuturesUnordered<Begun<<S::Protocol as Protocol>::Response>>,
+    running: FuturesUnordered<StartedRequest<<S::Protocol as Protocol>::Response>>,
     /// Of what runs.
     bytes: usize,
-    done: Arc<Mutex<Done<S::Protocol>>>,
+    done: Arc<Mutex<ReadyResponses<S::Protocol>>>,
     traffic: Arc<Traffic>,
 }
 
@@ -231,7 +231,7 @@ where
     }
 }
 
-impl<P: Protocol> Done<P> {
+impl<P: Protocol> ReadyResponses<P> {
     fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -261,7 +261,7 @@ impl<P: Protocol> Done<P> {
     }
 }
 
-impl<P: Protocol> Stream for Answers<P> {
+impl<P: Protocol> Stream for ResponseStream<P> {
     type Item = P::Responses;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<P::Responses>> {

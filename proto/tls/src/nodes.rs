@@ -46,7 +46,7 @@ pub const PEER_NAME: &str = "localhost";
 /// when all of them have taken the last one: so each always understands the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Step {
+pub enum TlsStep {
     /// Nodes take both, and speak plaintext to each other.
     Accept,
     /// Nodes take both, and speak TLS to each other.
@@ -57,7 +57,7 @@ pub enum Step {
     Require,
 }
 
-impl Step {
+impl TlsStep {
     const ALL: [Self; 4] = [Self::Accept, Self::Dial, Self::Guard, Self::Require];
 
     /// As files, nodes and events spell it.
@@ -83,7 +83,7 @@ impl Step {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
     /// How far the cluster has come.
-    pub step: Step,
+    pub step: TlsStep,
     /// What a token must be made for, such as `dynamo.rs/shop/demo`.
     pub audience: String,
     /// The namespace of service accounts that are named without one.
@@ -133,7 +133,7 @@ pub fn policy(files: &Files) -> Result<Policy, Unusable> {
     if let Some(name) = files.get(STEP) {
         let name = files::text(STEP, name)?;
         let unknown = || Unusable::new(STEP, format!("there is no step {:?}", name.trim()));
-        policy.step = Step::named(name.trim()).ok_or_else(unknown)?;
+        policy.step = TlsStep::named(name.trim()).ok_or_else(unknown)?;
     }
     Ok(policy)
 }
@@ -146,8 +146,8 @@ pub fn policy(files: &Files) -> Result<Policy, Unusable> {
 pub fn policy_files(policy: &Policy) -> serde_json::Result<Files> {
     let mut files = Files::new();
     let mut told = policy.clone();
-    if policy.step == Step::Guard {
-        told.step = Step::Dial;
+    if policy.step == TlsStep::Guard {
+        told.step = TlsStep::Dial;
         files.insert(STEP.to_owned(), policy.step.name().into());
     }
     files.insert(POLICY.to_owned(), serde_json::to_vec(&told)?);
@@ -179,7 +179,7 @@ mod tests {
         let text = r#"{"step": "dial", "audience": "dynamo.rs/shop/demo", "namespace": "shop",
             "grants": [{"serviceAccount": "cart", "read": ["carts"]}, {"everyone": true, "admin": ["*"]}]}"#;
         let policy: Policy = serde_json::from_str(text).unwrap();
-        assert_eq!(policy.step, Step::Dial);
+        assert_eq!(policy.step, TlsStep::Dial);
         assert_eq!(policy.grants[0].service_account.as_deref(), Some("cart"));
         assert!(policy.grants[1].everyone);
         let again: Policy = serde_json::from_str(&serde_json::to_string(&policy).unwrap()).unwrap();
@@ -196,7 +196,7 @@ mod tests {
             ("guard", "dial"),
             ("require", "require"),
         ] {
-            written.step = Step::named(step).unwrap();
+            written.step = TlsStep::named(step).unwrap();
             let mut files = policy_files(&written).unwrap();
             assert_eq!(policy(&files).unwrap(), written);
             let older: serde_json::Value = serde_json::from_slice(&files[POLICY]).unwrap();
@@ -207,7 +207,7 @@ mod tests {
         }
         let by_hand = format!("\u{feff}{}", text.replace("accept", "guard"));
         let by_hand = Files::from([(POLICY.to_owned(), by_hand.into())]);
-        assert_eq!(policy(&by_hand).unwrap().step, Step::Guard);
+        assert_eq!(policy(&by_hand).unwrap().step, TlsStep::Guard);
         let unknown = Files::from([
             (POLICY.to_owned(), text.into()),
             (STEP.to_owned(), "gaurd".into()),

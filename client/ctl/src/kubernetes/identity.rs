@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use dynamo_core::access::{Access, Answer, Caller, Right, Wish};
+use dynamo_core::access::{Access, AccessDecision, Action, Caller, Right};
 use dynamo_tls::{Credentials, files::Files};
 use k8s_openapi::api::{
     authentication::v1::{TokenRequest, TokenRequestSpec},
@@ -161,15 +161,15 @@ impl Identities {
 fn choices(access: &Access, accounts: &BTreeSet<Caller>, purpose: Purpose<'_>) -> Vec<Identity> {
     let wishes = match purpose {
         Purpose::Keys(bucket) => vec![
-            Wish::Bucket(Right::Read, bucket),
-            Wish::Bucket(Right::Write, bucket),
+            Action::Bucket(Right::Read, bucket),
+            Action::Bucket(Right::Write, bucket),
         ],
-        Purpose::Administration => vec![Wish::Administer],
+        Purpose::Administration => vec![Action::Administer],
     };
     let rank = |caller: Option<&Caller>| {
-        let is_denied = |wish: &Wish<'_>| access.answer(caller, *wish) == Answer::Denied;
+        let is_denied = |wish: &Action<'_>| access.answer(caller, *wish) == AccessDecision::Denied;
         let denied = wishes.iter().filter(|wish| is_denied(wish)).count();
-        (denied, !is_denied(&Wish::Administer))
+        (denied, !is_denied(&Action::Administer))
     };
     let accounts = accounts.iter().filter_map(|caller| match caller {
         Caller::ServiceAccount { namespace, name } => Some((

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_lane::{Begun, Bounds, Clients, Serves, Serving};
+use dynamo_lane::{Bounds, Clients, Serves, Serving, StartedRequest};
 use dynamo_proto::v1::{self, key_value_server::KeyValue, typed_value::Value as Kind};
 use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,7 +21,7 @@ pub(super) struct Service(pub(super) Arc<Inner>);
 impl Serves for Service {
     type Protocol = Clients;
 
-    fn begin(&self, message: v1::Requests) -> Vec<Begun<v1::Response>> {
+    fn begin(&self, message: v1::Requests) -> Vec<StartedRequest<v1::Response>> {
         let begin = |request: v1::Request| {
             let (service, bytes) = (self.clone(), request.encoded_len());
             let answer = Box::pin(async move {
@@ -32,7 +32,7 @@ impl Serves for Service {
                     response: Some(answer.unwrap_or_else(error)),
                 })
             });
-            Begun { bytes, answer }
+            StartedRequest { bytes, answer }
         };
         message.requests.into_iter().map(begin).collect()
     }

@@ -1,6 +1,6 @@
 use super::*;
 
-const LIMITS: Limits = Limits {
+const LIMITS: BackgroundLimits = BackgroundLimits {
     operations_per_s_max: 1000,
     operations_per_s_min: 10,
     p99_target_us: 50_000,

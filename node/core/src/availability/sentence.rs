@@ -2,21 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Availability, Needs, Outcome, Refuses, Trouble};
+use super::{Availability, CopyProblem, PartitionOutcome, QuorumNeeds, UnavailablePartitions};
 use crate::types::MemberId;
 
 /// Names that a list has at most.
 const NAMES_MAX: usize = 3;
 
 /// Members by what is wrong with them.
-type Troubles<'a> = BTreeMap<Trouble, BTreeSet<&'a MemberId>>;
+type MembersByProblem<'a> = BTreeMap<CopyProblem, BTreeSet<&'a MemberId>>;
 
 /// What the partitions come to.
 pub(super) struct Findings<'a> {
     pub(super) partitions: u32,
     pub(super) members: usize,
-    pub(super) refuses: Refuses,
-    pub(super) refusals: Vec<Refusal<'a>>,
+    pub(super) refuses: UnavailablePartitions,
+    pub(super) refusals: Vec<RefusedRequests<'a>>,
     pub(super) degraded: u32,
     pub(super) stuck: u32,
     pub(super) remaining_ms: Option<u64>,
@@ -24,30 +24,30 @@ pub(super) struct Findings<'a> {
     /// Members that refuse requests which others serve.
     pub(super) through: Vec<&'a MemberId>,
     /// Why requests are refused.
-    blamed: Troubles<'a>,
+    blamed: MembersByProblem<'a>,
     /// All that is wrong.
-    noted: Troubles<'a>,
+    noted: MembersByProblem<'a>,
 }
 
 /// What is refused in buckets that need the same.
-pub(super) struct Refusal<'a> {
-    needs: &'a Needs,
-    refuses: Refuses,
+pub(super) struct RefusedRequests<'a> {
+    needs: &'a QuorumNeeds,
+    refuses: UnavailablePartitions,
     /// Not all reads are refused there: what all replicas have can be read.
     partly: bool,
 }
 
-impl<'a> Refusal<'a> {
-    pub(super) fn new(needs: &'a Needs) -> Self {
+impl<'a> RefusedRequests<'a> {
+    pub(super) fn new(needs: &'a QuorumNeeds) -> Self {
         Self {
             needs,
-            refuses: Refuses::default(),
+            refuses: UnavailablePartitions::default(),
             partly: false,
         }
     }
 
     /// One more partition.
-    pub(super) fn add(&mut self, outcome: Outcome) {
+    pub(super) fn add(&mut self, outcome: PartitionOutcome) {
         self.refuses.reads += u32::from(outcome.refuses_reads);
         self.refuses.writes += u32::from(outcome.refuses_writes);
         self.partly |= outcome.refuses_reads && !outcome.refuses_all_reads;
@@ -61,7 +61,7 @@ impl<'a> Refusal<'a> {
             (false, false) => format!("the keys{of} in {count} of {partitions} partitions cannot be {verb}"),
             (false, true) => format!("some keys{of} in {count} of {partitions} partitions cannot be {verb}"),
         };
-        let Refuses { reads, writes } = self.refuses;
+        let UnavailablePartitions { reads, writes } = self.refuses;
         if reads == writes && !self.partly {
             return vec![part(reads, false, "read or written")];
         }
@@ -72,23 +72,23 @@ impl<'a> Refusal<'a> {
 }
 
 impl<'a> Findings<'a> {
-    pub(super) fn new(partitions: u32, members: usize, refusals: Vec<Refusal<'a>>) -> Self {
+    pub(super) fn new(partitions: u32, members: usize, refusals: Vec<RefusedRequests<'a>>) -> Self {
         Self {
             partitions,
             members,
-            refuses: Refuses::default(),
+            refuses: UnavailablePartitions::default(),
             refusals,
             degraded: 0,
             stuck: 0,
             remaining_ms: None,
             lost_ms: None,
             through: Vec::new(),
-            blamed: Troubles::new(),
-            noted: Troubles::new(),
+            blamed: MembersByProblem::new(),
+            noted: MembersByProblem::new(),
         }
     }
 
-    pub(super) fn note(&mut self, trouble: Trouble, member: &'a MemberId, is_to_blame: bool) {
+    pub(super) fn note(&mut self, trouble: CopyProblem, member: &'a MemberId, is_to_blame: bool) {
         self.noted.entry(trouble).or_default().insert(member);
         if is_to_blame {
             self.blamed.entry(trouble).or_default().insert(member);
@@ -96,16 +96,20 @@ impl<'a> Findings<'a> {
     }
 
     pub(super) fn told(self, moment: impl Fn(u64) -> String) -> Availability {
-        let refused = self.refuses != Refuses::default();
+        let refused = self.refuses != UnavailablePartitions::default();
         // What a member of the next ring alone lacks is missed by nobody yet.
-        let nothing = Troubles::new();
+        let nothing = MembersByProblem::new();
         let why = match (refused, self.degraded) {
             (true, _) => &self.blamed,
             (false, 0) => &nothing,
             (false, _) => &self.noted,
         };
-        let needs_somebody =
-            |trouble: &Trouble| matches!(trouble, Trouble::Stuck | Trouble::Silent | Trouble::Full);
+        let needs_somebody = |trouble: &CopyProblem| {
+            matches!(
+                trouble,
+                CopyProblem::Stuck | CopyProblem::Silent | CopyProblem::Full
+            )
+        };
         let ends_by_itself = !why.is_empty() && !why.keys().any(needs_somebody);
         let remaining_ms = self.remaining_ms.filter(|_| ends_by_itself);
         let mut causes = self.causes(why);
@@ -123,7 +127,7 @@ impl<'a> Findings<'a> {
                 ),
                 None => "; acknowledged writes may be lost, so a person has to decide".to_owned(),
             }
-        } else if let Some(full) = why.get(&Trouble::Full) {
+        } else if let Some(full) = why.get(&CopyProblem::Full) {
             let them = if full.len() > 1 { "them" } else { "it" };
             format!("; give {them} more room, or delete keys")
         } else if let Some(remaining_ms) = remaining_ms {
@@ -134,7 +138,7 @@ impl<'a> Findings<'a> {
         let command = if self.stuck > 0 {
             Some("dynamoctl accept-loss --yes")
         } else {
-            why.contains_key(&Trouble::Full)
+            why.contains_key(&CopyProblem::Full)
                 .then_some("dynamoctl delete --help")
         };
         let failed = self.blamed.iter().flat_map(|(trouble, members)| {
@@ -170,7 +174,7 @@ impl<'a> Findings<'a> {
                 self.partitions
             );
         }
-        if self.refuses == Refuses::default() {
+        if self.refuses == UnavailablePartitions::default() {
             let all = "every key can be read and written now";
             return match self.degraded {
                 0 => all.to_owned(),
@@ -188,14 +192,14 @@ impl<'a> Findings<'a> {
         if let Some(all) = first {
             let told = all.told(self.partitions, "").join(", ");
             let others = match all.refuses {
-                Refuses { reads: 0, .. } => ", every key can be read",
-                Refuses { writes: 0, .. } => ", every key can be written",
+                UnavailablePartitions { reads: 0, .. } => ", every key can be read",
+                UnavailablePartitions { writes: 0, .. } => ", every key can be written",
                 _ => "",
             };
             return format!("{told} now{others}");
         }
         let refused = self.refusals.iter();
-        let refused = refused.filter(|refusal| refusal.refuses != Refuses::default());
+        let refused = refused.filter(|refusal| refusal.refuses != UnavailablePartitions::default());
         let told = refused.clone();
         let told = told.flat_map(|refusal| refusal.told(self.partitions, &of(refusal.needs)));
         let told = told.collect::<Vec<_>>().join(", ");
@@ -208,8 +212,8 @@ impl<'a> Findings<'a> {
         format!("{told} now{others}")
     }
 
-    fn causes(&self, why: &Troubles<'_>) -> Vec<String> {
-        let cause = |(trouble, members): (&Trouble, &BTreeSet<&MemberId>)| {
+    fn causes(&self, why: &MembersByProblem<'_>) -> Vec<String> {
+        let cause = |(trouble, members): (&CopyProblem, &BTreeSet<&MemberId>)| {
             let many = members.len() > 1;
             let who = if many && members.len() == self.members {
                 format!("all {} members", members.len())
@@ -222,20 +226,24 @@ impl<'a> Findings<'a> {
                 ["has", "gets", "does not answer", "waits"]
             };
             match trouble {
-                Trouble::Stuck => format!("{who} {have} lost data that no other member can give back"),
-                Trouble::Silent => format!("{who} {answer}"),
-                Trouble::Restores => "a backup is being restored".to_owned(),
-                Trouble::Recovers => format!("{who} {have} lost data and {get} them back from other members"),
-                Trouble::Starts => format!("{who} {have} just started and {wait} for another member's word"),
-                Trouble::Full if many => format!("the disks of {who} are full"),
-                Trouble::Full => format!("the disk of {who} is full"),
+                CopyProblem::Stuck => format!("{who} {have} lost data that no other member can give back"),
+                CopyProblem::Silent => format!("{who} {answer}"),
+                CopyProblem::Restores => "a backup is being restored".to_owned(),
+                CopyProblem::Recovers => {
+                    format!("{who} {have} lost data and {get} them back from other members")
+                }
+                CopyProblem::Starts => {
+                    format!("{who} {have} just started and {wait} for another member's word")
+                }
+                CopyProblem::Full if many => format!("the disks of {who} are full"),
+                CopyProblem::Full => format!("the disk of {who} is full"),
             }
         };
         why.iter().map(cause).collect()
     }
 }
 
-impl Trouble {
+impl CopyProblem {
     /// The word for a replica that did not count, as in [`FailureKind`](crate::coordinator::FailureKind).
     fn word(self) -> &'static str {
         match self {
@@ -247,7 +255,7 @@ impl Trouble {
 }
 
 /// Of which buckets.
-fn of(needs: &Needs) -> String {
+fn of(needs: &QuorumNeeds) -> String {
     if needs.buckets.is_empty() {
         return String::new();
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::*;
-use crate::ring::{Ring, Target, plan};
+use crate::ring::{DesiredRing, Ring, plan};
 use crate::transition::Transition;
 use crate::types::{ClusterId, Incarnation, Zone};
 
@@ -29,50 +29,50 @@ fn ring(members: usize, partitions: u32, factor: u32) -> Transition {
     Transition::new(name(0), LIFE, Arc::new(ring), false)
 }
 
-fn needs(buckets: &[&str], n: u32, r: u32, w: u32) -> Needs {
-    Needs {
+fn needs(buckets: &[&str], n: u32, r: u32, w: u32) -> QuorumNeeds {
+    QuorumNeeds {
         buckets: buckets.iter().map(ToString::to_string).collect(),
         quorum: Some(Quorum::new(n, r, w).unwrap()),
     }
 }
 
-fn lost(partitions: u32) -> Said {
-    Said {
+fn lost(partitions: u32) -> MemberReport {
+    MemberReport {
         unreadable: PartitionSet::all(partitions),
-        ..Said::default()
+        ..MemberReport::default()
     }
 }
 
-fn stuck(began_ms: u64) -> Said {
-    Said {
+fn stuck(began_ms: u64) -> MemberReport {
+    MemberReport {
         stuck: PartitionSet::all(16),
         began_ms,
         ..lost(16)
     }
 }
 
-fn older(since_ms: u64) -> Said {
-    Said {
+fn older(since_ms: u64) -> MemberReport {
+    MemberReport {
         older_since_ms: Some(since_ms),
         ..stuck(900)
     }
 }
 
-fn full() -> Said {
-    Said {
+fn full() -> MemberReport {
+    MemberReport {
         full: true,
-        ..Said::default()
+        ..MemberReport::default()
     }
 }
 
 /// What is not like a whole member; `None`: silent.
-type Except = Vec<(usize, Option<Said>)>;
+type Except = Vec<(usize, Option<MemberReport>)>;
 
-fn judged(transition: &Transition, needs: &[Needs], except: Except) -> Availability {
+fn judged(transition: &Transition, needs: &[QuorumNeeds], except: Except) -> Availability {
     let layouts = Layouts::of(transition, None);
     let mut says: BTreeMap<_, _> = layouts
         .members()
-        .map(|id| (id.clone(), Some(Said::default())))
+        .map(|id| (id.clone(), Some(MemberReport::default())))
         .collect();
     says.extend(except.into_iter().map(|(index, said)| (name(index), said)));
     judge(&layouts, needs, &says, |ms| format!("{ms} ms"))
@@ -82,7 +82,7 @@ fn judged(transition: &Transition, needs: &[Needs], except: Except) -> Availabil
 type Situation = (
     &'static str,
     (usize, u32),
-    Vec<Needs>,
+    Vec<QuorumNeeds>,
     Except,
     (u32, u32, u32),
     &'static str,
@@ -91,26 +91,26 @@ type Situation = (
 #[test]
 fn each_situation_is_told_as_it_is() {
     let usual = || vec![needs(&[], 3, 2, 2)];
-    let and = |special: Needs| vec![needs(&[], 3, 2, 2), special];
-    let recovers = Said {
+    let and = |special: QuorumNeeds| vec![needs(&[], 3, 2, 2), special];
+    let recovers = MemberReport {
         remaining_ms: Some(12 * MINUTE),
         ..lost(16)
     };
-    let restores = Said {
+    let restores = MemberReport {
         restores: true,
         ..lost(16)
     };
-    let knows_when = Said {
+    let knows_when = MemberReport {
         last_compared: [(name(1), 400), (name(2), 300)].into(),
-        ..Said::default()
+        ..MemberReport::default()
     };
-    let cut_off = Said {
-        refuses: Refuses { reads: 4, writes: 0 },
-        ..Said::default()
+    let cut_off = MemberReport {
+        refuses: UnavailablePartitions { reads: 4, writes: 0 },
+        ..MemberReport::default()
     };
-    let starts = Said {
+    let starts = MemberReport {
         starts: true,
-        ..Said::default()
+        ..MemberReport::default()
     };
     let situations: Vec<Situation> = vec![
         (
@@ -275,7 +275,7 @@ fn each_situation_is_told_as_it_is() {
         (
             "a bucket that no ring has room for",
             (3, 3),
-            and(Needs {
+            and(QuorumNeeds {
                 quorum: None,
                 ..needs(&["wide"], 5, 3, 3)
             }),
@@ -288,7 +288,7 @@ fn each_situation_is_told_as_it_is() {
     for (what, (members, factor), needs, except, expected, sentence) in situations {
         let told = judged(&ring(members, 16, factor), &needs, except);
         assert_eq!(told.sentence, sentence, "{what}");
-        let Refuses { reads, writes } = told.refuses;
+        let UnavailablePartitions { reads, writes } = told.refuses;
         assert_eq!((reads, writes, told.degraded), expected, "{what}");
     }
 }
@@ -333,7 +333,7 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
     // Fallbacks take writes, and prove nothing to a read.
     assert_eq!(
         told.refuses,
-        Refuses {
+        UnavailablePartitions {
             reads: expected,
             writes: 0
         }
@@ -346,27 +346,27 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
 /// Where no other member keeps more writes for those that are away, a quorum of the primaries has to be there.
 #[test]
 fn a_spent_budget_of_hints_is_missed_as_soon_as_two_are_away() {
-    let declines = Some(Said {
+    let declines = Some(MemberReport {
         declines_hints: true,
-        ..Said::default()
+        ..MemberReport::default()
     });
     let transition = ring(6, 64, 3);
     let told = |silent: &[usize]| {
         let except = (0..6).map(|index| (index, declines.clone().filter(|_| !silent.contains(&index))));
         judged(&transition, &[needs(&[], 3, 2, 2)], except.collect())
     };
-    assert_eq!(told(&[1]).refuses, Refuses::default());
-    let Refuses { reads, writes } = told(&[1, 2, 4]).refuses;
+    assert_eq!(told(&[1]).refuses, UnavailablePartitions::default());
+    let UnavailablePartitions { reads, writes } = told(&[1, 2, 4]).refuses;
     assert!(writes > 0 && writes == reads, "{reads} {writes}");
 }
 
 #[test]
 fn while_the_ring_changes_writes_need_the_new_holders_too() {
     let mut transition = ring(3, 16, 3);
-    let target = Target {
+    let target = DesiredRing {
         members: (0..4).map(member).collect(),
         partitions: 16,
-        ..Target::default()
+        ..DesiredRing::default()
     };
     let planned = plan(&Placement::new(Arc::clone(transition.base())), 2, &target).unwrap();
     transition.propose(planned.ring, BTreeSet::new()).unwrap();

@@ -17,11 +17,11 @@ const FORMAT_VERSION: u8 = 1;
 
 /// Former policies of all buckets, with different numbers each.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FormerPolicies(Vec<Former>);
+pub struct FormerPolicies(Vec<FormerPolicy>);
 
 /// One that some writes were made by.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Former {
+pub struct FormerPolicy {
     /// Nothing but the name and the numbers that concern writes.
     pub policy: BucketPolicy,
     /// Since then no write is made by it any more: an exchange of primaries that began later finds them all. By this node's
@@ -29,7 +29,7 @@ pub struct Former {
     pub ended_ms: u64,
 }
 
-impl Former {
+impl FormerPolicy {
     fn of(policy: &BucketPolicy, ended_ms: u64) -> Self {
         let policy = BucketPolicy {
             version: 1,
@@ -52,19 +52,19 @@ impl FormerPolicies {
         if (before.n, before.w) == (now.n, now.w) {
             return false;
         }
-        let former = Former::of(before, ended_ms);
+        let former = FormerPolicy::of(before, ended_ms);
         self.0.retain(|known| known.policy != former.policy);
         self.0.push(former);
         true
     }
 
     /// Those of a bucket.
-    pub fn of<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = &'a Former> {
+    pub fn of<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = &'a FormerPolicy> {
         self.0.iter().filter(move |former| former.policy.name == bucket)
     }
 
     /// Forgets those of which every write has reached all that it needs to. True if there were any.
-    pub fn forget(&mut self, is_over: impl Fn(&Former) -> bool) -> bool {
+    pub fn forget(&mut self, is_over: impl Fn(&FormerPolicy) -> bool) -> bool {
         let before = self.0.len();
         self.0.retain(|former| !is_over(former));
         self.0.len() < before
@@ -91,7 +91,7 @@ impl FormerPolicies {
         let mut all = Vec::new();
         for _ in 0..reader.count(1)? {
             let policy = BucketPolicy::decode(reader.bytes()?)?;
-            all.push(Former::of(&policy, ended_ms));
+            all.push(FormerPolicy::of(&policy, ended_ms));
         }
         reader.finish()?;
         Ok(Self(all))

@@ -63,8 +63,8 @@ fn deletion(context: &Seen) -> Update {
     }
 }
 
-fn asked(context: &Seen) -> Asked<'_> {
-    Asked {
+fn asked(context: &Seen) -> ConditionalWrite<'_> {
+    ConditionalWrite {
         conflict: Conflict::Siblings,
         context,
         op_id: None,
@@ -78,7 +78,7 @@ fn a_write_needs_that_nothing_else_is_there() {
     let mut node = Node::new(1);
     let judged = |node: &Node, context: &Seen, now_ms: u64| {
         let verdict = judge(&asked(context), node.state.as_ref(), now_ms);
-        matches!(verdict, Verdict::Write(_))
+        matches!(verdict, ConditionVerdict::Write(_))
     };
     assert!(judged(&node, &nothing, NOW_MS), "no record");
 
@@ -104,7 +104,7 @@ fn a_write_needs_that_nothing_else_is_there() {
     let verdict = judge(&asked(&nothing), node.state.as_ref(), NOW_MS);
     assert_eq!(
         verdict,
-        Verdict::Write(node.state.as_ref().unwrap().context_seen())
+        ConditionVerdict::Write(node.state.as_ref().unwrap().context_seen())
     );
 }
 
@@ -117,24 +117,24 @@ fn a_retry_finds_the_first_attempt_beside_whatever_else_is_there() {
     let (dot, _) = node.write(first, false);
     node.write(update("sibling", &nothing), false);
     let value = Bytes::from_static(b"mine");
-    let retry = Asked {
+    let retry = ConditionalWrite {
         op_id: Some([7; 16]),
         value: Some(&value),
         ..asked(&nothing)
     };
-    let judged = |asked: &Asked<'_>| judge(asked, node.state.as_ref(), NOW_MS);
-    assert_eq!(judged(&retry), Verdict::Repeats(dot));
+    let judged = |asked: &ConditionalWrite<'_>| judge(asked, node.state.as_ref(), NOW_MS);
+    assert_eq!(judged(&retry), ConditionVerdict::Repeats(dot));
     let other_value = Bytes::from_static(b"other");
-    let other = Asked {
+    let other = ConditionalWrite {
         value: Some(&other_value),
         ..retry
     };
-    assert_eq!(judged(&other), Verdict::Refuse);
-    let another = Asked {
+    assert_eq!(judged(&other), ConditionVerdict::Refuse);
+    let another = ConditionalWrite {
         op_id: Some([8; 16]),
         ..retry
     };
-    assert_eq!(judged(&another), Verdict::Refuse);
+    assert_eq!(judged(&another), ConditionVerdict::Refuse);
 }
 
 #[test]
@@ -183,8 +183,8 @@ fn where_the_last_write_wins_a_put_that_came_meanwhile_does() {
         let (mut one, mut other) = (Node::new(1), Node::new(2));
         let conflict = Conflict::Lww;
         let before = Stamp::from_ms(NOW_MS);
-        let Verdict::Write(covers) = judge(
-            &Asked {
+        let ConditionVerdict::Write(covers) = judge(
+            &ConditionalWrite {
                 conflict,
                 ..asked(&Seen::new())
             },
@@ -238,7 +238,7 @@ fn step() -> impl Strategy<Value = Step> {
 #[derive(Default)]
 struct History {
     nodes: Vec<Node>,
-    looked: Option<(usize, Verdict)>,
+    looked: Option<(usize, ConditionVerdict)>,
     under_way: Vec<(usize, Dot, KeyState)>,
     /// Who holds each write.
     held: BTreeMap<Dot, usize>,
@@ -274,7 +274,7 @@ impl History {
                     found = Some(merge(found, state).state);
                 }
                 let value = Bytes::from_static(b"created");
-                let asked = Asked {
+                let asked = ConditionalWrite {
                     op_id: Some([client as u8; 16]),
                     value: Some(&value),
                     ..asked(&nothing)
@@ -282,7 +282,7 @@ impl History {
                 self.looked = Some((client, judge(&asked, found.as_ref(), NOW_MS)));
             }
             Step::Write => {
-                if let Some((client, Verdict::Write(covers))) = self.looked.take() {
+                if let Some((client, ConditionVerdict::Write(covers))) = self.looked.take() {
                     let mut create = update("created", &covers);
                     create.op_id = Some([client as u8; 16]);
                     let (dot, delta) = self.nodes[0].write(create, false);

@@ -16,7 +16,7 @@ use crate::types::{MemberId, Zone};
 
 /// Where the write to one node stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum WriteProgress {
     /// To be asked.
     Idle,
     /// Asked; may or may not have the write.
@@ -29,8 +29,8 @@ pub(super) enum Progress {
 
 /// All nodes that one write concerns.
 #[derive(Debug, Clone)]
-pub(super) struct Copies {
-    nodes: BTreeMap<MemberId, Node>,
+pub(super) struct WriteTargets {
+    nodes: BTreeMap<MemberId, WriteTarget>,
     /// The primaries in preference order, then those of other rings.
     places: Vec<MemberId>,
     /// Slots with their places, as pairs of indexes: rings that supersede each other may pair one node with several primaries.
@@ -43,16 +43,16 @@ pub(super) struct Copies {
 }
 
 #[derive(Debug, Clone)]
-struct Node {
+struct WriteTarget {
     zone: Zone,
     /// Index of the primary that this node is or stands in for.
     place: usize,
-    progress: Progress,
+    progress: WriteProgress,
 }
 
 /// What nodes have done, or could have done in the best case.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct WriteTally {
     /// Slots in which the write is accepted.
     pub(super) acks: u32,
     /// Of these, those where the primaries themselves have it.
@@ -65,7 +65,7 @@ pub(super) struct Tally {
 
 /// What is known of one place.
 #[derive(Debug, Clone, Copy, Default)]
-struct Place {
+struct ReplicaPlace {
     /// A node has it, for this place.
     accepted: bool,
     /// On its disk.
@@ -78,7 +78,7 @@ struct Place {
     own_open: bool,
 }
 
-impl Copies {
+impl WriteTargets {
     /// `me` counts as reachable, whatever is said about it. As a fallback it takes the place of an unreachable
     /// primary; with none, it shares the place of the first. `spread`: see [`super::Quorum::zones`].
     pub(super) fn new(candidates: Candidates, me: &MemberId, spread: bool) -> Self {
@@ -91,20 +91,20 @@ impl Copies {
         let (mut places, mut slots) = (Vec::new(), Vec::new());
         let base = primaries.len();
         for (slot, primary) in primaries.into_iter().enumerate().chain(partners) {
-            let unreachable = Progress::Failed(ReplicaFailure {
+            let unreachable = WriteProgress::Failed(ReplicaFailure {
                 sent: false,
                 kind: FailureKind::Unreachable,
             });
             if let Some(node) = nodes.get(&primary.member) {
-                let node: &Node = node;
+                let node: &WriteTarget = node;
                 slots.push((slot, node.place));
                 continue;
             }
-            let node = Node {
+            let node = WriteTarget {
                 zone: primary.zone,
                 place: places.len(),
                 progress: if primary.reachable || primary.member == *me {
-                    Progress::Idle
+                    WriteProgress::Idle
                 } else {
                     unreachable
                 },
@@ -134,15 +134,15 @@ impl Copies {
     }
 
     /// Where the write to a node stands; `None`: it is not concerned.
-    pub(super) fn progress(&self, member: &MemberId) -> Option<Progress> {
+    pub(super) fn progress(&self, member: &MemberId) -> Option<WriteProgress> {
         self.nodes.get(member).map(|node| node.progress)
     }
 
     /// Takes down what a node has done. A place that is left without a copy under way gets its next stand-in.
-    pub(super) fn set(&mut self, member: &MemberId, progress: Progress) {
+    pub(super) fn set(&mut self, member: &MemberId, progress: WriteProgress) {
         if let Some(node) = self.nodes.get_mut(member) {
             node.progress = progress;
-            if matches!(progress, Progress::Failed(_)) {
+            if matches!(progress, WriteProgress::Failed(_)) {
                 self.fill_places();
             }
         }
@@ -160,7 +160,7 @@ impl Copies {
         let mut idle: Vec<_> = self
             .nodes
             .iter()
-            .filter(|(_, node)| node.progress == Progress::Idle)
+            .filter(|(_, node)| node.progress == WriteProgress::Idle)
             .map(|(member, node)| (node.place, member.clone()))
             .collect();
         idle.sort();
@@ -169,15 +169,17 @@ impl Copies {
 
     /// True while an answer is outstanding.
     pub(super) fn waiting(&self) -> bool {
-        self.nodes.values().any(|node| node.progress == Progress::Waiting)
+        self.nodes
+            .values()
+            .any(|node| node.progress == WriteProgress::Waiting)
     }
 
     /// True if some node holds the write, or may come to hold it though nothing more is sent.
     pub(super) fn traces(&self) -> bool {
         self.nodes.values().any(|node| match node.progress {
-            Progress::Idle => false,
-            Progress::Waiting | Progress::Accepted { .. } => true,
-            Progress::Failed(failure) => failure.sent,
+            WriteProgress::Idle => false,
+            WriteProgress::Waiting | WriteProgress::Accepted { .. } => true,
+            WriteProgress::Failed(failure) => failure.sent,
         })
     }
 
@@ -185,7 +187,7 @@ impl Copies {
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {
-            if let Progress::Failed(failure) = node.progress {
+            if let WriteProgress::Failed(failure) = node.progress {
                 failed.push(FailedReplica {
                     member: member.clone(),
                     kind: failure.kind,
@@ -196,9 +198,9 @@ impl Copies {
     }
 
     /// What has been accepted.
-    pub(super) fn tally(&self) -> Tally {
+    pub(super) fn tally(&self) -> WriteTally {
         let places = self.summary();
-        Tally {
+        WriteTally {
             acks: self.slots_where(&places, |place| place.accepted),
             primaries: self.slots_where(&places, |place| place.own),
             durable: self.slots_where(&places, |place| place.durable),
@@ -208,7 +210,7 @@ impl Copies {
 
     /// What will have been accepted if all that have not failed accept and sync: the one definition of "can still
     /// succeed".
-    pub(super) fn best_case(&self) -> Tally {
+    pub(super) fn best_case(&self) -> WriteTally {
         let places = self.summary();
         // Any copy under way may still fail and be replaced by a stand-in in another zone: each copy that is not
         // there yet adds a zone at most, out of those that are left.
@@ -219,7 +221,7 @@ impl Copies {
             zones_left.extend(self.stand_ins.zones());
         }
         let new = zones_left.difference(&accepted).count();
-        Tally {
+        WriteTally {
             acks: self.slots_where(&places, |place| place.accepted || place.open),
             primaries: self.slots_where(&places, |place| place.own || place.own_open),
             durable: self.slots_where(&places, |place| place.durable || place.open),
@@ -228,7 +230,7 @@ impl Copies {
     }
 
     fn place_me(&mut self, me: MemberId, zone: Zone) {
-        let failed = |node: &&Node| matches!(node.progress, Progress::Failed(_));
+        let failed = |node: &&WriteTarget| matches!(node.progress, WriteProgress::Failed(_));
         let unreachable = || self.nodes.values().filter(failed);
         let in_my_zone = unreachable().filter(|node| node.zone == zone);
         let place = in_my_zone.map(|node| node.place).min();
@@ -238,10 +240,10 @@ impl Copies {
             self.slots.push((0, 0));
             self.base = 1;
         }
-        let node = Node {
+        let node = WriteTarget {
             zone,
             place: place.unwrap_or(0),
-            progress: Progress::Idle,
+            progress: WriteProgress::Idle,
         };
         self.nodes.insert(me, node);
     }
@@ -276,23 +278,23 @@ impl Copies {
         let Some(stand_in) = stand_in else {
             return false;
         };
-        let node = Node {
+        let node = WriteTarget {
             zone: stand_in.zone,
             place,
-            progress: Progress::Idle,
+            progress: WriteProgress::Idle,
         };
         self.nodes.insert(stand_in.member, node);
         true
     }
 
-    fn summary(&self) -> Vec<Place> {
-        let mut places = vec![Place::default(); self.places.len()];
+    fn summary(&self) -> Vec<ReplicaPlace> {
+        let mut places = vec![ReplicaPlace::default(); self.places.len()];
         for (member, node) in &self.nodes {
             if let Some(place) = places.get_mut(node.place) {
                 let own = self.places.get(node.place) == Some(member);
                 let (accepted, open) = (is_accepted(node.progress), is_open(node.progress));
                 place.accepted |= accepted;
-                place.durable |= node.progress == Progress::Accepted { durable: true };
+                place.durable |= node.progress == WriteProgress::Accepted { durable: true };
                 place.own |= own && accepted;
                 place.open |= open;
                 place.own_open |= own && open;
@@ -302,7 +304,7 @@ impl Copies {
     }
 
     /// How many slots have only places of which that is true.
-    fn slots_where(&self, places: &[Place], fits: impl Fn(&Place) -> bool) -> u32 {
+    fn slots_where(&self, places: &[ReplicaPlace], fits: impl Fn(&ReplicaPlace) -> bool) -> u32 {
         let slots = self.slots.iter().max().map_or(0, |(last, _)| last + 1);
         let of = |slot: usize| {
             let own = self.slots.iter().filter(move |(of, _)| *of == slot);
@@ -313,17 +315,17 @@ impl Copies {
     }
 
     /// Zones are counted where the base ring has the write: what follows it is spread by the same rule.
-    fn zones_where(&self, fits: impl Fn(Progress) -> bool) -> BTreeSet<&Zone> {
+    fn zones_where(&self, fits: impl Fn(WriteProgress) -> bool) -> BTreeSet<&Zone> {
         let nodes = self.nodes.values();
         let nodes = nodes.filter(|node| node.place < self.base && fits(node.progress));
         nodes.map(|node| &node.zone).collect()
     }
 }
 
-fn is_accepted(progress: Progress) -> bool {
-    matches!(progress, Progress::Accepted { .. })
+fn is_accepted(progress: WriteProgress) -> bool {
+    matches!(progress, WriteProgress::Accepted { .. })
 }
 
-fn is_open(progress: Progress) -> bool {
-    matches!(progress, Progress::Idle | Progress::Waiting)
+fn is_open(progress: WriteProgress) -> bool {
+    matches!(progress, WriteProgress::Idle | WriteProgress::Waiting)
 }

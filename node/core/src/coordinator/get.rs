@@ -1,9 +1,9 @@
 //! The state machine of a get, with its read repair. Paper: §4.5, §5.
 
-use super::reads::{Answers, Reads};
+use super::reads::{ReadTally, Reads};
 use super::{Candidates, FailedReplica, ReplicaFailure};
 use crate::bucket::ReadRepair;
-use crate::membership::detector::Pace;
+use crate::membership::detector::PeerLatency;
 use crate::quorum::Quorum;
 use crate::types::MemberId;
 use crate::version::KeyState;
@@ -104,12 +104,12 @@ pub struct GetCoordinator {
     read_repair: ReadRepair,
     reads: Reads,
     wall_ms: u64,
-    phase: Phase,
+    phase: GetPhase,
     replied: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum GetPhase {
     New,
     /// Before the reply.
     Reading,
@@ -128,7 +128,7 @@ impl GetCoordinator {
             read_repair,
             reads: Reads::new(candidates),
             wall_ms,
-            phase: Phase::New,
+            phase: GetPhase::New,
             replied: false,
         }
     }
@@ -139,9 +139,9 @@ impl GetCoordinator {
     pub fn hold_back(
         &mut self,
         me: Option<&MemberId>,
-        pace: impl Fn(&MemberId) -> Option<Pace>,
+        pace: impl Fn(&MemberId) -> Option<PeerLatency>,
     ) -> Option<u64> {
-        if self.phase != Phase::New || self.read_repair == ReadRepair::Blocking {
+        if self.phase != GetPhase::New || self.read_repair == ReadRepair::Blocking {
             return None;
         }
         let needed = self.quorum.r.max(self.quorum.pr) as usize;
@@ -161,8 +161,8 @@ impl GetCoordinator {
     /// Takes an event and appends what is to be done.
     pub fn step(&mut self, event: GetEvent, effects: &mut Vec<GetEffect>) {
         match event {
-            GetEvent::Start if self.phase == Phase::New => {
-                self.phase = Phase::Reading;
+            GetEvent::Start if self.phase == GetPhase::New => {
+                self.phase = GetPhase::Reading;
                 self.decide(effects);
                 self.ask(effects);
             }
@@ -176,8 +176,8 @@ impl GetCoordinator {
             GetEvent::RepairDone { member, result } => {
                 self.reads.repaired(&member, result.is_ok());
                 match self.phase {
-                    Phase::Reading => self.decide(effects),
-                    Phase::Repairing => self.repair(effects),
+                    GetPhase::Reading => self.decide(effects),
+                    GetPhase::Repairing => self.repair(effects),
                     _ => {}
                 }
             }
@@ -195,9 +195,9 @@ impl GetCoordinator {
     /// True once nothing is outstanding any more, neither the reply nor a repair: the machine can be dropped.
     pub fn finished(&self) -> bool {
         match self.phase {
-            Phase::New | Phase::Reading | Phase::Collecting => false,
-            Phase::Repairing => !self.reads.repairing(),
-            Phase::Ended => true,
+            GetPhase::New | GetPhase::Reading | GetPhase::Collecting => false,
+            GetPhase::Repairing => !self.reads.repairing(),
+            GetPhase::Ended => true,
         }
     }
 
@@ -208,12 +208,12 @@ impl GetCoordinator {
         effects: &mut Vec<GetEffect>,
     ) {
         match self.phase {
-            Phase::Reading => {
+            GetPhase::Reading => {
                 self.reads.add(member, result, true);
                 self.decide(effects);
                 self.ask(effects);
             }
-            Phase::Collecting => {
+            GetPhase::Collecting => {
                 self.reads.add(member, result, false);
                 self.close(effects);
             }
@@ -223,18 +223,18 @@ impl GetCoordinator {
 
     fn time_out(&mut self, effects: &mut Vec<GetEffect>) {
         match self.phase {
-            Phase::New | Phase::Reading => self.unavailable(true, effects),
-            Phase::Collecting => {
-                self.phase = Phase::Repairing;
+            GetPhase::New | GetPhase::Reading => self.unavailable(true, effects),
+            GetPhase::Collecting => {
+                self.phase = GetPhase::Repairing;
                 self.repair(effects);
             }
-            Phase::Repairing | Phase::Ended => self.phase = Phase::Ended,
+            GetPhase::Repairing | GetPhase::Ended => self.phase = GetPhase::Ended,
         }
     }
 
     /// Asks whoever is to be asked and has not been.
     fn ask(&mut self, effects: &mut Vec<GetEffect>) {
-        if self.phase == Phase::Reading {
+        if self.phase == GetPhase::Reading {
             let asked = self.reads.ask().into_iter();
             effects.extend(asked.map(|(member, fallback)| GetEffect::Read { member, fallback }));
         }
@@ -260,7 +260,7 @@ impl GetCoordinator {
         if self.read_repair != ReadRepair::Off {
             effects.extend(left_out.map(|member| GetEffect::LeftOut { member }));
         }
-        self.phase = Phase::Collecting;
+        self.phase = GetPhase::Collecting;
         self.close(effects);
     }
 
@@ -282,7 +282,7 @@ impl GetCoordinator {
 
     /// The answers that count towards R. "I have nothing" of a fallback is no information by itself: it fills up R only
     /// beside the record of a primary.
-    fn counted(&self, answers: Answers) -> u32 {
+    fn counted(&self, answers: ReadTally) -> u32 {
         if self.read_repair == ReadRepair::Blocking {
             return answers.primaries;
         }
@@ -298,7 +298,7 @@ impl GetCoordinator {
     fn hopeless(&self) -> bool {
         let answers = self.reads.answers();
         let open = answers.primaries_open + answers.fallbacks_open;
-        let best = Answers {
+        let best = ReadTally {
             primaries: answers.primaries + answers.primaries_open,
             primaries_present: answers.primaries_present + answers.primaries_open,
             fallbacks_present: answers.fallbacks_present + answers.fallbacks_open,
@@ -320,9 +320,9 @@ impl GetCoordinator {
     fn close(&mut self, effects: &mut Vec<GetEffect>) {
         let answers = self.reads.answers();
         if self.read_repair == ReadRepair::Off {
-            self.phase = Phase::Ended;
+            self.phase = GetPhase::Ended;
         } else if answers.primaries_open + answers.fallbacks_open == 0 {
-            self.phase = Phase::Repairing;
+            self.phase = GetPhase::Repairing;
             self.repair(effects);
         }
     }
@@ -365,6 +365,6 @@ impl GetCoordinator {
             },
             effects,
         );
-        self.phase = Phase::Ended;
+        self.phase = GetPhase::Ended;
     }
 }

@@ -1,6 +1,6 @@
 //! The state machine of a put or delete. Paper: §4.5, §4.6, §5.
 
-use super::copies::{Copies, Progress, Tally};
+use super::copies::{WriteProgress, WriteTally, WriteTargets};
 use super::{Candidates, FailedReplica, FailureKind, ReplicaFailure};
 use crate::quorum::Quorum;
 use crate::types::MemberId;
@@ -119,13 +119,13 @@ pub enum WriteFailure {
 pub struct PutCoordinator {
     quorum: Quorum,
     me: MemberId,
-    copies: Copies,
-    phase: Phase,
+    copies: WriteTargets,
+    phase: PutPhase,
     replied: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum PutPhase {
     New,
     /// The local write is under way, nothing has left the node.
     Preparing,
@@ -139,12 +139,12 @@ impl PutCoordinator {
     /// A put that `me`, one of the key's first N reachable nodes, coordinates. The local node counts as reachable,
     /// whatever is said about it in `candidates`.
     pub fn new(quorum: Quorum, me: MemberId, candidates: Candidates) -> Self {
-        let copies = Copies::new(candidates, &me, quorum.zones > 0);
+        let copies = WriteTargets::new(candidates, &me, quorum.zones > 0);
         Self {
             quorum,
             me,
             copies,
-            phase: Phase::New,
+            phase: PutPhase::New,
             replied: false,
         }
     }
@@ -152,9 +152,9 @@ impl PutCoordinator {
     /// Takes an event and appends what is to be done.
     pub fn step(&mut self, event: PutEvent, effects: &mut Vec<PutEffect>) {
         match event {
-            PutEvent::Start if self.phase == Phase::New => self.start(effects),
-            PutEvent::LocalPrepared if self.phase == Phase::Preparing => {
-                self.phase = Phase::Sent;
+            PutEvent::Start if self.phase == PutPhase::New => self.start(effects),
+            PutEvent::LocalPrepared if self.phase == PutPhase::Preparing => {
+                self.phase = PutPhase::Sent;
                 self.send(effects);
             }
             PutEvent::LocalDone(result) if self.awaits(&self.me) => self.local_done(result, effects),
@@ -176,19 +176,19 @@ impl PutCoordinator {
 
     /// True while an answer is outstanding that could lead to something, also after the reply.
     pub fn waiting(&self) -> bool {
-        self.phase != Phase::Ended && self.copies.waiting()
+        self.phase != PutPhase::Ended && self.copies.waiting()
     }
 
     fn awaits(&self, member: &MemberId) -> bool {
-        self.phase != Phase::Ended && self.copies.progress(member) == Some(Progress::Waiting)
+        self.phase != PutPhase::Ended && self.copies.progress(member) == Some(WriteProgress::Waiting)
     }
 
     fn start(&mut self, effects: &mut Vec<PutEffect>) {
         // Judged before anything is done, so that a write that cannot succeed leaves no trace.
-        self.phase = Phase::Preparing;
+        self.phase = PutPhase::Preparing;
         self.decide(effects);
-        if self.phase == Phase::Preparing {
-            self.copies.set(&self.me, Progress::Waiting);
+        if self.phase == PutPhase::Preparing {
+            self.copies.set(&self.me, WriteProgress::Waiting);
             effects.push(PutEffect::WriteLocal {
                 hint_for: self.copies.hint_for(&self.me),
             });
@@ -197,25 +197,25 @@ impl PutCoordinator {
 
     /// Asks whoever is to be asked and has not been.
     fn send(&mut self, effects: &mut Vec<PutEffect>) {
-        if self.phase != Phase::Sent {
+        if self.phase != PutPhase::Sent {
             return;
         }
         for member in self.copies.idle() {
-            self.copies.set(&member, Progress::Waiting);
+            self.copies.set(&member, WriteProgress::Waiting);
             let hint_for = self.copies.hint_for(&member);
             effects.push(PutEffect::Send { member, hint_for });
         }
     }
 
     fn local_done(&mut self, result: Result<Ack, ReplicaFailure>, effects: &mut Vec<PutEffect>) {
-        if self.phase == Phase::Preparing {
+        if self.phase == PutPhase::Preparing {
             if let Err(failure) = result {
                 // Without a dot there is nothing that the peers could store.
-                self.copies.set(&self.me, Progress::Failed(failure));
+                self.copies.set(&self.me, WriteProgress::Failed(failure));
                 self.reply_failed(WriteFailure::Local(failure.kind), effects);
                 return;
             }
-            self.phase = Phase::Sent;
+            self.phase = PutPhase::Sent;
             self.send(effects);
         }
         let me = self.me.clone();
@@ -226,8 +226,8 @@ impl PutCoordinator {
 
     fn count(&mut self, member: &MemberId, result: Result<Ack, ReplicaFailure>) {
         let progress = match result {
-            Ok(Ack { durable }) => Progress::Accepted { durable },
-            Err(failure) => Progress::Failed(failure),
+            Ok(Ack { durable }) => WriteProgress::Accepted { durable },
+            Err(failure) => WriteProgress::Failed(failure),
         };
         self.copies.set(member, progress);
     }
@@ -269,7 +269,7 @@ impl PutCoordinator {
                 effects,
             );
         }
-        self.phase = Phase::Ended;
+        self.phase = PutPhase::Ended;
     }
 
     fn reply_failed(&mut self, failure: WriteFailure, effects: &mut Vec<PutEffect>) {
@@ -279,8 +279,8 @@ impl PutCoordinator {
             WriteState::NotApplied
         };
         // What is called not applied stays so. What some nodes may have shall reach the others, if it has a dot.
-        if state == WriteState::NotApplied || self.phase != Phase::Sent {
-            self.phase = Phase::Ended;
+        if state == WriteState::NotApplied || self.phase != PutPhase::Sent {
+            self.phase = PutPhase::Ended;
         }
         self.replied = true;
         let got = self.copies.tally();
@@ -288,7 +288,7 @@ impl PutCoordinator {
     }
 
     /// The first condition that a tally does not meet: its name, what it needs, what it has.
-    fn shortfall(&self, tally: Tally) -> Option<(&'static str, u32, u32)> {
+    fn shortfall(&self, tally: WriteTally) -> Option<(&'static str, u32, u32)> {
         [
             ("w", self.quorum.w, tally.acks),
             ("pw", self.quorum.pw, tally.primaries),
@@ -300,7 +300,7 @@ impl PutCoordinator {
     }
 }
 
-fn outcome(state: WriteState, tally: Tally, failure: Option<WriteFailure>) -> WriteOutcome {
+fn outcome(state: WriteState, tally: WriteTally, failure: Option<WriteFailure>) -> WriteOutcome {
     WriteOutcome {
         state,
         acks: tally.acks,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::candidates::{Candidates, StandIns};
 use super::{FailedReplica, FailureKind, ReplicaFailure, ReplicaRead};
-use crate::membership::detector::Pace;
+use crate::membership::detector::PeerLatency;
 use crate::types::{MemberId, Zone};
 use crate::version::KeyState;
 
@@ -14,7 +14,7 @@ const LATE_US_MIN: u64 = 1000;
 /// All nodes that one get concerns.
 #[derive(Debug, Clone)]
 pub(super) struct Reads {
-    nodes: BTreeMap<MemberId, Node>,
+    nodes: BTreeMap<MemberId, ReadTarget>,
     /// The primaries in preference order.
     primaries: Vec<MemberId>,
     stand_ins: StandIns,
@@ -25,18 +25,18 @@ pub(super) struct Reads {
 }
 
 #[derive(Debug, Clone)]
-struct Node {
+struct ReadTarget {
     zone: Zone,
     /// Index of the primary that this node is or stands in for.
     place: usize,
-    answer: Answer,
+    answer: ReadProgress,
     /// The last version of `merged` that this node is known to hold in full; `None`: it has never been equal.
     holds: Option<u32>,
     repair: Repair,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum ReadProgress {
     /// A primary that is asked only if another one is late or no help.
     HeldBack,
     /// To be asked.
@@ -59,7 +59,7 @@ enum Repair {
 
 /// How many have answered, suspect stores left out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Answers {
+pub(super) struct ReadTally {
     /// Primaries that have answered.
     pub(super) primaries: u32,
     /// Of these, those that hold a record.
@@ -86,13 +86,13 @@ impl Reads {
                 continue;
             }
             let answer = if primary.reachable {
-                Answer::Idle
+                ReadProgress::Idle
             } else {
-                Answer::Failed(FailureKind::Unreachable)
+                ReadProgress::Failed(FailureKind::Unreachable)
             };
             nodes.insert(
                 primary.member.clone(),
-                Node::new(primary.zone, order.len(), answer),
+                ReadTarget::new(primary.zone, order.len(), answer),
             );
             order.push(primary.member);
         }
@@ -116,9 +116,9 @@ impl Reads {
         &mut self,
         me: Option<&MemberId>,
         needed: usize,
-        pace: impl Fn(&MemberId) -> Option<Pace>,
+        pace: impl Fn(&MemberId) -> Option<PeerLatency>,
     ) -> Option<u64> {
-        if self.nodes.len() <= needed || self.nodes.values().any(|node| node.answer != Answer::Idle) {
+        if self.nodes.len() <= needed || self.nodes.values().any(|node| node.answer != ReadProgress::Idle) {
             return None;
         }
         let others = self.primaries.iter().filter(|member| Some(*member) != me);
@@ -131,7 +131,7 @@ impl Reads {
         let held_back = others.split_off(asked);
         for (member, _) in held_back {
             if let Some(node) = self.nodes.get_mut(member) {
-                node.answer = Answer::HeldBack;
+                node.answer = ReadProgress::HeldBack;
             }
         }
         let late_us = others.iter().map(|(_, pace)| pace.late_us).max();
@@ -140,14 +140,16 @@ impl Reads {
 
     /// True if a primary is held back.
     pub(super) fn holds_back(&self) -> bool {
-        self.nodes.values().any(|node| node.answer == Answer::HeldBack)
+        self.nodes
+            .values()
+            .any(|node| node.answer == ReadProgress::HeldBack)
     }
 
     /// Has those asked that are held back.
     pub(super) fn release(&mut self) {
         for node in self.nodes.values_mut() {
-            if node.answer == Answer::HeldBack {
-                node.answer = Answer::Idle;
+            if node.answer == ReadProgress::HeldBack {
+                node.answer = ReadProgress::Idle;
             }
         }
     }
@@ -157,7 +159,7 @@ impl Reads {
         let waiting = self
             .nodes
             .iter()
-            .filter(|(_, node)| node.answer == Answer::Waiting);
+            .filter(|(_, node)| node.answer == ReadProgress::Waiting);
         waiting.map(|(member, _)| member)
     }
 
@@ -165,7 +167,7 @@ impl Reads {
     pub(super) fn awaits(&self, member: &MemberId) -> bool {
         self.nodes
             .get(member)
-            .is_some_and(|node| node.answer == Answer::Waiting)
+            .is_some_and(|node| node.answer == ReadProgress::Waiting)
     }
 
     /// Whom to ask now, in preference order, and whether that is a fallback. Each is named once. Those that were held back are
@@ -174,14 +176,14 @@ impl Reads {
         let mut answers = self.nodes.values().map(|node| node.answer);
         let more_may_come = answers
             .clone()
-            .any(|answer| matches!(answer, Answer::Idle | Answer::Waiting));
-        if !more_may_come || answers.any(Answer::is_no_help) {
+            .any(|answer| matches!(answer, ReadProgress::Idle | ReadProgress::Waiting));
+        if !more_may_come || answers.any(ReadProgress::is_no_help) {
             self.release();
         }
         let mut asked = Vec::new();
         for (member, node) in &mut self.nodes {
-            if node.answer == Answer::Idle {
-                node.answer = Answer::Waiting;
+            if node.answer == ReadProgress::Idle {
+                node.answer = ReadProgress::Waiting;
                 asked.push((node.place, member.clone()));
             }
         }
@@ -206,9 +208,9 @@ impl Reads {
         let (answer, holds) = match result {
             Ok(ReplicaRead { state, suspect }) => {
                 let present = state.is_some();
-                (Answer::Given { present, suspect }, self.merge(state))
+                (ReadProgress::Given { present, suspect }, self.merge(state))
             }
-            Err(failure) => (Answer::Failed(failure.kind), None),
+            Err(failure) => (ReadProgress::Failed(failure.kind), None),
         };
         if let Some(node) = self.nodes.get_mut(member) {
             (node.answer, node.holds) = (answer, holds);
@@ -222,10 +224,10 @@ impl Reads {
     pub(super) fn ask_no_more(&mut self) -> Vec<MemberId> {
         let mut held_back = Vec::new();
         self.nodes.retain(|member, node| {
-            if node.answer == Answer::HeldBack {
+            if node.answer == ReadProgress::HeldBack {
                 held_back.push(member.clone());
             }
-            !matches!(node.answer, Answer::Idle | Answer::HeldBack)
+            !matches!(node.answer, ReadProgress::Idle | ReadProgress::HeldBack)
         });
         held_back
     }
@@ -236,20 +238,24 @@ impl Reads {
     }
 
     /// How many have answered.
-    pub(super) fn answers(&self) -> Answers {
-        let mut answers = Answers::default();
+    pub(super) fn answers(&self) -> ReadTally {
+        let mut answers = ReadTally::default();
         for (member, node) in &self.nodes {
             let primary = self.is_primary(member, node);
             match node.answer {
-                Answer::HeldBack | Answer::Idle | Answer::Waiting if primary => answers.primaries_open += 1,
-                Answer::HeldBack | Answer::Idle | Answer::Waiting => answers.fallbacks_open += 1,
-                Answer::Given { suspect: true, .. } | Answer::Failed(_) => {}
-                Answer::Given { present, .. } if primary => {
+                ReadProgress::HeldBack | ReadProgress::Idle | ReadProgress::Waiting if primary => {
+                    answers.primaries_open += 1;
+                }
+                ReadProgress::HeldBack | ReadProgress::Idle | ReadProgress::Waiting => {
+                    answers.fallbacks_open += 1;
+                }
+                ReadProgress::Given { suspect: true, .. } | ReadProgress::Failed(_) => {}
+                ReadProgress::Given { present, .. } if primary => {
                     answers.primaries += 1;
                     answers.primaries_present += u32::from(present);
                 }
-                Answer::Given { present: true, .. } => answers.fallbacks_present += 1,
-                Answer::Given { .. } => answers.fallbacks_empty += 1,
+                ReadProgress::Given { present: true, .. } => answers.fallbacks_present += 1,
+                ReadProgress::Given { .. } => answers.fallbacks_empty += 1,
             }
         }
         answers
@@ -260,8 +266,8 @@ impl Reads {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {
             let kind = match node.answer {
-                Answer::Failed(kind) => kind,
-                Answer::Given { suspect: true, .. } => FailureKind::Suspect,
+                ReadProgress::Failed(kind) => kind,
+                ReadProgress::Given { suspect: true, .. } => FailureKind::Suspect,
                 _ => continue,
             };
             failed.push(FailedReplica {
@@ -280,9 +286,9 @@ impl Reads {
     /// Primaries that hold all of the merged record, or can still be brought to.
     pub(super) fn holders_possible(&self) -> u32 {
         self.count_primaries(|node| match node.answer {
-            Answer::HeldBack | Answer::Idle | Answer::Waiting => true,
-            Answer::Given { .. } => node.holds == Some(self.version) || node.repair != Repair::Failed,
-            Answer::Failed(_) => false,
+            ReadProgress::HeldBack | ReadProgress::Idle | ReadProgress::Waiting => true,
+            ReadProgress::Given { .. } => node.holds == Some(self.version) || node.repair != Repair::Failed,
+            ReadProgress::Failed(_) => false,
         })
     }
 
@@ -292,7 +298,7 @@ impl Reads {
         let mut repairs = Vec::new();
         for member in &self.primaries {
             if let Some(node) = self.nodes.get_mut(member)
-                && matches!(node.answer, Answer::Given { .. })
+                && matches!(node.answer, ReadProgress::Given { .. })
                 && node.holds != Some(self.version)
                 && node.repair == Repair::None
             {
@@ -372,30 +378,32 @@ impl Reads {
         let Some(stand_in) = stand_in else {
             return false;
         };
-        self.nodes
-            .insert(stand_in.member, Node::new(stand_in.zone, place, Answer::Idle));
+        self.nodes.insert(
+            stand_in.member,
+            ReadTarget::new(stand_in.zone, place, ReadProgress::Idle),
+        );
         true
     }
 
-    fn is_primary(&self, member: &MemberId, node: &Node) -> bool {
+    fn is_primary(&self, member: &MemberId, node: &ReadTarget) -> bool {
         self.primaries.get(node.place) == Some(member)
     }
 
-    fn count_primaries(&self, fits: impl Fn(&Node) -> bool) -> u32 {
+    fn count_primaries(&self, fits: impl Fn(&ReadTarget) -> bool) -> u32 {
         let primaries = self.primaries.iter().filter_map(|member| self.nodes.get(member));
         primaries.filter(|node| fits(node)).count() as u32
     }
 }
 
-impl Answer {
+impl ReadProgress {
     /// It does not count towards a quorum.
     fn is_no_help(self) -> bool {
         matches!(self, Self::Failed(_) | Self::Given { suspect: true, .. })
     }
 }
 
-impl Node {
-    fn new(zone: Zone, place: usize, answer: Answer) -> Self {
+impl ReadTarget {
+    fn new(zone: Zone, place: usize, answer: ReadProgress) -> Self {
         Self {
             zone,
             place,

@@ -1,6 +1,6 @@
 //! A counter: the sum of the totals of all coordinators. Each coordinator changes only its own total.
 
-use super::store::{DotMap, Places, Store};
+use super::store::{DotIndex, DotMap, DotStore};
 use crate::version::{Actor, Dot, Seen};
 use crate::wire::{DecodeError, Reader};
 
@@ -70,7 +70,7 @@ impl Counter {
         sum.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
     }
 
-    pub(super) fn read(reader: &mut Reader, places: &Places) -> Result<Self, DecodeError> {
+    pub(super) fn read(reader: &mut Reader, places: &DotIndex) -> Result<Self, DecodeError> {
         Ok(Self {
             totals: DotMap::read(reader, places)?,
             remembered: DotMap::read(reader, places)?,
@@ -88,7 +88,7 @@ impl Counter {
     }
 }
 
-impl Store for Counter {
+impl DotStore for Counter {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
         self.totals.join(seen, &other.totals, other_seen);
         self.remembered.join(seen, &other.remembered, other_seen);
@@ -108,7 +108,7 @@ impl Store for Counter {
         self.remembered.add_dots(dots);
     }
 
-    fn put(&self, out: &mut Vec<u8>, places: &Places) {
+    fn put(&self, out: &mut Vec<u8>, places: &DotIndex) {
         self.totals.put(out, places);
         self.remembered.put(out, places);
     }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::counter::{Counter, Overflow};
 use super::operation::{LeafOperation, LeafType};
-use super::store::{Assigned, DotMap, Keyed, Places, Store};
-use super::value::View;
+use super::store::{DotIndex, DotMap, DotStore, KeyedStores, RegisterValue};
+use super::value::ValueView;
 use crate::version::{Dot, Seen, Stamp};
 use crate::wire::{DecodeError, Reader};
 
@@ -14,15 +14,15 @@ use crate::wire::{DecodeError, Reader};
 pub(super) enum Leaf {
     Counter(Counter),
     /// Elements with the dots of the writes that added them. An add beats a removal that has not seen it.
-    Set(Keyed<Bytes, DotMap<()>>),
+    Set(KeyedStores<Bytes, DotMap<()>>),
     /// The dots of the writes that enabled it. An enable beats a disable that has not seen it.
     Flag(DotMap<()>),
     /// An assignment replaces all that its coordinator knows; of concurrent ones the largest (stamp, dot) shows.
-    Register(DotMap<Assigned>),
+    Register(DotMap<RegisterValue>),
 }
 
 /// Who writes, and what is remembered of it.
-pub(super) struct Writer<'a> {
+pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
     /// The write has an op id.
@@ -35,7 +35,7 @@ impl Leaf {
     pub(super) fn new(leaf_type: LeafType) -> Self {
         match leaf_type {
             LeafType::Counter => Self::Counter(Counter::default()),
-            LeafType::Set => Self::Set(Keyed::default()),
+            LeafType::Set => Self::Set(KeyedStores::default()),
             LeafType::Flag => Self::Flag(DotMap::default()),
             LeafType::Register => Self::Register(DotMap::default()),
         }
@@ -51,7 +51,7 @@ impl Leaf {
     }
 
     /// Applies an operation of this type; one of another type changes nothing.
-    pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &Writer) -> Result<(), Overflow> {
+    pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &LeafWriter) -> Result<(), Overflow> {
         match (self, operation) {
             (Self::Counter(counter), LeafOperation::Increment(amount)) => {
                 counter.add(writer.dot, *amount, writer.remember)?;
@@ -70,7 +70,7 @@ impl Leaf {
             (Self::Flag(dots), LeafOperation::Disable) => dots.drop_covered(writer.context),
             (Self::Register(assigned), LeafOperation::Assign(value)) => {
                 let (stamp, value) = (writer.stamp, value.clone());
-                assigned.replace(writer.dot, Assigned { stamp, value });
+                assigned.replace(writer.dot, RegisterValue { stamp, value });
             }
             _ => {}
         }
@@ -93,14 +93,16 @@ impl Leaf {
         }
     }
 
-    pub(super) fn view(&self) -> View {
+    pub(super) fn view(&self) -> ValueView {
         match self {
-            Self::Counter(counter) => View::Counter(counter.value()),
-            Self::Set(elements) => View::Set(elements.iter().map(|(element, _)| element.clone()).collect()),
-            Self::Flag(dots) => View::Flag(!dots.is_empty()),
+            Self::Counter(counter) => ValueView::Counter(counter.value()),
+            Self::Set(elements) => {
+                ValueView::Set(elements.iter().map(|(element, _)| element.clone()).collect())
+            }
+            Self::Flag(dots) => ValueView::Flag(!dots.is_empty()),
             Self::Register(assigned) => {
                 let last = assigned.iter().max_by_key(|(dot, one)| (one.stamp, **dot));
-                View::Register(last.map(|(_, one)| one.value.clone()))
+                ValueView::Register(last.map(|(_, one)| one.value.clone()))
             }
         }
     }
@@ -108,18 +110,20 @@ impl Leaf {
     pub(super) fn read(
         reader: &mut Reader,
         leaf_type: LeafType,
-        places: &Places,
+        places: &DotIndex,
     ) -> Result<Self, DecodeError> {
         Ok(match leaf_type {
             LeafType::Counter => Self::Counter(Counter::read(reader, places)?),
-            LeafType::Set => Self::Set(Keyed::read(reader, |reader, _| DotMap::read(reader, places))?),
+            LeafType::Set => Self::Set(KeyedStores::read(reader, |reader, _| {
+                DotMap::read(reader, places)
+            })?),
             LeafType::Flag => Self::Flag(DotMap::read(reader, places)?),
             LeafType::Register => Self::Register(DotMap::read(reader, places)?),
         })
     }
 }
 
-impl Store for Leaf {
+impl DotStore for Leaf {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
         match (self, other) {
             (Self::Counter(ours), Self::Counter(theirs)) => ours.join(seen, theirs, other_seen),
@@ -158,7 +162,7 @@ impl Store for Leaf {
         }
     }
 
-    fn put(&self, out: &mut Vec<u8>, places: &Places) {
+    fn put(&self, out: &mut Vec<u8>, places: &DotIndex) {
         match self {
             Self::Counter(counter) => counter.put(out, places),
             Self::Set(elements) => elements.put(out, places),

@@ -2,7 +2,7 @@
 //! reconciliation).
 //!
 //! A bucket whose [conflict policy](crate::bucket::Conflict) is a data type holds values that clients never
-//! see as bytes and never send. Clients send [operations](Operation) and get [views](View). Inside the store
+//! see as bytes and never send. Clients send [operations](TypedOperation) and get [views](ValueView). Inside the store
 //! such a value is a sibling like any other. Replicas store, send, compare and merge it by its dot and know
 //! nothing of types. Only two places do:
 //!
@@ -70,8 +70,8 @@ mod write;
 
 pub use operation::{
     DataType, ELEMENT_BYTES_MAX, FIELD_BYTES_MAX, Field, FieldOperation, LeafOperation, LeafType,
-    OPERATION_PARTS_MAX, Operation, OperationError,
+    OPERATION_PARTS_MAX, OperationError, TypedOperation,
 };
 pub(crate) use value::plain_op_id;
-pub use value::{OP_IDS_MAX, Value, View};
+pub use value::{OP_IDS_MAX, Value, ValueView};
 pub use write::{TypedRefused, TypedUpdate, coordinate, reply_context, resolve};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::store::Key;
+use super::store::DotMapKey;
 use crate::wire::{DecodeError, Reader, put_bytes};
 
 /// Longest name of a field, in bytes.
@@ -46,7 +46,7 @@ pub struct Field {
 
 /// One typed write.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Operation {
+pub enum TypedOperation {
     /// Of a bucket of counters, sets, flags or registers.
     Leaf(LeafOperation),
     /// Of a bucket of maps: all of it at once, 1..=[`OPERATION_PARTS_MAX`] parts, in order.
@@ -113,7 +113,7 @@ impl std::fmt::Display for DataType {
     }
 }
 
-impl Operation {
+impl TypedOperation {
     /// Checks the operation for a bucket of `data_type`.
     ///
     /// # Errors
@@ -235,7 +235,7 @@ impl DataType {
     }
 }
 
-impl Key for Field {
+impl DotMapKey for Field {
     fn put(&self, out: &mut Vec<u8>) {
         out.push(self.leaf_type as u8);
         put_bytes(out, &self.name);

@@ -19,17 +19,17 @@ pub(super) struct DotMap<M>(BTreeMap<Dot, M>);
 
 /// Stores by key; none of them is empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Keyed<K, S>(BTreeMap<K, S>);
+pub(super) struct KeyedStores<K, S>(BTreeMap<K, S>);
 
 /// What a register was set to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Assigned {
+pub(super) struct RegisterValue {
     pub(super) stamp: Stamp,
     pub(super) value: Bytes,
 }
 
 /// Anything that lives and dies by dots.
-pub(super) trait Store: Sized + Clone {
+pub(super) trait DotStore: Sized + Clone {
     /// Keeps what both have, and what one has and the other has never seen.
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen);
     /// Drops every mark whose dot is in `claims`.
@@ -39,29 +39,29 @@ pub(super) trait Store: Sized + Clone {
     /// Adds the dots of all marks.
     fn add_dots(&self, dots: &mut Seen);
     /// Appends the encoding.
-    fn put(&self, out: &mut Vec<u8>, places: &Places);
+    fn put(&self, out: &mut Vec<u8>, places: &DotIndex);
 }
 
 /// What stands under a dot. The order breaks the tie between two marks under one dot, which only damage can make.
-pub(super) trait Mark: Clone + Ord {
+pub(super) trait DotValue: Clone + Ord {
     const BYTES_MIN: usize;
     fn put(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 }
 
 /// What stores are filed under.
-pub(super) trait Key: Clone + Ord {
+pub(super) trait DotMapKey: Clone + Ord {
     fn put(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 }
 
 /// The dots of a value, by which its marks are written in a few bytes each: place of the actor, counter.
-pub(super) struct Places<'a> {
+pub(super) struct DotIndex<'a> {
     seen: &'a Seen,
     actors: Vec<Actor>,
 }
 
-impl<'a> Places<'a> {
+impl<'a> DotIndex<'a> {
     pub(super) fn new(seen: &'a Seen) -> Self {
         Self {
             seen,
@@ -98,7 +98,7 @@ impl<M> Default for DotMap<M> {
     }
 }
 
-impl<M: Mark> DotMap<M> {
+impl<M: DotValue> DotMap<M> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Dot, &M)> {
         self.0.iter()
     }
@@ -120,7 +120,7 @@ impl<M: Mark> DotMap<M> {
         self.0 = BTreeMap::from([(dot, mark)]);
     }
 
-    pub(super) fn read(reader: &mut Reader, places: &Places) -> Result<Self, DecodeError> {
+    pub(super) fn read(reader: &mut Reader, places: &DotIndex) -> Result<Self, DecodeError> {
         let mut marks: BTreeMap<Dot, M> = BTreeMap::new();
         for _ in 0..reader.count(2 + M::BYTES_MIN)? {
             let dot = places.read(reader)?;
@@ -133,7 +133,7 @@ impl<M: Mark> DotMap<M> {
     }
 }
 
-impl<M: Mark> Store for DotMap<M> {
+impl<M: DotValue> DotStore for DotMap<M> {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
         self.0
             .retain(|dot, _| other.0.contains_key(dot) || !other_seen.contains(dot));
@@ -167,7 +167,7 @@ impl<M: Mark> Store for DotMap<M> {
         }
     }
 
-    fn put(&self, out: &mut Vec<u8>, places: &Places) {
+    fn put(&self, out: &mut Vec<u8>, places: &DotIndex) {
         put_varint(out, self.0.len() as u64);
         for (dot, mark) in &self.0 {
             places.put(out, *dot);
@@ -176,13 +176,13 @@ impl<M: Mark> Store for DotMap<M> {
     }
 }
 
-impl<K, S> Default for Keyed<K, S> {
+impl<K, S> Default for KeyedStores<K, S> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Key, S: Store> Keyed<K, S> {
+impl<K: DotMapKey, S: DotStore> KeyedStores<K, S> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &S)> {
         self.0.iter()
     }
@@ -237,7 +237,7 @@ impl<K: Key, S: Store> Keyed<K, S> {
     }
 }
 
-impl<K: Key, S: Store> Store for Keyed<K, S> {
+impl<K: DotMapKey, S: DotStore> DotStore for KeyedStores<K, S> {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
         for (key, ours) in &mut self.0 {
             match other.0.get(key) {
@@ -268,7 +268,7 @@ impl<K: Key, S: Store> Store for Keyed<K, S> {
         self.0.values().for_each(|store| store.add_dots(dots));
     }
 
-    fn put(&self, out: &mut Vec<u8>, places: &Places) {
+    fn put(&self, out: &mut Vec<u8>, places: &DotIndex) {
         put_varint(out, self.0.len() as u64);
         for (key, store) in &self.0 {
             key.put(out);
@@ -277,7 +277,7 @@ impl<K: Key, S: Store> Store for Keyed<K, S> {
     }
 }
 
-impl Mark for () {
+impl DotValue for () {
     const BYTES_MIN: usize = 0;
 
     fn put(&self, _: &mut Vec<u8>) {}
@@ -287,7 +287,7 @@ impl Mark for () {
     }
 }
 
-impl Mark for i64 {
+impl DotValue for i64 {
     const BYTES_MIN: usize = 1;
 
     /// Zigzag: small amounts of either sign are short.
@@ -301,7 +301,7 @@ impl Mark for i64 {
     }
 }
 
-impl Mark for OpId {
+impl DotValue for OpId {
     const BYTES_MIN: usize = 16;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -313,7 +313,7 @@ impl Mark for OpId {
     }
 }
 
-impl Mark for Assigned {
+impl DotValue for RegisterValue {
     const BYTES_MIN: usize = 9;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -329,7 +329,7 @@ impl Mark for Assigned {
     }
 }
 
-impl Key for Bytes {
+impl DotMapKey for Bytes {
     fn put(&self, out: &mut Vec<u8>) {
         put_bytes(out, self);
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::counter::{Counter, Overflow};
-use super::leaf::{Leaf, Writer};
-use super::operation::{DataType, Field, FieldOperation, LeafOperation, Operation};
-use super::store::{DotMap, Key, Keyed, Places, Store};
+use super::leaf::{Leaf, LeafWriter};
+use super::operation::{DataType, Field, FieldOperation, LeafOperation, TypedOperation};
+use super::store::{DotIndex, DotMap, DotMapKey, DotStore, KeyedStores};
 use crate::types::{OpId, digest_u64};
 use crate::version::{Actor, Content, Dot, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame};
 use crate::wire::{DecodeError, Reader, put_varint};
@@ -37,15 +37,15 @@ pub struct Value {
     seen: Seen,
     /// Of writes that are remembered.
     op_ids: DotMap<OpId>,
-    contents: Contents,
+    contents: ValueContents,
     /// Dots that a removal's context knew and this value does not, none of them in `seen`: when they come, what they
     /// added to the target is removed.
-    claims: BTreeMap<Target, Seen>,
+    claims: BTreeMap<RemovalTarget, Seen>,
 }
 
 /// What a reader gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum View {
+pub enum ValueView {
     /// The sum.
     Counter(i64),
     /// The elements, ascending.
@@ -55,18 +55,18 @@ pub enum View {
     /// The bytes; `None`: never assigned.
     Register(Option<Bytes>),
     /// The fields, by type and name. A set without elements and a flag that is off are no fields.
-    Map(Vec<(Field, View)>),
+    Map(Vec<(Field, ValueView)>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Contents {
+enum ValueContents {
     Leaf(Leaf),
-    Map(Keyed<Field, Leaf>),
+    Map(KeyedStores<Field, Leaf>),
 }
 
 /// What a removal removes: a field or the whole value, or one element of it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Target {
+struct RemovalTarget {
     field: Option<Field>,
     element: Option<Bytes>,
 }
@@ -78,8 +78,8 @@ impl Value {
             seen: Seen::new(),
             op_ids: DotMap::default(),
             contents: match data_type {
-                DataType::Leaf(leaf_type) => Contents::Leaf(Leaf::new(leaf_type)),
-                DataType::Map => Contents::Map(Keyed::default()),
+                DataType::Leaf(leaf_type) => ValueContents::Leaf(Leaf::new(leaf_type)),
+                DataType::Map => ValueContents::Map(KeyedStores::default()),
             },
             claims: BTreeMap::new(),
         }
@@ -98,8 +98,8 @@ impl Value {
     /// What it is.
     pub fn data_type(&self) -> DataType {
         match &self.contents {
-            Contents::Leaf(leaf) => DataType::Leaf(leaf.leaf_type()),
-            Contents::Map(_) => DataType::Map,
+            ValueContents::Leaf(leaf) => DataType::Leaf(leaf.leaf_type()),
+            ValueContents::Map(_) => DataType::Map,
         }
     }
 
@@ -114,8 +114,8 @@ impl Value {
         let mut dots = Seen::new();
         self.op_ids.add_dots(&mut dots);
         match &self.contents {
-            Contents::Leaf(leaf) => leaf.add_dots(&mut dots),
-            Contents::Map(fields) => fields.add_dots(&mut dots),
+            ValueContents::Leaf(leaf) => leaf.add_dots(&mut dots),
+            ValueContents::Map(fields) => fields.add_dots(&mut dots),
         }
         dots
     }
@@ -124,8 +124,12 @@ impl Value {
     pub fn merge(&mut self, other: &Self) {
         self.op_ids.join(&self.seen, &other.op_ids, &other.seen);
         match (&mut self.contents, &other.contents) {
-            (Contents::Leaf(ours), Contents::Leaf(theirs)) => ours.join(&self.seen, theirs, &other.seen),
-            (Contents::Map(ours), Contents::Map(theirs)) => ours.join(&self.seen, theirs, &other.seen),
+            (ValueContents::Leaf(ours), ValueContents::Leaf(theirs)) => {
+                ours.join(&self.seen, theirs, &other.seen);
+            }
+            (ValueContents::Map(ours), ValueContents::Map(theirs)) => {
+                ours.join(&self.seen, theirs, &other.seen);
+            }
             _ => {}
         }
         self.seen.union(&other.seen);
@@ -136,12 +140,12 @@ impl Value {
     }
 
     /// What a reader gets. An increment that two coordinators have applied, as the client tried both, counts once.
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> ValueView {
         let mut settled = self.clone();
         settled.settle();
         match &settled.contents {
-            Contents::Leaf(leaf) => leaf.view(),
-            Contents::Map(fields) => View::Map(
+            ValueContents::Leaf(leaf) => leaf.view(),
+            ValueContents::Map(fields) => ValueView::Map(
                 fields
                     .iter()
                     .map(|(field, leaf)| (field.clone(), leaf.view()))
@@ -161,14 +165,14 @@ impl Value {
     /// The value as a sibling holds it.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(256);
-        let places = Places::new(&self.seen);
+        let places = DotIndex::new(&self.seen);
         seal_frame(&mut out, FORMAT_VERSION, |out| {
             out.push(self.data_type().byte());
             put_seen(out, &self.seen);
             self.op_ids.put(out, &places);
             match &self.contents {
-                Contents::Leaf(leaf) => leaf.put(out, &places),
-                Contents::Map(fields) => fields.put(out, &places),
+                ValueContents::Leaf(leaf) => leaf.put(out, &places),
+                ValueContents::Map(fields) => fields.put(out, &places),
             }
             put_varint(out, self.claims.len() as u64);
             for (target, claims) in &self.claims {
@@ -187,11 +191,11 @@ impl Value {
         let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
         let data_type = DataType::of_byte(reader.byte()?)?;
         let seen = read_seen(&mut reader)?;
-        let places = Places::new(&seen);
+        let places = DotIndex::new(&seen);
         let op_ids = DotMap::read(&mut reader, &places)?;
         let contents = match data_type {
-            DataType::Leaf(leaf_type) => Contents::Leaf(Leaf::read(&mut reader, leaf_type, &places)?),
-            DataType::Map => Contents::Map(Keyed::read(&mut reader, |reader, field: &Field| {
+            DataType::Leaf(leaf_type) => ValueContents::Leaf(Leaf::read(&mut reader, leaf_type, &places)?),
+            DataType::Map => ValueContents::Map(KeyedStores::read(&mut reader, |reader, field: &Field| {
                 Leaf::read(reader, field.leaf_type, &places)
             })?),
         };
@@ -239,15 +243,15 @@ impl Value {
     /// Applies a checked operation as the write `writer.dot`, a new dot.
     pub(super) fn apply(
         &mut self,
-        operation: &Operation,
-        writer: &Writer,
+        operation: &TypedOperation,
+        writer: &LeafWriter,
         op_id: Option<OpId>,
     ) -> Result<(), Overflow> {
         let unknown = writer.context.without(&self.seen);
         self.seen.insert(writer.dot);
         match operation {
-            Operation::Leaf(operation) => self.apply_leaf(None, operation, writer, &unknown)?,
-            Operation::Map(parts) => {
+            TypedOperation::Leaf(operation) => self.apply_leaf(None, operation, writer, &unknown)?,
+            TypedOperation::Map(parts) => {
                 for part in parts {
                     self.apply_part(part, writer, &unknown)?;
                 }
@@ -260,7 +264,12 @@ impl Value {
         Ok(())
     }
 
-    fn apply_part(&mut self, part: &FieldOperation, writer: &Writer, unknown: &Seen) -> Result<(), Overflow> {
+    fn apply_part(
+        &mut self,
+        part: &FieldOperation,
+        writer: &LeafWriter,
+        unknown: &Seen,
+    ) -> Result<(), Overflow> {
         match part {
             FieldOperation::Update { name, operation } => {
                 let field = Field {
@@ -270,7 +279,7 @@ impl Value {
                 self.apply_leaf(Some(&field), operation, writer, unknown)
             }
             FieldOperation::Remove(field) => {
-                if let Contents::Map(fields) = &mut self.contents {
+                if let ValueContents::Map(fields) = &mut self.contents {
                     fields.drop_covered_of(field, writer.context);
                 }
                 self.claim(Some(field), None, unknown);
@@ -283,12 +292,12 @@ impl Value {
         &mut self,
         field: Option<&Field>,
         operation: &LeafOperation,
-        writer: &Writer,
+        writer: &LeafWriter,
         unknown: &Seen,
     ) -> Result<(), Overflow> {
         match (&mut self.contents, field) {
-            (Contents::Leaf(leaf), None) => leaf.apply(operation, writer)?,
-            (Contents::Map(fields), Some(field)) => {
+            (ValueContents::Leaf(leaf), None) => leaf.apply(operation, writer)?,
+            (ValueContents::Map(fields), Some(field)) => {
                 let empty = Leaf::new(field.leaf_type);
                 fields.change(field, empty, |leaf| leaf.apply(operation, writer))?;
             }
@@ -309,7 +318,7 @@ impl Value {
     /// Notes that what `unknown` dots will add to a target is removed.
     fn claim(&mut self, field: Option<&Field>, element: Option<&Bytes>, unknown: &Seen) {
         if !unknown.is_empty() {
-            let target = Target {
+            let target = RemovalTarget {
                 field: field.cloned(),
                 element: element.cloned(),
             };
@@ -364,7 +373,7 @@ pub(crate) fn plain_op_id(content: &Content, dot: Dot) -> Option<OpId> {
     Some(op_id)
 }
 
-impl Contents {
+impl ValueContents {
     fn change_counters(&mut self, change: impl Fn(&mut Counter)) {
         match self {
             Self::Leaf(leaf) => {
@@ -379,7 +388,7 @@ impl Contents {
         }
     }
 
-    fn drop_claimed(&mut self, target: &Target, claims: &Seen) {
+    fn drop_claimed(&mut self, target: &RemovalTarget, claims: &Seen) {
         match (self, &target.field) {
             (Self::Leaf(leaf), None) => leaf.drop_claimed(target.element.as_ref(), claims),
             (Self::Map(fields), Some(field)) => {
@@ -392,7 +401,7 @@ impl Contents {
     }
 }
 
-impl Target {
+impl RemovalTarget {
     fn put(&self, out: &mut Vec<u8>) {
         let field = self.field.as_ref().map_or(0, |_| TARGET_FIELD);
         let element = self.element.as_ref().map_or(0, |_| TARGET_ELEMENT);
@@ -418,10 +427,10 @@ impl Target {
     }
 }
 
-fn read_claims(reader: &mut Reader, seen: &Seen) -> Result<BTreeMap<Target, Seen>, DecodeError> {
-    let mut claims: BTreeMap<Target, Seen> = BTreeMap::new();
+fn read_claims(reader: &mut Reader, seen: &Seen) -> Result<BTreeMap<RemovalTarget, Seen>, DecodeError> {
+    let mut claims: BTreeMap<RemovalTarget, Seen> = BTreeMap::new();
     for _ in 0..reader.count(2)? {
-        let target = Target::read(reader)?;
+        let target = RemovalTarget::read(reader)?;
         if claims.last_key_value().is_some_and(|(last, _)| *last >= target) {
             return Err(DecodeError::Invalid("order of claims"));
         }

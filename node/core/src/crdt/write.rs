@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::leaf::Writer;
-use super::operation::{DataType, Operation, OperationError};
+use super::leaf::LeafWriter;
+use super::operation::{DataType, OperationError, TypedOperation};
 use super::value::Value;
-use crate::replica::{Coordinated, EpochEntry, Minter, merge, next_entry};
+use crate::replica::{CoordinatedWrite, EpochEntry, Minter, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, KeyState, Seen, Sibling, Stamp};
 
@@ -16,7 +16,7 @@ const REMOVAL_BYTES: usize = 1 << 10;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TypedUpdate {
     /// What to do.
-    pub operation: Operation,
+    pub operation: TypedOperation,
     /// What the client has seen: all that a removal removes. `None`: the client sent no context.
     pub context: Option<Seen>,
     /// What the client repeats when it retries.
@@ -71,7 +71,7 @@ pub fn coordinate(
     entry: Option<&EpochEntry>,
     minter: &mut Minter,
     update: TypedUpdate,
-) -> Result<Coordinated, TypedRefused> {
+) -> Result<CoordinatedWrite, TypedRefused> {
     update.operation.check(data_type)?;
     if update.operation.removes() && update.context.is_none() {
         return Err(TypedRefused::ContextMissing);
@@ -80,7 +80,7 @@ pub fn coordinate(
     let record = stored.unwrap_or(&nothing);
     let (mut value, others) = sort(data_type, record, update.wall_ms);
     if let Some(dot) = update.op_id.and_then(|op_id| value.write_of(&op_id)) {
-        return Ok(Coordinated {
+        return Ok(CoordinatedWrite {
             state: record.clone(),
             entry: None,
             delta: record.clone(),
@@ -108,7 +108,7 @@ pub fn coordinate(
         known.max(context.counter_max(actor))
     });
     let dot = last_dot(&entry);
-    let writer = Writer {
+    let writer = LeafWriter {
         dot,
         stamp: update.stamp,
         remember: update.op_id.is_some(),
@@ -138,7 +138,7 @@ pub fn coordinate(
     };
     let delta = KeyState::from_write(&built_upon, dot, sibling);
     let state = merge(stored.cloned(), &delta).state;
-    Ok(Coordinated {
+    Ok(CoordinatedWrite {
         entry: Some(entry),
         // Values of other kinds go along: another replica may hold an older one, which the delta supersedes.
         delta: if kept.is_empty() { delta } else { state.clone() },

@@ -21,7 +21,7 @@
 
 use std::collections::VecDeque;
 
-use super::lists::{Keys, Lists, Whose};
+use super::lists::{KeyLists, ListSide, RecordHashes};
 use super::tree::Tree;
 use crate::listing::Position;
 use crate::version::KeyState;
@@ -206,7 +206,7 @@ pub struct Exchange {
     stage: Stage,
     /// Nodes that differ and have not been looked below, by level. At the leaves' level: leaves to list.
     differing: Vec<VecDeque<u32>>,
-    lists: Option<Lists>,
+    lists: Option<KeyLists>,
     pulls: VecDeque<Position>,
     pushes: VecDeque<Position>,
     /// With [`Mode::PullFromAny`]: what only this replica has.
@@ -269,9 +269,9 @@ impl Exchange {
             }
             (Stage::PeerKeys, ExchangeEvent::PeerKeys { page, suspect }) => {
                 self.report.peer_suspect |= suspect;
-                self.take_keys(Whose::Peer, page)
+                self.take_keys(ListSide::Peer, page)
             }
-            (Stage::LocalKeys, ExchangeEvent::LocalKeys(page)) => self.take_keys(Whose::Local, page),
+            (Stage::LocalKeys, ExchangeEvent::LocalKeys(page)) => self.take_keys(ListSide::Local, page),
             (Stage::Pull(positions), ExchangeEvent::Pulled { results, suspect }) => {
                 self.report.peer_suspect |= suspect;
                 self.pulled(positions, &results)
@@ -346,7 +346,7 @@ impl Exchange {
         let differing = &mut self.differing[level];
         if level as u32 == shape.leaf_level() {
             let leaves = take(differing, LEAVES_PER_MESSAGE);
-            return self.ask_keys(Lists::new(shape, leaves));
+            return self.ask_keys(KeyLists::new(shape, leaves));
         }
         let mut children = Vec::with_capacity(HASHES_PER_MESSAGE);
         while let Some(node) = differing.front() {
@@ -382,25 +382,25 @@ impl Exchange {
         true
     }
 
-    fn ask_keys(&mut self, lists: Lists) -> ExchangeEffect {
+    fn ask_keys(&mut self, lists: KeyLists) -> ExchangeEffect {
         let leaves = lists.leaves().to_vec();
         let Some((whose, after)) = lists.next() else {
             return self.look_further();
         };
         self.lists = Some(lists);
         match whose {
-            Whose::Peer => {
+            ListSide::Peer => {
                 self.stage = Stage::PeerKeys;
                 ExchangeEffect::AskKeys { leaves, after }
             }
-            Whose::Local => {
+            ListSide::Local => {
                 self.stage = Stage::LocalKeys;
                 ExchangeEffect::LocalKeys { leaves, after }
             }
         }
     }
 
-    fn take_keys(&mut self, whose: Whose, page: KeyPage) -> bool {
+    fn take_keys(&mut self, whose: ListSide, page: KeyPage) -> bool {
         let Some(mut lists) = self.lists.take() else {
             return false;
         };
@@ -413,7 +413,7 @@ impl Exchange {
         true
     }
 
-    fn compare_keys(&mut self, peer: Keys, mut local: Keys) {
+    fn compare_keys(&mut self, peer: RecordHashes, mut local: RecordHashes) {
         for (position, theirs) in peer {
             self.report.keys_compared += 1;
             match local.remove(&position) {

@@ -7,45 +7,45 @@ use super::tree::TreeShape;
 use crate::listing::Position;
 
 /// Record hashes by key.
-pub(super) type Keys = BTreeMap<Position, u64>;
+pub(super) type RecordHashes = BTreeMap<Position, u64>;
 
 /// Whose list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Whose {
+pub(super) enum ListSide {
     Peer,
     Local,
 }
 
 #[derive(Debug)]
-pub(super) struct Lists {
+pub(super) struct KeyLists {
     shape: TreeShape,
     /// Ascending.
     leaves: Vec<u32>,
-    peer: List,
-    local: List,
+    peer: KeyList,
+    local: KeyList,
 }
 
 /// What is read and not yet compared.
 #[derive(Debug, Default)]
-struct List {
-    keys: Keys,
-    looked: Looked,
+struct KeyList {
+    keys: RecordHashes,
+    looked: ListProgress,
 }
 
 /// How far a list has been read. In order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Looked {
+enum ListProgress {
     UpTo(Option<Position>),
     ToTheEnd,
 }
 
-impl Lists {
+impl KeyLists {
     pub(super) fn new(shape: TreeShape, leaves: Vec<u32>) -> Self {
         Self {
             shape,
             leaves,
-            peer: List::default(),
-            local: List::default(),
+            peer: KeyList::default(),
+            local: KeyList::default(),
         }
     }
 
@@ -55,37 +55,37 @@ impl Lists {
 
     /// The page to read next, and behind which position: the list that is behind is read on, the peer's first. `None`:
     /// both are at their end.
-    pub(super) fn next(&self) -> Option<(Whose, Option<Position>)> {
+    pub(super) fn next(&self) -> Option<(ListSide, Option<Position>)> {
         let (whose, list) = if self.peer.looked > self.local.looked {
-            (Whose::Local, &self.local)
+            (ListSide::Local, &self.local)
         } else {
-            (Whose::Peer, &self.peer)
+            (ListSide::Peer, &self.peer)
         };
         match &list.looked {
-            Looked::UpTo(position) => Some((whose, position.clone())),
-            Looked::ToTheEnd => None,
+            ListProgress::UpTo(position) => Some((whose, position.clone())),
+            ListProgress::ToTheEnd => None,
         }
     }
 
     /// Adds a page. False if it is not what was asked for.
-    pub(super) fn take(&mut self, whose: Whose, page: KeyPage) -> bool {
+    pub(super) fn take(&mut self, whose: ListSide, page: KeyPage) -> bool {
         let list = match whose {
-            Whose::Peer => &mut self.peer,
-            Whose::Local => &mut self.local,
+            ListSide::Peer => &mut self.peer,
+            ListSide::Local => &mut self.local,
         };
         list.take(page, &self.leaves, self.shape)
     }
 
     /// Takes out every key that both lists have been read beyond: the peer's keys, and this replica's.
-    pub(super) fn decided(&mut self) -> (Keys, Keys) {
+    pub(super) fn decided(&mut self) -> (RecordHashes, RecordHashes) {
         let up_to = self.peer.looked.clone().min(self.local.looked.clone());
         (self.peer.take_up_to(&up_to), self.local.take_up_to(&up_to))
     }
 }
 
-impl List {
+impl KeyList {
     fn take(&mut self, page: KeyPage, leaves: &[u32], shape: TreeShape) -> bool {
-        let Looked::UpTo(after) = &self.looked else {
+        let ListProgress::UpTo(after) = &self.looked else {
             return false;
         };
         let mut last = after.as_ref();
@@ -100,20 +100,20 @@ impl List {
             return false;
         }
         self.looked = if page.more {
-            Looked::UpTo(last.cloned())
+            ListProgress::UpTo(last.cloned())
         } else {
-            Looked::ToTheEnd
+            ListProgress::ToTheEnd
         };
         let keys = page.keys.into_iter().map(|key| (key.position, key.hash));
         self.keys.extend(keys);
         true
     }
 
-    fn take_up_to(&mut self, up_to: &Looked) -> Keys {
+    fn take_up_to(&mut self, up_to: &ListProgress) -> RecordHashes {
         let undecided = match up_to {
-            Looked::ToTheEnd => Keys::new(),
-            Looked::UpTo(None) => return Keys::new(),
-            Looked::UpTo(Some(last)) => {
+            ListProgress::ToTheEnd => RecordHashes::new(),
+            ListProgress::UpTo(None) => return RecordHashes::new(),
+            ListProgress::UpTo(Some(last)) => {
                 let mut behind = self.keys.split_off(last);
                 if let Some(hash) = behind.remove(last) {
                     self.keys.insert(last.clone(), hash);
@@ -125,7 +125,7 @@ impl List {
     }
 }
 
-impl Default for Looked {
+impl Default for ListProgress {
     fn default() -> Self {
         Self::UpTo(None)
     }

@@ -21,6 +21,6 @@ pub use exchange::{
     Exchange, ExchangeEffect, ExchangeEvent, ExchangeReport, KeyPage, KeySummary, Mode, PullResult,
     PushResult, has_news_for,
 };
-pub use schedule::{Due, Schedule};
+pub use schedule::{DueExchange, Schedule};
 pub use tree::{Tree, TreeShape, record_hash};
 pub use trees::{TreeState, Trees};

@@ -29,7 +29,7 @@ pub struct Schedule {
     interval_ms: u64,
     period_ms: u64,
     paused: bool,
-    peers: BTreeMap<MemberId, Peer>,
+    peers: BTreeMap<MemberId, ExchangePartner>,
     /// Partitions of which an exchange is under way that this node began: one at a time, or two peers are asked for the same key.
     running: BTreeSet<PartitionId>,
     /// Partitions of which a peer has begun one that found a difference, and until when nobody else is let in.
@@ -42,7 +42,7 @@ pub const MODE: Mode = Mode::PullOnly;
 
 /// An exchange to begin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Due {
+pub struct DueExchange {
     /// Of what.
     pub partition: PartitionId,
     /// With whom.
@@ -51,7 +51,7 @@ pub struct Due {
 
 /// About 80 bytes a pair: 16,384 partitions with two co-replicas each take less than 3 MiB.
 #[derive(Debug, Default)]
-struct Peer {
+struct ExchangePartner {
     /// By the moment they are due.
     queue: BTreeSet<(u64, PartitionId)>,
     pairs: BTreeMap<PartitionId, Pair>,
@@ -108,7 +108,7 @@ impl Schedule {
         }
         self.peers.retain(|_, peer| !peer.pairs.is_empty());
         let spread_ms = self.parts(SPREAD);
-        let mut random = Randoms(random);
+        let mut random = SplitMix(random);
         for (member, partition) in pairs {
             let peer = self.peers.entry(member.clone()).or_default();
             if !peer.pairs.contains_key(partition) {
@@ -125,12 +125,12 @@ impl Schedule {
 
     /// The exchange to begin now, if one is due with a peer that is `reachable`. Whoever takes it says by
     /// [`ended`](Self::ended) what became of it; until then its partition is not given out again.
-    pub fn next(&mut self, now_ms: u64, reachable: &dyn Fn(&MemberId) -> bool) -> Option<Due> {
+    pub fn next(&mut self, now_ms: u64, reachable: &dyn Fn(&MemberId) -> bool) -> Option<DueExchange> {
         if self.paused {
             return None;
         }
         self.held.retain(|_, (_, until_ms)| now_ms < *until_ms);
-        let due = |(member, peer): (&MemberId, &Peer)| {
+        let due = |(member, peer): (&MemberId, &ExchangePartner)| {
             let free = |(_, partition): &&(u64, PartitionId)| {
                 !self.running.contains(partition) && !self.held.contains_key(partition)
             };
@@ -142,7 +142,7 @@ impl Schedule {
             peer.queue.remove(&(due_ms, partition));
         }
         self.running.insert(partition);
-        Some(Due {
+        Some(DueExchange {
             partition,
             peer: member,
         })
@@ -168,8 +168,9 @@ impl Schedule {
     /// When this node last compared its data with what members had whose stores are suspect now: of each of them, the beginning
     /// of the exchange that is the longest ago. `None`: of some partition that is not known.
     pub fn last_compared(&self) -> Vec<(MemberId, Option<u64>)> {
-        let suspect = |(_, peer): &(&MemberId, &Peer)| peer.pairs.values().any(|pair| pair.suspect);
-        let last_ms = |peer: &Peer| {
+        let suspect =
+            |(_, peer): &(&MemberId, &ExchangePartner)| peer.pairs.values().any(|pair| pair.suspect);
+        let last_ms = |peer: &ExchangePartner| {
             let moments: Option<Vec<u64>> = peer.pairs.values().map(|pair| pair.last_ms).collect();
             moments?.into_iter().min()
         };
@@ -182,7 +183,7 @@ impl Schedule {
     /// An exchange that began at `began_ms` is over. `finished` as in the
     /// [report](super::ExchangeReport::finished); one that is not is tried again soon. A suspect peer is asked again as seldom as
     /// one that was compared, and does not count as such.
-    pub fn ended(&mut self, due: &Due, began_ms: u64, finished: bool, now_ms: u64, random: u64) {
+    pub fn ended(&mut self, due: &DueExchange, began_ms: u64, finished: bool, now_ms: u64, random: u64) {
         self.running.remove(&due.partition);
         let part_ms = self.parts(1);
         let (first_ms, spread_ms) = (self.parts(DUE_FIRST), self.parts(DUE_LAST - DUE_FIRST));
@@ -192,7 +193,7 @@ impl Schedule {
         let Some(pair) = peer.pairs.get(&due.partition).copied() else {
             return;
         };
-        let mut random = Randoms(random);
+        let mut random = SplitMix(random);
         let pair = if finished {
             Pair {
                 due_ms: began_ms + first_ms + random.up_to(spread_ms),
@@ -288,7 +289,7 @@ impl Schedule {
     }
 }
 
-impl Peer {
+impl ExchangePartner {
     fn put(&mut self, partition: PartitionId, pair: Pair) {
         if let Some(before) = self.pairs.insert(partition, pair) {
             self.queue.remove(&(before.due_ms, partition));
@@ -298,9 +299,9 @@ impl Peer {
 }
 
 /// Makes many random numbers of one (SplitMix64).
-struct Randoms(u64);
+struct SplitMix(u64);
 
-impl Randoms {
+impl SplitMix {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.0;

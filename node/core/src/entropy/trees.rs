@@ -22,7 +22,7 @@ use crate::types::{KeyHash, PartitionId};
 #[derive(Debug)]
 pub struct Trees {
     shape: TreeShape,
-    trees: BTreeMap<PartitionId, Kept>,
+    trees: BTreeMap<PartitionId, TreeEntry>,
 }
 
 /// How much of a partition is in its tree.
@@ -37,13 +37,13 @@ pub enum TreeState<'a> {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct TreeEntry {
     tree: Tree,
-    progress: Progress,
+    progress: BuildProgress,
 }
 
 #[derive(Debug)]
-enum Progress {
+enum BuildProgress {
     Ready,
     UpTo(Option<Position>),
 }
@@ -66,9 +66,9 @@ impl Trees {
     pub fn state(&self, partition: PartitionId) -> TreeState<'_> {
         match self.trees.get(&partition) {
             None => TreeState::Unknown,
-            Some(Kept { tree, progress }) => match progress {
-                Progress::Ready => TreeState::Ready(tree),
-                Progress::UpTo(position) => TreeState::Rebuilding(position.as_ref()),
+            Some(TreeEntry { tree, progress }) => match progress {
+                BuildProgress::Ready => TreeState::Ready(tree),
+                BuildProgress::UpTo(position) => TreeState::Rebuilding(position.as_ref()),
             },
         }
     }
@@ -86,26 +86,26 @@ impl Trees {
         self.trees
             .iter()
             .find_map(|(partition, kept)| match &kept.progress {
-                Progress::Ready => None,
-                Progress::UpTo(position) => Some((*partition, position.as_ref())),
+                BuildProgress::Ready => None,
+                BuildProgress::UpTo(position) => Some((*partition, position.as_ref())),
             })
     }
 
     /// Partitions whose trees are ready, and those whose trees are being rebuilt.
     pub fn counts(&self) -> (usize, usize) {
-        let ready = |kept: &&Kept| matches!(kept.progress, Progress::Ready);
+        let ready = |kept: &&TreeEntry| matches!(kept.progress, BuildProgress::Ready);
         let ready = self.trees.values().filter(ready).count();
         (ready, self.trees.len() - ready)
     }
 
     /// Begins to keep the tree of a partition that certainly has no records; it is ready at once.
     pub fn add_empty(&mut self, partition: PartitionId) {
-        self.put(partition, Progress::Ready);
+        self.put(partition, BuildProgress::Ready);
     }
 
     /// Begins to make a partition's tree from its records, or begins again.
     pub fn rebuild(&mut self, partition: PartitionId) {
-        self.put(partition, Progress::UpTo(None));
+        self.put(partition, BuildProgress::UpTo(None));
     }
 
     /// Drops the tree of a partition that the node holds no longer.
@@ -125,10 +125,10 @@ impl Trees {
         records: impl IntoIterator<Item = (Position, u64)>,
         looked: Option<Position>,
     ) {
-        let Some(Kept { tree, progress }) = self.trees.get_mut(&partition) else {
+        let Some(TreeEntry { tree, progress }) = self.trees.get_mut(&partition) else {
             return;
         };
-        let Progress::UpTo(up_to) = progress else {
+        let BuildProgress::UpTo(up_to) = progress else {
             return;
         };
         // A page that was read twice is folded once.
@@ -139,7 +139,7 @@ impl Trees {
             }
         }
         match looked {
-            None => *progress = Progress::Ready,
+            None => *progress = BuildProgress::Ready,
             Some(_) if looked > *up_to => *up_to = looked,
             Some(_) => {}
         }
@@ -154,8 +154,8 @@ impl Trees {
             return;
         };
         let in_tree = match &kept.progress {
-            Progress::Ready => true,
-            Progress::UpTo(up_to) => up_to.as_ref().is_some_and(|last| position <= last),
+            BuildProgress::Ready => true,
+            BuildProgress::UpTo(up_to) => up_to.as_ref().is_some_and(|last| position <= last),
         };
         if in_tree {
             let record_hash = |state| record_hash(position.as_bytes(), state);
@@ -169,7 +169,7 @@ impl Trees {
         let Some(kept) = self.trees.get_mut(&partition) else {
             return;
         };
-        if !matches!(kept.progress, Progress::Ready) {
+        if !matches!(kept.progress, BuildProgress::Ready) {
             self.rebuild(partition);
             return;
         }
@@ -178,8 +178,8 @@ impl Trees {
         }
     }
 
-    fn put(&mut self, partition: PartitionId, progress: Progress) {
+    fn put(&mut self, partition: PartitionId, progress: BuildProgress) {
         let tree = Tree::new(self.shape);
-        self.trees.insert(partition, Kept { tree, progress });
+        self.trees.insert(partition, TreeEntry { tree, progress });
     }
 }

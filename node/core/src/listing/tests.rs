@@ -76,7 +76,7 @@ fn page(replica: &Replica, after: Option<&Position>, look_max: usize) -> ScanPag
 fn run(
     listing: &mut RangeListing,
     mut answer: impl FnMut(&PageRequest) -> Result<ScanPage, FailureKind>,
-) -> (Vec<Position>, Progress) {
+) -> (Vec<Position>, ListingStep) {
     let mut keys = Vec::new();
     for _ in 0..10_000 {
         for request in listing.next_requests() {
@@ -86,7 +86,7 @@ fn run(
         while let Some(key) = listing.next_key() {
             keys.push(key.position);
         }
-        if listing.progress() != Progress::Pages {
+        if listing.progress() != ListingStep::Pages {
             return (keys, listing.progress());
         }
     }
@@ -146,7 +146,7 @@ fn any_two_of_three_replicas_list_what_two_of_three_acknowledged() {
             patience = patience.saturating_sub(1);
             Ok(page(&replicas[node], request.after.as_ref(), 1 + random.below(8)))
         });
-        assert_eq!(end, Progress::Done, "round {round}");
+        assert_eq!(end, ListingStep::Done, "round {round}");
         assert_eq!(keys, live.into_iter().collect::<Vec<_>>(), "round {round}");
     }
 }
@@ -160,7 +160,7 @@ fn a_listing_goes_on_after_the_last_key_of_an_earlier_one() {
         let (keys, end) = run(&mut listing, |request| {
             Ok(page(&replica, request.after.as_ref(), 3))
         });
-        assert_eq!((keys.as_slice(), end), (&all[after + 1..], Progress::Done));
+        assert_eq!((keys.as_slice(), end), (&all[after + 1..], ListingStep::Done));
     }
 }
 
@@ -198,7 +198,7 @@ fn too_few_replicas_are_said_so() {
     let failed = vec![unreachable(2), unreachable(1)];
     assert_eq!(
         listing.progress(),
-        Progress::Unavailable {
+        ListingStep::Unavailable {
             needed: 2,
             got: 1,
             failed
@@ -229,7 +229,7 @@ fn a_page_that_leads_nowhere_is_a_failure() {
             0 => Ok(bad.clone()),
             _ => Ok(page(&replica, request.after.as_ref(), 5)),
         });
-        assert_eq!((keys.len(), end), (9, Progress::Done));
+        assert_eq!((keys.len(), end), (9, ListingStep::Done));
 
         let mut alone = RangeListing::new(candidates([true, false, false]), 1, None, 0);
         let (keys, end) = run(&mut alone, |_| Ok(bad.clone()));
@@ -237,7 +237,7 @@ fn a_page_that_leads_nowhere_is_a_failure() {
             keys.is_empty()
                 && matches!(
                     end,
-                    Progress::Unavailable {
+                    ListingStep::Unavailable {
                         needed: 1,
                         got: 0,
                         ..
@@ -257,7 +257,7 @@ fn what_one_replica_alone_says_is_not_decided() {
     assert_eq!(listing.next_key(), None, "the other one may hold a delete");
     assert!(matches!(
         listing.progress(),
-        Progress::Unavailable {
+        ListingStep::Unavailable {
             needed: 2,
             got: 1,
             ..
@@ -277,7 +277,7 @@ fn late_and_unknown_pages_are_ignored() {
             done: true,
         }),
     );
-    assert_eq!(listing.progress(), Progress::Pages);
+    assert_eq!(listing.progress(), ListingStep::Pages);
 }
 
 #[test]

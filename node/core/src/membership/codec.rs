@@ -27,10 +27,10 @@ use bytes::Bytes;
 
 use super::displaced::{DISPLACED_MAX, Displaced};
 use super::entry::MemberEntry;
-use super::log::{LOG_ENTRIES_MAX, Log, LogEntry};
+use super::log::{LOG_ENTRIES_MAX, LogEntry, MembershipLog};
 use super::message::RingVersion;
 use super::policies::Policies;
-use super::view::{MEMBERS_MAX, Parts, View};
+use super::view::{MEMBERS_MAX, View, ViewParts};
 use crate::ring::Ring;
 use crate::transition::Transition;
 use crate::types::{ClusterId, Incarnation, MemberId, Zone};
@@ -119,7 +119,7 @@ fn decode_body(bytes: Bytes) -> Result<View, DecodeError> {
         Policies::decode(&mut reader)?
     };
     reader.finish()?;
-    Ok(View::from_parts(Parts {
+    Ok(View::from_parts(ViewParts {
         cluster,
         me,
         entries,
@@ -221,12 +221,12 @@ fn read_ring(reader: &mut Reader, cluster: ClusterId) -> Result<Option<Arc<Ring>
     }
 }
 
-fn read_log(reader: &mut Reader) -> Result<Log, DecodeError> {
+fn read_log(reader: &mut Reader) -> Result<MembershipLog, DecodeError> {
     let count = reader.count(LOG_ENTRY_BYTES_MIN)?;
     if count > LOG_ENTRIES_MAX {
         return Err(DecodeError::Invalid("length of the log"));
     }
-    let mut log = Log::default();
+    let mut log = MembershipLog::default();
     let mut last: Option<RingVersion> = None;
     for _ in 0..count {
         let entry = read_log_entry(reader)?;

@@ -39,16 +39,16 @@ pub enum Silence {
 /// What this node's own requests have shown. Times are milliseconds of one monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Detector {
-    peers: BTreeMap<MemberId, Peer>,
+    peers: BTreeMap<MemberId, PeerHealth>,
     timeout_max_ms: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct PeerHealth {
     /// When it last answered.
     heard_ms: Option<u64>,
     /// Its round trips; none before the first.
-    trips: Option<Trips>,
+    trips: Option<RoundTrips>,
     /// Time-outs one after the other, and when the last of them was noticed.
     timeouts: u32,
     timed_out_ms: u64,
@@ -60,7 +60,7 @@ struct Peer {
 
 /// How fast a peer is, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct PeerLatency {
     /// What a read takes.
     pub mean_us: u64,
     /// A read that takes longer is late.
@@ -71,7 +71,7 @@ pub struct Pace {
 
 /// A mean of the last round trips and how far they lie from it, in microseconds, as TCP has them.
 #[derive(Clone, Copy, Debug)]
-struct Trips {
+struct RoundTrips {
     mean_us: u64,
     deviation_us: u64,
     /// When the last one ended.
@@ -80,7 +80,7 @@ struct Trips {
     is_late: bool,
 }
 
-impl Trips {
+impl RoundTrips {
     fn with(trips: Option<Self>, trip_us: u64, last_ms: u64) -> Self {
         let Some(Self {
             mean_us,
@@ -125,7 +125,7 @@ impl Detector {
     /// A read of one record at a peer took so long from its sending to its answer, which came at `now_ms`.
     pub fn round_trip(&mut self, member: &MemberId, trip_us: u64, now_ms: u64) {
         let peer = self.peer(member);
-        peer.trips = Some(Trips::with(peer.trips, trip_us, now_ms));
+        peer.trips = Some(RoundTrips::with(peer.trips, trip_us, now_ms));
     }
 
     /// A read of one record at a peer should have been answered by now.
@@ -194,9 +194,9 @@ impl Detector {
 
     /// How long the peer's last reads took, and from when on one is late: what TCP would wait for, four deviations beyond
     /// the mean, which is rare. `None` if there was none within [`PACE_MS`].
-    pub fn pace(&self, member: &MemberId, now_ms: u64) -> Option<Pace> {
+    pub fn pace(&self, member: &MemberId, now_ms: u64) -> Option<PeerLatency> {
         let trips = self.peers.get(member)?.trips?;
-        (now_ms.saturating_sub(trips.last_ms) <= PACE_MS).then_some(Pace {
+        (now_ms.saturating_sub(trips.last_ms) <= PACE_MS).then_some(PeerLatency {
             mean_us: trips.mean_us,
             late_us: trips.mean_us + 4 * trips.deviation_us,
             is_late: trips.is_late,
@@ -248,7 +248,7 @@ impl Detector {
         self.peers.retain(|member, _| keep(member));
     }
 
-    fn peer(&mut self, member: &MemberId) -> &mut Peer {
+    fn peer(&mut self, member: &MemberId) -> &mut PeerHealth {
         self.peers.entry(member.clone()).or_default()
     }
 }

@@ -15,7 +15,7 @@ pub struct Gossip {
 
 /// With whom to exchange views in this round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum GossipPartner {
     /// A member, at the peer address of its entry.
     Member(MemberId),
     /// An address of the configuration, by its index; who answers there may be anybody, this node too.
@@ -33,7 +33,7 @@ impl Gossip {
     /// A member that [lost its memory](crate::transition) first hears those whom it has not heard yet. Without seeds, a node
     /// that reaches nobody tries any peer. `random` is 64 fresh random bits. `None`: there is
     /// nobody to talk to.
-    pub fn next_target(&self, view: &View, detector: &Detector, random: u64) -> Option<Target> {
+    pub fn next_target(&self, view: &View, detector: &Detector, random: u64) -> Option<GossipPartner> {
         let me = &view.me().member;
         let others = || {
             view.members()
@@ -43,7 +43,7 @@ impl Gossip {
         let (lottery, pick) = (random >> 32, random & 0xffff_ffff);
         let reachable: Vec<&MemberId> = others().filter(|member| detector.reachable(member)).collect();
         if self.seeds > 0 && (reachable.is_empty() || lottery % SEED_ROUND_EVERY == 0) {
-            return Some(Target::Seed((pick % self.seeds as u64) as usize));
+            return Some(GossipPartner::Seed((pick % self.seeds as u64) as usize));
         }
         let unheard: Vec<&MemberId> = view.transition().map_or_else(Vec::new, |transition| {
             let unheard = transition.unheard().into_iter();
@@ -59,6 +59,6 @@ impl Gossip {
         let index = pick.checked_rem(candidates.len() as u64)? as usize;
         candidates
             .get(index)
-            .map(|member| Target::Member((*member).clone()))
+            .map(|member| GossipPartner::Member((*member).clone()))
     }
 }

@@ -72,7 +72,7 @@ impl SelfHistory {
 
 /// One life of a member and how far its storage has come in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct LifeEntry {
     /// Which life.
     pub incarnation: Incarnation,
     /// The largest storage sequence number that the member can account for.
@@ -85,7 +85,7 @@ pub struct Claim {
     /// The sender.
     pub member: MemberId,
     /// At most [`LIVES_MAX`].
-    pub lives: Vec<Life>,
+    pub lives: Vec<LifeEntry>,
 }
 
 /// Lives that one claim names: the present one and the one before.

@@ -25,7 +25,7 @@ pub struct LogEntry {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Log(BTreeMap<RingVersion, LogEntry>);
+pub(super) struct MembershipLog(BTreeMap<RingVersion, LogEntry>);
 
 impl LogEntry {
     pub(super) fn version(&self) -> RingVersion {
@@ -51,7 +51,7 @@ impl From<&Ring> for LogEntry {
     }
 }
 
-impl Log {
+impl MembershipLog {
     /// Ascending.
     pub(super) fn entries(&self) -> impl ExactSizeIterator<Item = &LogEntry> {
         self.0.values()

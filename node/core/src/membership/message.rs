@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::entry::MemberEntry;
 use super::history::Claim;
 use super::log::LogEntry;
-use super::policies::{PoliciesDigest, Policy};
+use super::policies::{PoliciesDigest, PolicyEntry};
 use crate::ring::Ring;
 use crate::types::{ClusterId, Incarnation, MemberId};
 
@@ -34,14 +34,14 @@ pub struct RingVersion {
 
 /// What a node knows, without the contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Digest {
+pub struct ViewDigest {
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// One for each member.
     pub members: Vec<MemberDigest>,
     /// Absent while the node has no ring.
     pub ring: Option<RingVersion>,
-    /// Of the rings that are to follow it: [`Followers::hash`](crate::transition::Followers::hash).
+    /// Of the rings that are to follow it: [`NextRings::hash`](crate::transition::NextRings::hash).
     pub followers: u64,
     /// The rings of its log, ascending.
     pub log: Vec<RingVersion>,
@@ -60,17 +60,17 @@ pub struct Delta {
     pub members: Vec<MemberEntry>,
     /// The encoded base ring.
     pub ring: Option<Bytes>,
-    /// What follows it: encoded [`Followers`](crate::transition::Followers).
+    /// What follows it: encoded [`NextRings`](crate::transition::NextRings).
     pub followers: Option<Bytes>,
     /// Rings of the log, newest first, as many as [`DELTA_LOG_MEMBERS_MAX`](super::log::DELTA_LOG_MEMBERS_MAX) allows.
     pub log: Vec<LogEntry>,
     /// All policies with their names, or none.
-    pub policies: Vec<(String, Policy)>,
+    pub policies: Vec<(String, PolicyEntry)>,
 }
 
 /// What a node lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DeltaRequest {
     /// At most [`DELTA_ENTRIES_MAX`].
     pub members: Vec<MemberId>,
     /// The base ring and what follows it, too.
@@ -83,11 +83,11 @@ pub struct Wanted {
 
 /// The reply to a digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct DigestReply {
     /// What this node knows better.
     pub delta: Delta,
     /// What the other knows better.
-    pub wanted: Wanted,
+    pub wanted: DeltaRequest,
 }
 
 impl From<&Ring> for RingVersion {

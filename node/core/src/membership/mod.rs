@@ -10,7 +10,7 @@
 //! Modules in reading order: [`entry`], what a member says about itself; [`log`], the rings so far;
 //! [`policies`], settings of the cluster; [`message`], what two nodes send each other; [`view`], everything
 //! that one node knows, with the ring; [`history`], which finds volumes that were put back to an older state;
-//! [`home`], which finds copies that run beside the original; [`gossip`], which peer to talk to;
+//! [`copy_check`], which finds copies that run beside the original; [`gossip`], which peer to talk to;
 //! [`detector`], which peers answer, and how fast; [`admission`], from which members a node takes data.
 //! Paper: §4.8.
 //!
@@ -33,18 +33,18 @@ pub mod view;
 
 pub mod history;
 
-pub mod home;
+pub mod copy_check;
 
 pub mod gossip;
 
 pub mod detector;
 
-pub use detector::{Detector, Pace, Silence};
+pub use copy_check::{Move, MoveVerdict, ProbeResult};
+pub use detector::{Detector, PeerLatency, Silence};
 pub use entry::{EntryError, MemberEntry};
-pub use gossip::{Gossip, Target};
-pub use history::{Announcer, Claim, Life, SelfHistory};
-pub use home::{Found, Move, Verdict};
+pub use gossip::{Gossip, GossipPartner};
+pub use history::{Announcer, Claim, LifeEntry, SelfHistory};
 pub use log::LogEntry;
-pub use message::{Answer, Delta, Digest, MemberDigest, RingVersion, Wanted};
-pub use policies::{FORMATS_NAME, PoliciesDigest, Policy, PolicyError};
-pub use view::{Changes, Refusal, View};
+pub use message::{Delta, DeltaRequest, DigestReply, MemberDigest, RingVersion, ViewDigest};
+pub use policies::{FORMATS_NAME, PoliciesDigest, PolicyEntry, PolicyEntryError};
+pub use view::{Changes, DeltaRefusal, View};

@@ -26,7 +26,7 @@ pub const POLICY_BYTES_MAX: usize = 512;
 
 /// One setting; the larger wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Policy {
+pub struct PolicyEntry {
     /// Grows with every change.
     pub version: u64,
     /// What the owner of the setting wrote.
@@ -44,7 +44,7 @@ pub struct PoliciesDigest {
 
 /// A policy that cannot be kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PolicyError {
+pub enum PolicyEntryError {
     /// The name is empty or too long.
     #[error("the policy's name has {0} bytes, 1 to {POLICY_NAME_BYTES_MAX} are allowed")]
     Name(usize),
@@ -62,19 +62,19 @@ pub enum PolicyError {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Policies(BTreeMap<String, Policy>);
+pub(super) struct Policies(BTreeMap<String, PolicyEntry>);
 
 impl Policies {
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &Policy)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &PolicyEntry)> {
         self.0.iter().map(|(name, policy)| (name.as_str(), policy))
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&Policy> {
+    pub(super) fn get(&self, name: &str) -> Option<&PolicyEntry> {
         self.0.get(name)
     }
 
     /// Takes a policy that somebody keeps already; false if it changes nothing.
-    pub(super) fn merge(&mut self, name: &str, policy: Policy) -> Result<bool, PolicyError> {
+    pub(super) fn merge(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
         check(name, &policy)?;
         if self.0.get(name).is_some_and(|known| *known >= policy) {
             return Ok(false);
@@ -84,15 +84,15 @@ impl Policies {
             && let Some((dropped, _)) = self.0.pop_last()
             && dropped == name
         {
-            return Err(PolicyError::Full(dropped));
+            return Err(PolicyEntryError::Full(dropped));
         }
         Ok(true)
     }
 
     /// Takes a policy that is new to the cluster: it displaces no other.
-    pub(super) fn put(&mut self, name: &str, policy: Policy) -> Result<bool, PolicyError> {
+    pub(super) fn put(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
         if name != FORMATS_NAME && self.0.len() >= self.most() && !self.0.contains_key(name) {
-            return Err(PolicyError::Full(name.to_owned()));
+            return Err(PolicyEntryError::Full(name.to_owned()));
         }
         self.merge(name, policy)
     }
@@ -131,7 +131,7 @@ impl Policies {
         for _ in 0..count {
             let name = String::from_utf8(reader.bytes()?.to_vec())
                 .map_err(|_| DecodeError::Invalid("policy's name"))?;
-            let policy = Policy {
+            let policy = PolicyEntry {
                 version: reader.varint()?,
                 bytes: reader.bytes()?,
             };
@@ -156,7 +156,7 @@ impl View {
 
     /// Finishes the upgrade to a generation of formats. To be on disk before anybody is told of it.
     pub fn finish_upgrade(&mut self, generation: u32) {
-        let setting = Policy {
+        let setting = PolicyEntry {
             version: generation.into(),
             bytes: Bytes::new(),
         };
@@ -165,12 +165,12 @@ impl View {
     }
 }
 
-fn check(name: &str, policy: &Policy) -> Result<(), PolicyError> {
+fn check(name: &str, policy: &PolicyEntry) -> Result<(), PolicyEntryError> {
     if name.is_empty() || name.len() > POLICY_NAME_BYTES_MAX {
-        return Err(PolicyError::Name(name.len()));
+        return Err(PolicyEntryError::Name(name.len()));
     }
     if policy.bytes.len() > POLICY_BYTES_MAX {
-        return Err(PolicyError::TooLong {
+        return Err(PolicyEntryError::TooLong {
             name: name.to_owned(),
             bytes: policy.bytes.len(),
         });

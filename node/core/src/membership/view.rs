@@ -1,8 +1,8 @@
 //! Everything that one node knows about the cluster: the members' statements, the ring, and the rings before
 //! it.
 //!
-//! Two nodes update each other with three messages. The first node sends its [`Digest`]. The second answers
-//! with what it knows better ([`Delta`]) and with what it wants ([`Wanted`]). The first sends what is wanted.
+//! Two nodes update each other with three messages. The first node sends its [`ViewDigest`]. The second answers
+//! with what it knows better ([`Delta`]) and with what it wants ([`DeltaRequest`]). The first sends what is wanted.
 //! Equal nodes need two messages, which hold digests only. Merging is idempotent and commutative, so lost,
 //! repeated and reordered messages do no harm. Paper: §4.8.1.
 //!
@@ -18,12 +18,14 @@ mod names;
 use super::codec;
 use super::displaced::{Displaced, is_another_life, rivals};
 use super::entry::{COUNTER_MAX, EntryError, MemberEntry};
-use super::history::{Claim, LIVES_MAX, Life, SelfHistory};
-use super::log::{LOG_ENTRIES_MAX, Log, LogEntry};
-use super::message::{Answer, DELTA_ENTRIES_MAX, Delta, Digest, MemberDigest, RingVersion, Wanted};
-use super::policies::{POLICIES_MAX, Policies, Policy, PolicyError};
+use super::history::{Claim, LIVES_MAX, LifeEntry, SelfHistory};
+use super::log::{LOG_ENTRIES_MAX, LogEntry, MembershipLog};
+use super::message::{
+    DELTA_ENTRIES_MAX, Delta, DeltaRequest, DigestReply, MemberDigest, RingVersion, ViewDigest,
+};
+use super::policies::{POLICIES_MAX, Policies, PolicyEntry, PolicyEntryError};
 use crate::ring::Ring;
-use crate::transition::{Followers, Local, Mark, ProposeRefused, Told, Transition};
+use crate::transition::{LocalProgress, NextRings, ProposeRefused, StepMark, Transition, TransitionState};
 use crate::types::{ClusterId, Incarnation, MemberId};
 use crate::wire::DecodeError;
 
@@ -39,7 +41,7 @@ pub struct View {
     displaced: Displaced,
     /// `None` before the first ring.
     transition: Option<Transition>,
-    log: Log,
+    log: MembershipLog,
     policies: Policies,
     /// Not persisted: every start finds out anew.
     history: Option<SelfHistory>,
@@ -47,13 +49,13 @@ pub struct View {
 
 /// What a view is made of, for its persisted form.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct ViewParts {
     pub(super) cluster: ClusterId,
     pub(super) me: MemberId,
     pub(super) entries: BTreeMap<MemberId, MemberEntry>,
     pub(super) displaced: Displaced,
     pub(super) transition: Option<Transition>,
-    pub(super) log: Log,
+    pub(super) log: MembershipLog,
     pub(super) policies: Policies,
 }
 
@@ -73,12 +75,12 @@ pub struct Changes {
     /// incarnation, and its store is suspect.
     pub self_superseded: Option<Incarnation>,
     /// Parts of the delta that were not taken; worth a line in the log.
-    pub refused: Vec<Refusal>,
+    pub refused: Vec<DeltaRefusal>,
 }
 
 /// Why a part of a delta was not taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum DeltaRefusal {
     /// The whole delta: it belongs to another cluster.
     #[error("gossip of cluster {0} refused: this node belongs to another")]
     ForeignCluster(ClusterId),
@@ -99,7 +101,7 @@ pub enum Refusal {
     Log(u64),
     /// A policy breaks a bound.
     #[error("a policy received by gossip was refused: {0}")]
-    Policy(#[from] PolicyError),
+    Policy(#[from] PolicyEntryError),
 }
 
 /// What a member says after a start is newer than all that it has said before. So an old copy of its volume, which has fewer starts, is
@@ -115,7 +117,7 @@ impl View {
             entries: BTreeMap::from([(me.member.clone(), me)]),
             displaced: Displaced::default(),
             transition: None,
-            log: Log::default(),
+            log: MembershipLog::default(),
             policies: Policies::default(),
             history: None,
         };
@@ -183,12 +185,12 @@ impl View {
     }
 
     /// The mark that this member has to give next; see [`Transition::due`].
-    pub fn due(&self, local: Local) -> Option<Mark> {
+    pub fn due(&self, local: LocalProgress) -> Option<StepMark> {
         self.transition.as_ref()?.due(local)
     }
 
     /// Gives a mark. To be on disk before anybody is told of it.
-    pub fn give(&mut self, mark: Mark) {
+    pub fn give(&mut self, mark: StepMark) {
         if let Some(transition) = &mut self.transition {
             transition.give(mark);
         }
@@ -224,12 +226,12 @@ impl View {
     }
 
     /// All policies with their names, ascending by name.
-    pub fn policies(&self) -> impl ExactSizeIterator<Item = (&str, &Policy)> {
+    pub fn policies(&self) -> impl ExactSizeIterator<Item = (&str, &PolicyEntry)> {
         self.policies.iter()
     }
 
     /// The policy of that name.
-    pub fn policy(&self, name: &str) -> Option<&Policy> {
+    pub fn policy(&self, name: &str) -> Option<&PolicyEntry> {
         self.policies.get(name)
     }
 
@@ -237,7 +239,7 @@ impl View {
     ///
     /// # Errors
     /// If the policy is out of bounds or there is no room for another.
-    pub fn put_policy(&mut self, name: &str, policy: Policy) -> Result<bool, PolicyError> {
+    pub fn put_policy(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
         self.policies.put(name, policy)
     }
 
@@ -275,9 +277,9 @@ impl View {
 
     /// True if that changed anything.
     fn hear_of_base(&mut self, base: Arc<Ring>) -> bool {
-        let told = Told {
+        let told = TransitionState {
             base,
-            followers: Followers::default(),
+            followers: NextRings::default(),
         };
         if let Some(transition) = &mut self.transition {
             let before = RingVersion::from(transition.base().as_ref());
@@ -299,7 +301,7 @@ impl View {
     }
 
     /// True if that changed anything.
-    fn hear_of_followers(&mut self, followers: Followers) -> bool {
+    fn hear_of_followers(&mut self, followers: NextRings) -> bool {
         let Some(transition) = &mut self.transition else {
             return false;
         };
@@ -323,13 +325,13 @@ impl View {
     }
 
     /// What this node knows, without the contents.
-    pub fn digest(&self) -> Digest {
+    pub fn digest(&self) -> ViewDigest {
         let digest = |entry: &MemberEntry| MemberDigest {
             member: entry.member.clone(),
             incarnation: entry.incarnation,
             version: entry.version,
         };
-        Digest {
+        ViewDigest {
             cluster: self.cluster,
             members: self.entries.values().map(digest).collect(),
             ring: self.ring().map(|ring| RingVersion::from(ring.as_ref())),
@@ -346,11 +348,11 @@ impl View {
     /// is that of a volume which was emptied or copied, and its node has to hear of it. Who knows of another
     /// life of this member is asked for that first, and told nothing of this one, which would make it forget
     /// the other.
-    pub fn answer(&self, digest: &Digest) -> Answer {
+    pub fn answer(&self, digest: &ViewDigest) -> DigestReply {
         let mut delta = self.empty_delta();
-        let mut wanted = Wanted::default();
+        let mut wanted = DeltaRequest::default();
         if digest.cluster != self.cluster {
-            return Answer { delta, wanted };
+            return DigestReply { delta, wanted };
         }
         let theirs: BTreeMap<&MemberId, (Incarnation, u64)> = digest
             .members
@@ -401,11 +403,11 @@ impl View {
             delta.members.splice(0..0, self.contradicts(claim).cloned());
             delta.members.truncate(DELTA_ENTRIES_MAX);
         }
-        Answer { delta, wanted }
+        DigestReply { delta, wanted }
     }
 
     /// The contents that another node asked for.
-    pub fn delta_for(&self, wanted: &Wanted) -> Delta {
+    pub fn delta_for(&self, wanted: &DeltaRequest) -> Delta {
         let mut delta = self.empty_delta();
         let known = wanted
             .members
@@ -428,7 +430,7 @@ impl View {
     pub fn merge(&mut self, delta: Delta) -> Changes {
         let mut changes = Changes::default();
         if delta.cluster != self.cluster {
-            changes.refused.push(Refusal::ForeignCluster(delta.cluster));
+            changes.refused.push(DeltaRefusal::ForeignCluster(delta.cluster));
             return changes;
         }
         // The ring goes first: its members are those for whom room is made.
@@ -455,9 +457,9 @@ impl View {
         }
         // Marks go last: they count for the lives that the entries tell of.
         if let Some(bytes) = delta.followers {
-            match Followers::decode(bytes, self.cluster) {
+            match NextRings::decode(bytes, self.cluster) {
                 Ok(followers) => changes.ring |= self.hear_of_followers(followers),
-                Err(error) => changes.refused.push(Refusal::RingDamaged(error)),
+                Err(error) => changes.refused.push(DeltaRefusal::RingDamaged(error)),
             }
         }
         changes.members.sort();
@@ -478,7 +480,7 @@ impl View {
         codec::decode(bytes)
     }
 
-    pub(super) fn from_parts(mut parts: Parts) -> Self {
+    pub(super) fn from_parts(mut parts: ViewParts) -> Self {
         if let Some(transition) = &mut parts.transition {
             for entry in parts.entries.values() {
                 transition.lives(&entry.member, entry.incarnation);
@@ -504,7 +506,7 @@ impl View {
         &self.policies
     }
 
-    fn all_policies(&self) -> Vec<(String, Policy)> {
+    fn all_policies(&self) -> Vec<(String, PolicyEntry)> {
         let all = self.policies.iter();
         all.map(|(name, policy)| (name.to_owned(), policy.clone()))
             .collect()
@@ -514,11 +516,11 @@ impl View {
     fn claim(&self) -> Option<Claim> {
         let history = self.history.as_ref()?;
         let me = self.me();
-        let present = Life {
+        let present = LifeEntry {
             incarnation: me.incarnation,
             synced: history.recovered.max(me.synced),
         };
-        let before = history.previous.map(|incarnation| Life {
+        let before = history.previous.map(|incarnation| LifeEntry {
             incarnation,
             synced: history.recovered,
         });
@@ -570,7 +572,7 @@ impl View {
         let followers = self.transition.as_ref().map(Transition::followers);
         delta.followers = followers
             .filter(|followers| !followers.is_empty())
-            .map(Followers::encode);
+            .map(NextRings::encode);
         let displaced = self.displaced.iter().filter(|entry| {
             let present = self.entries.get(&entry.member);
             present.is_some_and(|present| rivals(present.incarnation, entry.incarnation))
@@ -584,12 +586,12 @@ impl View {
             if entry.is_sound() {
                 changes.log |= self.log.insert(entry);
             } else {
-                changes.refused.push(Refusal::Log(entry.epoch));
+                changes.refused.push(DeltaRefusal::Log(entry.epoch));
             }
         }
     }
 
-    fn hear_of_policies(&mut self, policies: Vec<(String, Policy)>, changes: &mut Changes) {
+    fn hear_of_policies(&mut self, policies: Vec<(String, PolicyEntry)>, changes: &mut Changes) {
         for (name, policy) in policies.into_iter().take(POLICIES_MAX + 1) {
             match self.policies.merge(&name, policy) {
                 Ok(true) => changes.policies.push(name),
@@ -601,12 +603,12 @@ impl View {
         changes.policies.dedup();
     }
 
-    fn check_ring(&self, bytes: Bytes) -> Result<Ring, Refusal> {
-        let ring = Ring::decode(bytes).map_err(Refusal::RingDamaged)?;
+    fn check_ring(&self, bytes: Bytes) -> Result<Ring, DeltaRefusal> {
+        let ring = Ring::decode(bytes).map_err(DeltaRefusal::RingDamaged)?;
         if ring.cluster_id() == self.cluster {
             Ok(ring)
         } else {
-            Err(Refusal::RingForeign(ring.cluster_id()))
+            Err(DeltaRefusal::RingForeign(ring.cluster_id()))
         }
     }
 
@@ -621,7 +623,7 @@ impl View {
             return;
         }
         if known.is_none() && !self.make_room(&entry.member) {
-            changes.refused.push(Refusal::Full(entry.member));
+            changes.refused.push(DeltaRefusal::Full(entry.member));
             return;
         }
         changes.members.push(entry.member.clone());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Opinion, Proposal, ROUND_KEYS_MAX, Refusal, Round};
+use super::{Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, Round};
 use crate::transition::Layouts;
 use crate::types::{MemberId, PartitionId};
 
@@ -55,7 +55,7 @@ pub enum ReapEvent {
         /// Who.
         member: MemberId,
         /// `Err(Silent)` if there was none.
-        result: Result<(), Refusal>,
+        result: Result<(), ReapRefusal>,
     },
     /// A primary's answer to `Prepare`, by position; its marks are synced.
     Prepared {
@@ -83,7 +83,7 @@ pub enum ReapEffect {
         /// Whom.
         member: MemberId,
         /// About what.
-        proposals: Vec<Proposal>,
+        proposals: Vec<ReapProposal>,
     },
     /// Ask a member whether it is clear: [`clear`](super::clear).
     Clear {
@@ -95,14 +95,14 @@ pub enum ReapEffect {
         /// Whom.
         member: MemberId,
         /// What.
-        proposals: Vec<Proposal>,
+        proposals: Vec<ReapProposal>,
     },
     /// Ask a primary to remove what it has marked: [`commit`](super::commit). For truncation the caller adds the states.
     Commit {
         /// Whom.
         member: MemberId,
         /// What.
-        proposals: Vec<Proposal>,
+        proposals: Vec<ReapProposal>,
     },
     /// The round is over. Comes exactly once.
     Done(ReapReport),
@@ -116,9 +116,9 @@ pub struct ReapReport {
     /// Keys that all had prepared and that some have not committed, as far as is known: a later round finishes them.
     pub unfinished: u64,
     /// Keys that were stopped, by the reason that was heard first.
-    pub refused: BTreeMap<Refusal, u64>,
+    pub refused: BTreeMap<ReapRefusal, u64>,
     /// The first member that was not clear, which stopped the whole round.
-    pub not_clear: Option<(MemberId, Refusal)>,
+    pub not_clear: Option<(MemberId, ReapRefusal)>,
 }
 
 /// One round: asks, compares, and goes on to the next question only when all have answered well.
@@ -129,15 +129,15 @@ pub struct ReapReport {
 pub struct ReapCoordinator {
     round: Round,
     parties: ReapParties,
-    keys: BTreeMap<Bytes, Key>,
-    phase: Phase,
+    keys: BTreeMap<Bytes, ReapingKey>,
+    phase: ReapPhase,
     /// Who has been asked and has not answered.
     waiting: BTreeSet<MemberId>,
     report: ReapReport,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Phase {
+enum ReapPhase {
     New,
     Agreeing,
     Clearing,
@@ -148,8 +148,8 @@ enum Phase {
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct Key {
-    proposal: Proposal,
+struct ReapingKey {
+    proposal: ReapProposal,
     /// Primaries that are at the target already.
     at_target: BTreeSet<MemberId>,
     /// Some primary has a standing mark for it, from before this round.
@@ -158,9 +158,9 @@ struct Key {
 
 impl ReapCoordinator {
     /// A round over at most [`ROUND_KEYS_MAX`] keys of one partition; more are left for the next one.
-    pub fn new(round: Round, parties: ReapParties, proposals: Vec<Proposal>) -> Self {
+    pub fn new(round: Round, parties: ReapParties, proposals: Vec<ReapProposal>) -> Self {
         let keys = proposals.into_iter().take(ROUND_KEYS_MAX).map(|proposal| {
-            let key = Key {
+            let key = ReapingKey {
                 proposal,
                 at_target: BTreeSet::new(),
                 marked: false,
@@ -171,7 +171,7 @@ impl ReapCoordinator {
             round,
             parties,
             keys: keys.collect(),
-            phase: Phase::New,
+            phase: ReapPhase::New,
             waiting: BTreeSet::new(),
             report: ReapReport::default(),
         }
@@ -184,37 +184,40 @@ impl ReapCoordinator {
 
     /// True once `Done` is out.
     pub fn finished(&self) -> bool {
-        self.phase == Phase::Done
+        self.phase == ReapPhase::Done
     }
 
     /// Takes an event, returns what is to be done.
     pub fn step(&mut self, event: ReapEvent) -> Vec<ReapEffect> {
         match (event, self.phase) {
-            (ReapEvent::Start, Phase::New) => {
+            (ReapEvent::Start, ReapPhase::New) => {
                 return if self.keys.is_empty() {
                     self.finish()
                 } else {
-                    self.enter(Phase::Agreeing)
+                    self.enter(ReapPhase::Agreeing)
                 };
             }
-            (ReapEvent::Agreed { member, opinions }, Phase::Agreeing) if self.waiting.remove(&member) => {
+            (ReapEvent::Agreed { member, opinions }, ReapPhase::Agreeing) if self.waiting.remove(&member) => {
                 self.hear_agreed(&member, &opinions);
             }
-            (ReapEvent::Cleared { member, result }, Phase::Clearing) if self.waiting.remove(&member) => {
+            (ReapEvent::Cleared { member, result }, ReapPhase::Clearing) if self.waiting.remove(&member) => {
                 if let Err(refusal) = result {
                     self.report.not_clear = Some((member, refusal));
                     return self.stop(refusal);
                 }
             }
-            (ReapEvent::Prepared { member, opinions }, Phase::Preparing) if self.waiting.remove(&member) => {
-                self.hear_prepared(&member, &opinions);
-            }
-            (ReapEvent::Committed { member, positions }, Phase::CommittingOthers | Phase::CommittingSelf)
+            (ReapEvent::Prepared { member, opinions }, ReapPhase::Preparing)
                 if self.waiting.remove(&member) =>
             {
+                self.hear_prepared(&member, &opinions);
+            }
+            (
+                ReapEvent::Committed { member, positions },
+                ReapPhase::CommittingOthers | ReapPhase::CommittingSelf,
+            ) if self.waiting.remove(&member) => {
                 self.hear_committed(&member, &positions);
             }
-            (ReapEvent::DeadlineReached, phase) if phase != Phase::Done => return self.give_up(),
+            (ReapEvent::DeadlineReached, phase) if phase != ReapPhase::Done => return self.give_up(),
             _ => return Vec::new(),
         }
         self.go_on()
@@ -240,7 +243,7 @@ impl ReapCoordinator {
                 (Opinion::Holds { .. }, false) | (Opinion::AtTarget, true) => Ok(()),
                 (Opinion::Refuses(refusal), _) => Err(refusal),
                 // Its record has come or gone since `Agree`: another round is at work, or something arrived.
-                _ => Err(Refusal::Differs),
+                _ => Err(ReapRefusal::Differs),
             },
         );
     }
@@ -253,7 +256,7 @@ impl ReapCoordinator {
     }
 
     /// Keeps the keys for which `judge` is content, counts the others.
-    fn keep(&mut self, mut judge: impl FnMut(&mut Key) -> Result<(), Refusal>) {
+    fn keep(&mut self, mut judge: impl FnMut(&mut ReapingKey) -> Result<(), ReapRefusal>) {
         let refused = &mut self.report.refused;
         self.keys.retain(|_, key| match judge(key) {
             Ok(()) => true,
@@ -273,32 +276,32 @@ impl ReapCoordinator {
             return Vec::new();
         }
         match self.phase {
-            Phase::Agreeing => {
+            ReapPhase::Agreeing => {
                 // Absence alone is no agreement: see the module's "Why it ends".
                 self.keep(|key| {
                     let witnessed = key.marked || key.at_target.is_empty();
-                    witnessed.then_some(()).ok_or(Refusal::Differs)
+                    witnessed.then_some(()).ok_or(ReapRefusal::Differs)
                 });
                 if self.keys.is_empty() {
                     self.finish()
                 } else if self.parties.force {
-                    self.enter(Phase::Preparing)
+                    self.enter(ReapPhase::Preparing)
                 } else {
-                    self.enter(Phase::Clearing)
+                    self.enter(ReapPhase::Clearing)
                 }
             }
-            Phase::Clearing => self.enter(Phase::Preparing),
-            Phase::Preparing => self.enter(Phase::CommittingOthers),
-            Phase::CommittingOthers => self.enter(Phase::CommittingSelf),
-            Phase::CommittingSelf => {
+            ReapPhase::Clearing => self.enter(ReapPhase::Preparing),
+            ReapPhase::Preparing => self.enter(ReapPhase::CommittingOthers),
+            ReapPhase::CommittingOthers => self.enter(ReapPhase::CommittingSelf),
+            ReapPhase::CommittingSelf => {
                 self.report.removed = self.keys.len() as u64;
                 self.finish()
             }
-            Phase::New | Phase::Done => Vec::new(),
+            ReapPhase::New | ReapPhase::Done => Vec::new(),
         }
     }
 
-    fn enter(&mut self, phase: Phase) -> Vec<ReapEffect> {
+    fn enter(&mut self, phase: ReapPhase) -> Vec<ReapEffect> {
         self.phase = phase;
         let questions = self.questions();
         self.waiting = questions.keys().cloned().collect();
@@ -320,23 +323,23 @@ impl ReapCoordinator {
         } = &self.parties;
         let primaries: BTreeSet<&MemberId> = primaries.iter().chain([me]).collect();
         let asked: BTreeSet<&MemberId> = match self.phase {
-            Phase::Clearing => members.iter().chain(primaries).collect(),
-            Phase::CommittingOthers => primaries.into_iter().filter(|member| *member != me).collect(),
-            Phase::CommittingSelf => BTreeSet::from([me]),
+            ReapPhase::Clearing => members.iter().chain(primaries).collect(),
+            ReapPhase::CommittingOthers => primaries.into_iter().filter(|member| *member != me).collect(),
+            ReapPhase::CommittingSelf => BTreeSet::from([me]),
             _ => primaries,
         };
         let question = |member: MemberId| match self.phase {
-            Phase::Agreeing => Some(ReapEffect::Agree {
+            ReapPhase::Agreeing => Some(ReapEffect::Agree {
                 member,
                 proposals: all(),
             }),
-            Phase::Clearing => Some(ReapEffect::Clear { member }),
-            Phase::Preparing => Some(ReapEffect::Prepare {
+            ReapPhase::Clearing => Some(ReapEffect::Clear { member }),
+            ReapPhase::Preparing => Some(ReapEffect::Prepare {
                 member,
                 proposals: all(),
             }),
-            Phase::CommittingOthers | Phase::CommittingSelf => self.commit_of(member),
-            Phase::New | Phase::Done => None,
+            ReapPhase::CommittingOthers | ReapPhase::CommittingSelf => self.commit_of(member),
+            ReapPhase::New | ReapPhase::Done => None,
         };
         asked
             .into_iter()
@@ -347,41 +350,41 @@ impl ReapCoordinator {
     /// What a primary has to commit, if it is not at the target with all keys already.
     fn commit_of(&self, member: MemberId) -> Option<ReapEffect> {
         let open = self.keys.values().filter(|key| !key.at_target.contains(&member));
-        let proposals: Vec<Proposal> = open.map(|key| key.proposal.clone()).collect();
+        let proposals: Vec<ReapProposal> = open.map(|key| key.proposal.clone()).collect();
         (!proposals.is_empty()).then_some(ReapEffect::Commit { member, proposals })
     }
 
     /// Some will not answer any more.
     fn give_up(&mut self) -> Vec<ReapEffect> {
         match self.phase {
-            Phase::CommittingOthers | Phase::CommittingSelf => {
+            ReapPhase::CommittingOthers | ReapPhase::CommittingSelf => {
                 self.report.unfinished += self.keys.len() as u64;
                 self.keys.clear();
                 self.finish()
             }
-            Phase::Clearing => {
+            ReapPhase::Clearing => {
                 let silent = self.waiting.first().cloned();
-                self.report.not_clear = silent.map(|member| (member, Refusal::Silent));
-                self.stop(Refusal::Silent)
+                self.report.not_clear = silent.map(|member| (member, ReapRefusal::Silent));
+                self.stop(ReapRefusal::Silent)
             }
-            _ => self.stop(Refusal::Silent),
+            _ => self.stop(ReapRefusal::Silent),
         }
     }
 
     /// Ends the round for all keys that are left.
-    fn stop(&mut self, refusal: Refusal) -> Vec<ReapEffect> {
+    fn stop(&mut self, refusal: ReapRefusal) -> Vec<ReapEffect> {
         self.keep(|_| Err(refusal));
         self.finish()
     }
 
     fn finish(&mut self) -> Vec<ReapEffect> {
-        self.phase = Phase::Done;
+        self.phase = ReapPhase::Done;
         self.waiting.clear();
         vec![ReapEffect::Done(self.report.clone())]
     }
 }
 
-fn opinion_of(opinions: &BTreeMap<Bytes, Opinion>, key: &Key) -> Opinion {
-    let silent = Opinion::Refuses(Refusal::Silent);
+fn opinion_of(opinions: &BTreeMap<Bytes, Opinion>, key: &ReapingKey) -> Opinion {
+    let silent = Opinion::Refuses(ReapRefusal::Silent);
     opinions.get(&key.proposal.position).copied().unwrap_or(silent)
 }

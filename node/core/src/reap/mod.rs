@@ -66,11 +66,11 @@
 //! that runs the round removes its own record last, so it still has the key on its list if others failed.
 //!
 //! Any merge that arrives for a record clears its mark. A late `Commit` then finds no mark, or another
-//! round's. Marks of other epochs and old marks are dropped ([`Mark::is_stale`]). That is always safe: S
+//! round's. Marks of other epochs and old marks are dropped ([`ReapMark::is_stale`]). That is always safe: S
 //! takes part in exchanges again and spreads, and a later round begins anew.
 //!
 //! A member reports a new ring as `known` only when none of its records is marked
-//! ([`Local::unmarked`](crate::transition::Local::unmarked)). Otherwise a new holder would not get the marked
+//! ([`LocalProgress::unmarked`](crate::transition::LocalProgress::unmarked)). Otherwise a new holder would not get the marked
 //! records, and the old copies are erased afterwards.
 //!
 //! # A key created again
@@ -90,7 +90,9 @@ mod replica;
 
 pub use coordinator::{ReapCoordinator, ReapEffect, ReapEvent, ReapParties, ReapReport};
 pub use quiet::QuietTable;
-pub use replica::{Holdings, Removal, Replica, Standing, agree, clear, commit, prepare, visible_to_exchange};
+pub use replica::{
+    Holdings, NodeCondition, ReapReplica, Removal, agree, clear, commit, prepare, visible_to_exchange,
+};
 
 const MARK_FORMAT_VERSION: u8 = 1;
 
@@ -111,7 +113,7 @@ pub struct Round {
 
 /// What a record becomes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Target {
+pub enum ReapTarget {
     /// Removed, with the node's own epoch entry. Only for a state that is
     /// nothing but tombstones and expired values.
     Absent,
@@ -126,35 +128,35 @@ pub fn removable(
     wall_ms: u64,
     actors_max: usize,
     retired: &dyn Fn(Actor) -> bool,
-) -> Option<(Target, Option<KeyState>)> {
+) -> Option<(ReapTarget, Option<KeyState>)> {
     if state.is_reapable(wall_ms) {
-        return Some((Target::Absent, None));
+        return Some((ReapTarget::Absent, None));
     }
     let shorter = truncated(state, actors_max, retired)?;
-    Some((Target::Truncated(shorter.digest()), Some(shorter)))
+    Some((ReapTarget::Truncated(shorter.digest()), Some(shorter)))
 }
 
 /// One key of a round.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Proposal {
+pub struct ReapProposal {
     /// The record's data key.
     pub position: Bytes,
     /// Digest of the state that all primaries must hold.
     pub digest: u64,
     /// What is to be made of it.
-    pub target: Target,
+    pub target: ReapTarget,
 }
 
 /// A primary's durable promise that it holds a state which may go. Stored beside the record, synced before it is
 /// spoken of, and removed in the same batch as any merge that arrives for the record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Mark {
+pub struct ReapMark {
     /// Who may commit it.
     pub round: Round,
     /// The state that was marked.
     pub digest: u64,
     /// What it becomes.
-    pub target: Target,
+    pub target: ReapTarget,
 }
 
 /// How a primary stands to a proposal.
@@ -168,12 +170,12 @@ pub enum Opinion {
     /// It is at the target already, quiet for the grace.
     AtTarget,
     /// It stops the key.
-    Refuses(Refusal),
+    Refuses(ReapRefusal),
 }
 
 /// Why a replica stops a removal. Nothing is wrong: a later round asks again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum ReapRefusal {
     /// It uses another ring.
     #[error("the replica uses another ring epoch; the round begins anew when they agree")]
     OtherEpoch,
@@ -200,7 +202,7 @@ pub enum Refusal {
     Silent,
 }
 
-impl Mark {
+impl ReapMark {
     /// The mark as it is stored.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(48);
@@ -209,8 +211,8 @@ impl Mark {
             out.extend_from_slice(&self.round.id.to_be_bytes());
             out.extend_from_slice(&self.digest.to_be_bytes());
             match self.target {
-                Target::Absent => out.push(0),
-                Target::Truncated(digest) => {
+                ReapTarget::Absent => out.push(0),
+                ReapTarget::Truncated(digest) => {
                     out.push(1);
                     out.extend_from_slice(&digest.to_be_bytes());
                 }
@@ -231,8 +233,8 @@ impl Mark {
         };
         let digest = reader.fixed_u64()?;
         let target = match reader.byte()? {
-            0 => Target::Absent,
-            1 => Target::Truncated(reader.fixed_u64()?),
+            0 => ReapTarget::Absent,
+            1 => ReapTarget::Truncated(reader.fixed_u64()?),
             _ => return Err(DecodeError::Invalid("target")),
         };
         reader.finish()?;
@@ -245,8 +247,8 @@ impl Mark {
 
     /// True if the mark no longer stands and is to be dropped, by which the record joins the exchanges again:
     /// another ring is to follow, whose new holders must be given the record; it is another ring's; or it was
-    /// left behind by a round that died. `quiet_ms` is the [replica's](Replica::quiet_ms).
-    pub fn is_stale(&self, standing: Standing, quiet_ms: u64, grace_ms: u64) -> bool {
+    /// left behind by a round that died. `quiet_ms` is the [replica's](ReapReplica::quiet_ms).
+    pub fn is_stale(&self, standing: NodeCondition, quiet_ms: u64, grace_ms: u64) -> bool {
         let left_behind = quiet_ms > grace_ms.saturating_mul(MARK_GRACES);
         standing.transition || self.round.epoch != standing.epoch || left_behind
     }

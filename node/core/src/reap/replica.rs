@@ -1,11 +1,11 @@
 //! What one member answers in a round of removals, and what it removes. The caller reads the record and
 //! passes it in. It may change the record only if that is still the same.
 
-use super::{Mark, Opinion, Proposal, Refusal, Round, Target};
+use super::{Opinion, ReapMark, ReapProposal, ReapRefusal, ReapTarget, Round};
 
 /// How the whole node stands when it is asked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Standing {
+pub struct NodeCondition {
     /// Epoch of the ring it uses.
     pub epoch: u64,
     /// A ring change is under way.
@@ -25,13 +25,13 @@ pub struct Holdings {
 
 /// A record on a primary that is asked about it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Replica {
+pub struct ReapReplica {
     /// Digest of the state; `None`: there is no record. (A read error is neither: then no answer is given.)
     pub digest: Option<u64>,
     /// By this node's own clock and judgement the state is nothing but tombstones and expired values.
     pub reapable: bool,
     /// The mark stored beside it, stale ones left out.
-    pub mark: Option<Mark>,
+    pub mark: Option<ReapMark>,
     /// Monotonic milliseconds since a merge last arrived for it, changing or not, or a local write; no more than
     /// since the start of the process. For an absent record: since that start.
     pub quiet_ms: u64,
@@ -50,26 +50,26 @@ pub enum Removal {
 ///
 /// `grace_ms` is at least the message life (see the module) and the same on all nodes.
 pub fn agree(
-    standing: Standing,
+    standing: NodeCondition,
     round: Round,
-    proposal: &Proposal,
-    replica: &Replica,
+    proposal: &ReapProposal,
+    replica: &ReapReplica,
     grace_ms: u64,
 ) -> Opinion {
     if let Err(refusal) = admits(standing, round) {
         return Opinion::Refuses(refusal);
     }
     let at_target = match proposal.target {
-        Target::Absent => replica.digest.is_none(),
-        Target::Truncated(digest) => replica.digest == Some(digest),
+        ReapTarget::Absent => replica.digest.is_none(),
+        ReapTarget::Truncated(digest) => replica.digest == Some(digest),
     };
-    let holds =
-        replica.digest == Some(proposal.digest) && (replica.reapable || proposal.target != Target::Absent);
+    let holds = replica.digest == Some(proposal.digest)
+        && (replica.reapable || proposal.target != ReapTarget::Absent);
     if !at_target && !holds {
-        return Opinion::Refuses(Refusal::Differs);
+        return Opinion::Refuses(ReapRefusal::Differs);
     }
     if replica.quiet_ms < grace_ms {
-        return Opinion::Refuses(Refusal::NotQuiet);
+        return Opinion::Refuses(ReapRefusal::NotQuiet);
     }
     if at_target {
         return Opinion::AtTarget;
@@ -84,14 +84,14 @@ pub fn agree(
 /// everybody was clear. On `Holds` the returned mark has to be stored *and synced* before the answer leaves, in
 /// every durability mode; it replaces an earlier one. The quiet time goes on: a mark is no merge.
 pub fn prepare(
-    standing: Standing,
+    standing: NodeCondition,
     round: Round,
-    proposal: &Proposal,
-    replica: &Replica,
+    proposal: &ReapProposal,
+    replica: &ReapReplica,
     grace_ms: u64,
-) -> (Opinion, Option<Mark>) {
+) -> (Opinion, Option<ReapMark>) {
     let opinion = agree(standing, round, proposal, replica, grace_ms);
-    let mark = matches!(opinion, Opinion::Holds { .. }).then_some(Mark {
+    let mark = matches!(opinion, Opinion::Holds { .. }).then_some(ReapMark {
         round,
         digest: proposal.digest,
         target: proposal.target,
@@ -105,17 +105,17 @@ pub fn prepare(
 ///
 /// # Errors
 /// If the mark is not this round's, or the state is not the one it names.
-pub fn commit(round: Round, replica: &Replica) -> Result<Removal, Refusal> {
+pub fn commit(round: Round, replica: &ReapReplica) -> Result<Removal, ReapRefusal> {
     let mark = replica
         .mark
         .filter(|mark| mark.round == round)
-        .ok_or(Refusal::NotMarked)?;
+        .ok_or(ReapRefusal::NotMarked)?;
     if replica.digest != Some(mark.digest) {
-        return Err(Refusal::Differs);
+        return Err(ReapRefusal::Differs);
     }
     Ok(match mark.target {
-        Target::Absent => Removal::Delete,
-        Target::Truncated(digest) => Removal::Replace(digest),
+        ReapTarget::Absent => Removal::Delete,
+        ReapTarget::Truncated(digest) => Removal::Replace(digest),
     })
 }
 
@@ -123,10 +123,10 @@ pub fn commit(round: Round, replica: &Replica) -> Result<Removal, Refusal> {
 ///
 /// # Errors
 /// What it keeps, or why it cannot know.
-pub fn clear(standing: Standing, round: Round, holdings: Holdings) -> Result<(), Refusal> {
+pub fn clear(standing: NodeCondition, round: Round, holdings: Holdings) -> Result<(), ReapRefusal> {
     admits(standing, round)?;
     if holdings.hints || holdings.strays {
-        return Err(Refusal::NotClear);
+        return Err(ReapRefusal::NotClear);
     }
     Ok(())
 }
@@ -136,17 +136,17 @@ pub fn clear(standing: Standing, round: Round, holdings: Holdings) -> Result<(),
 ///
 /// Recovery of a suspect store and handoff are no such exchanges. They copy marked records too, without the mark: a
 /// record that is to be truncated holds live values, which an emptied primary must not count as whole without.
-pub fn visible_to_exchange(mark: Option<&Mark>) -> bool {
+pub fn visible_to_exchange(mark: Option<&ReapMark>) -> bool {
     mark.is_none()
 }
 
-fn admits(standing: Standing, round: Round) -> Result<(), Refusal> {
+fn admits(standing: NodeCondition, round: Round) -> Result<(), ReapRefusal> {
     if standing.suspect {
-        Err(Refusal::Suspect)
+        Err(ReapRefusal::Suspect)
     } else if standing.epoch != round.epoch {
-        Err(Refusal::OtherEpoch)
+        Err(ReapRefusal::OtherEpoch)
     } else if standing.transition {
-        Err(Refusal::Transition)
+        Err(ReapRefusal::Transition)
     } else {
         Ok(())
     }

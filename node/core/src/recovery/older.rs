@@ -10,7 +10,7 @@ use crate::version::KeyState;
 
 /// A store that was put back to an older state, and keeps what it held then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Older {
+pub struct OlderStore {
     /// When it was copied, in milliseconds since 1970; 0: not known. Writes that were acknowledged later may be missing.
     pub as_of_ms: u64,
     /// It was copied while it was getting back what it had lost: it proves nothing to others, nor to itself.
@@ -21,7 +21,7 @@ pub struct Older {
 
 /// What another primary says of its own copy, to a member whose store is an older one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum CopyCondition {
     /// It is whole.
     Whole {
         /// All others have compared it since its start, so that it will not turn out to be an older one itself.
@@ -39,7 +39,7 @@ pub enum Standing {
 
 /// What becomes of an older store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum OlderStoreFate {
     /// All others are whole and can give everything back, or this node has no part in the ring: it begins anew with an empty store.
     SetAside,
     /// Others are older copies as well, so together they are all that there is; or no deleted key can come back with this one.
@@ -66,7 +66,7 @@ impl Recovery {
     /// Begins for a store that was put back to the state of that moment, in milliseconds since 1970; 0: not known.
     pub fn of_older(as_of_ms: u64, partial: bool, start_ms: u64, longest_deadline_ms: u64) -> Self {
         Self {
-            older: Some(Older {
+            older: Some(OlderStore {
                 as_of_ms,
                 partial,
                 merges: false,
@@ -76,7 +76,7 @@ impl Recovery {
     }
 
     /// What is known of the store if it was not emptied, but is an older copy.
-    pub fn older(&self) -> Option<Older> {
+    pub fn older(&self) -> Option<OlderStore> {
         self.older
     }
 
@@ -96,35 +96,40 @@ impl Recovery {
     ///
     /// A copy that calls itself whole may have been put back too, by less than its peers can tell. So this one does not give way
     /// without need.
-    pub fn fate(&self, standings: &BTreeMap<MemberId, Standing>, asked: bool, grace_ms: u64) -> Fate {
+    pub fn fate(
+        &self,
+        standings: &BTreeMap<MemberId, CopyCondition>,
+        asked: bool,
+        grace_ms: u64,
+    ) -> OlderStoreFate {
         if !self.placed {
-            return Fate::Open;
+            return OlderStoreFate::Open;
         }
         if self.partitions.is_empty() {
-            return Fate::SetAside;
+            return OlderStoreFate::SetAside;
         }
         let others = self.others();
-        let of = |member| standings.get(member).copied().unwrap_or(Standing::Silent);
+        let of = |member| standings.get(member).copied().unwrap_or(CopyCondition::Silent);
         let any = |standing| others.iter().any(|member| of(member) == standing);
         let mine_ms = self.older.map_or(0, |older| older.as_of_ms);
         let apart = others.iter().map(|member| match of(member) {
-            Standing::Whole {
+            CopyCondition::Whole {
                 compared: true,
                 as_of_ms,
             } => Some(lie_apart(mine_ms, as_of_ms, grace_ms)),
             _ => None,
         });
         if asked {
-            Fate::Merge
-        } else if any(Standing::Silent) {
-            Fate::Open
-        } else if any(Standing::Older) {
-            Fate::Merge
+            OlderStoreFate::Merge
+        } else if any(CopyCondition::Silent) {
+            OlderStoreFate::Open
+        } else if any(CopyCondition::Older) {
+            OlderStoreFate::Merge
         } else {
             match apart.collect::<Option<Vec<bool>>>() {
-                Some(apart) if apart.contains(&true) => Fate::SetAside,
-                Some(_) => Fate::Merge,
-                None => Fate::Open,
+                Some(apart) if apart.contains(&true) => OlderStoreFate::SetAside,
+                Some(_) => OlderStoreFate::Merge,
+                None => OlderStoreFate::Open,
             }
         }
     }
@@ -135,7 +140,9 @@ impl Recovery {
             return false;
         };
         older.merges = true;
-        self.partitions.values_mut().for_each(super::Partition::settle);
+        self.partitions
+            .values_mut()
+            .for_each(super::PartitionRecovery::settle);
         true
     }
 

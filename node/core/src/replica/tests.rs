@@ -25,7 +25,7 @@ impl Node {
         }
     }
 
-    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<Coordinated, UpdateRefused> {
+    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<CoordinatedWrite, UpdateRefused> {
         let done = coordinate(
             self.state.as_ref(),
             self.entry.as_ref(),
@@ -38,7 +38,7 @@ impl Node {
         Ok(done)
     }
 
-    fn write(&mut self, update: Update) -> Coordinated {
+    fn write(&mut self, update: Update) -> CoordinatedWrite {
         self.try_write(update, CAPS).unwrap()
     }
 
@@ -417,7 +417,7 @@ impl Primary {
         }
     }
 
-    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> Coordinated {
+    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> CoordinatedWrite {
         let wall_ms = true_ms.saturating_add_signed(self.off_ms);
         let update = Update {
             content,

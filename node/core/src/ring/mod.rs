@@ -26,7 +26,7 @@ mod preference;
 
 pub use claim::claim;
 pub use placement::Placement;
-pub use plan::{Plan, PlanError, ShareChange, Target, plan};
+pub use plan::{DesiredRing, Plan, PlanError, ShareChange, plan};
 pub use preference::PreferenceList;
 
 /// Fewest partitions of a ring.

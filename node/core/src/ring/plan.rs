@@ -11,7 +11,7 @@ use crate::types::{MemberId, PartitionId};
 
 /// What the ring shall be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Target {
+pub struct DesiredRing {
     /// All members that it shall have, in any order.
     pub members: Vec<Member>,
     /// New members that take the tokens of members that go, as they are: new by old.
@@ -141,7 +141,7 @@ impl Ring {
 ///
 /// # Errors
 /// If the target is no ring.
-pub fn plan(base: &Placement, epoch: u64, target: &Target) -> Result<Plan, PlanError> {
+pub fn plan(base: &Placement, epoch: u64, target: &DesiredRing) -> Result<Plan, PlanError> {
     let before = base.ring();
     let same_members = sorted(&target.members) == before.members();
     let ring = if target.partitions == before.partitions() {
@@ -159,7 +159,7 @@ pub fn plan(base: &Placement, epoch: u64, target: &Target) -> Result<Plan, PlanE
     Ok(summed_up(base, &Placement::new(Arc::new(ring))))
 }
 
-fn next(before: &Ring, epoch: u64, target: &Target) -> Result<Ring, PlanError> {
+fn next(before: &Ring, epoch: u64, target: &DesiredRing) -> Result<Ring, PlanError> {
     let listed = |member: &MemberId| target.members.iter().find(|listed| listed.id == *member);
     let was = |member: &MemberId| before.index_of(member).map(|index| &before.members()[index]);
     let mut taken = BTreeSet::new();

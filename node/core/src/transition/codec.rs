@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Followers, KEPT_MAX, Mark, PROPOSALS_MAX, Proposal, Step, Transition};
+use super::{KEPT_MAX, NextRings, PROPOSALS_MAX, RingProposal, Step, StepMark, Transition};
 use crate::membership::RingVersion;
 use crate::ring::{MEMBERS_MAX, Ring};
 use crate::types::{ClusterId, Incarnation, MemberId, digest_u64};
@@ -32,7 +32,7 @@ const MARK_BYTES_MIN: usize = 21;
 /// A length and a letter.
 const ID_BYTES_MIN: usize = 2;
 
-impl Followers {
+impl NextRings {
     /// True if no ring is to follow, and none is kept.
     pub fn is_empty(&self) -> bool {
         self.proposals.is_empty() && self.kept.is_empty()
@@ -91,7 +91,7 @@ impl Followers {
         if count > KEPT_MAX + PROPOSALS_MAX {
             return Err(DecodeError::Invalid("number of proposals"));
         }
-        let mut proposals: Vec<Proposal> = Vec::with_capacity(count);
+        let mut proposals: Vec<RingProposal> = Vec::with_capacity(count);
         for _ in 0..count {
             let proposal = read_proposal(reader, cluster)?;
             if proposals
@@ -144,7 +144,7 @@ impl Transition {
         life: Incarnation,
         base: Arc<Ring>,
     ) -> Result<Self, DecodeError> {
-        let followers = Followers::read(reader, base.cluster_id())?;
+        let followers = NextRings::read(reader, base.cluster_id())?;
         let mut transition = Self::new(me, life, base, false);
         transition.followers = followers.clone();
         transition.heard = match reader.varint()? {
@@ -171,22 +171,22 @@ fn put_ids(out: &mut Vec<u8>, ids: &BTreeSet<MemberId>) {
     }
 }
 
-fn read_proposal(reader: &mut Reader, cluster: ClusterId) -> Result<Proposal, DecodeError> {
+fn read_proposal(reader: &mut Reader, cluster: ClusterId) -> Result<RingProposal, DecodeError> {
     let ring = Ring::decode(reader.bytes()?)?;
     if ring.cluster_id() != cluster {
         return Err(DecodeError::Invalid("cluster of a proposed ring"));
     }
     let base = read_version(reader)?;
     let count = reader.count(ID_BYTES_MIN)?;
-    Ok(Proposal {
+    Ok(RingProposal {
         ring: Arc::new(ring),
         base,
         dead: read_ids(reader, count as u64)?,
     })
 }
 
-fn read_mark(reader: &mut Reader) -> Result<Mark, DecodeError> {
-    Ok(Mark {
+fn read_mark(reader: &mut Reader) -> Result<StepMark, DecodeError> {
+    Ok(StepMark {
         ring: read_version(reader)?,
         member: read_id(reader)?,
         incarnation: Incarnation {

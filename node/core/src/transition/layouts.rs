@@ -170,7 +170,7 @@ impl Layouts {
         self.holds(KeyHash(*self.base.ring().range(partition).start()), member)
     }
 
-    /// Whether others may have to [pull](super::Sync) a partition of the base ring from a member: it holds it, or a ring that was
+    /// Whether others may have to [pull](super::RingSync) a partition of the base ring from a member: it holds it, or a ring that was
     /// superseded or is kept has made it hold it.
     pub fn may_give_partition(&self, partition: PartitionId, member: &MemberId) -> bool {
         let hash = KeyHash(*self.base.ring().range(partition).start());

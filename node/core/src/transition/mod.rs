@@ -13,7 +13,7 @@
 //!   (retired)       new          new           all are `reading`: the new ring is the base of the next one
 //! ```
 //!
-//! A member confirms each step by a [`Mark`]. It gives a mark once, and writes it to disk before it tells
+//! A member confirms each step by a [`StepMark`]. It gives a mark once, and writes it to disk before it tells
 //! others. Marks are never taken back and spread by gossip, so no step needs a leader. A mark is valid for
 //! one life of its member. A member that has lost its disk gives the mark again, once it is true again.
 //!
@@ -51,7 +51,7 @@ mod sync;
 pub use layouts::{Fenced, Layouts};
 pub use slots::{Slot, slots};
 pub use strays::Strays;
-pub use sync::{Sync, SyncProgress};
+pub use sync::{RingSync, SyncProgress};
 
 /// Rings that a newer one may supersede at a time: all of them are written to. One more may be proposed with each further member
 /// that is declared dead.
@@ -59,7 +59,7 @@ pub const SUPERSEDED_MAX: usize = 2;
 
 /// A ring that is to follow another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proposal {
+pub struct RingProposal {
     /// The ring.
     pub ring: Arc<Ring>,
     /// The ring that it follows.
@@ -87,7 +87,7 @@ impl Step {
 
 /// A member's word that it has taken a step.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark {
+pub struct StepMark {
     /// Of which ring.
     pub ring: RingVersion,
     /// Who.
@@ -101,33 +101,33 @@ pub struct Mark {
 /// Most proposals that one message tells of: more than members that keep to [`SUPERSEDED_MAX`] can make.
 pub const PROPOSALS_MAX: usize = 64;
 
-/// Rings before the base that are [kept](Followers::kept) at most; the newest ones.
+/// Rings before the base that are [kept](NextRings::kept) at most; the newest ones.
 pub const KEPT_MAX: usize = 8;
 
 /// What members tell each other: the whole of a transition's state. Merging is idempotent and commutative.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct TransitionState {
     /// Serves as long as nobody has retired it.
     pub base: Arc<Ring>,
     /// What is to follow it.
-    pub followers: Followers,
+    pub followers: NextRings,
 }
 
 /// The rings that are to follow another one, and how far its members are with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Followers {
+pub struct NextRings {
     /// The rings, at most [`PROPOSALS_MAX`], ascending by version.
-    pub proposals: Vec<Proposal>,
+    pub proposals: Vec<RingProposal>,
     /// Of those rings.
-    pub marks: BTreeSet<Mark>,
+    pub marks: BTreeSet<StepMark>,
     /// Rings before the base, which came to serve though it lists members that were declared dead: each with the base that keeps it, and
     /// with those dead. At most [`KEPT_MAX`], ascending by version.
-    pub kept: Vec<Proposal>,
+    pub kept: Vec<RingProposal>,
 }
 
 /// What a node knows of itself, that a mark depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalProgress {
     /// The [newest ring](Transition::newest) when the oldest operation under way here began; the present one if there is none.
     pub oldest: Option<RingVersion>,
     /// The newest ring of which everything that it makes this node hold is here, durably.
@@ -177,7 +177,7 @@ pub enum ProposeRefused {
 pub struct Transition {
     me: MemberId,
     base: Arc<Ring>,
-    followers: Followers,
+    followers: NextRings,
     /// Of everybody the latest life that is known.
     lives: BTreeMap<MemberId, Incarnation>,
     /// Whom this life has heard from; `None`: the volume remembers.
@@ -192,7 +192,7 @@ impl Transition {
             lives: [(me.clone(), life)].into(),
             me,
             base,
-            followers: Followers::default(),
+            followers: NextRings::default(),
             heard: forgetful.then(BTreeSet::new),
         }
     }
@@ -212,27 +212,27 @@ impl Transition {
             })
             .collect();
         let version = |version: RingVersion| renamed.get(&version).copied().unwrap_or(version);
-        let proposals = |proposals: &[Proposal]| {
-            let mut proposals: Vec<Proposal> = proposals
+        let proposals = |proposals: &[RingProposal]| {
+            let mut proposals: Vec<RingProposal> = proposals
                 .iter()
-                .map(|proposal| Proposal {
+                .map(|proposal| RingProposal {
                     ring: ring(&proposal.ring),
                     base: version(proposal.base),
                     dead: proposal.dead.clone(),
                 })
                 .collect();
-            proposals.sort_by_key(Proposal::version);
+            proposals.sort_by_key(RingProposal::version);
             proposals
         };
         let marks = self.followers.marks.iter().cloned();
-        let marks = marks.map(|mark| Mark {
+        let marks = marks.map(|mark| StepMark {
             ring: version(mark.ring),
             ..mark
         });
         Self {
             me: self.me.clone(),
             base: ring(&self.base),
-            followers: Followers {
+            followers: NextRings {
                 proposals: proposals(&self.followers.proposals),
                 marks: marks.collect(),
                 kept: proposals(&self.followers.kept),
@@ -248,23 +248,24 @@ impl Transition {
     }
 
     /// The ring that is to follow, if one is proposed.
-    pub fn next(&self) -> Option<&Proposal> {
+    pub fn next(&self) -> Option<&RingProposal> {
         self.followers.proposals.last()
     }
 
-    /// The version of the newest ring: what an operation that begins now is [told apart](Local::oldest) by.
+    /// The version of the newest ring: what an operation that begins now is [told apart](LocalProgress::oldest) by.
     pub fn newest(&self) -> RingVersion {
-        self.next().map_or_else(|| self.base_version(), Proposal::version)
+        self.next()
+            .map_or_else(|| self.base_version(), RingProposal::version)
     }
 
     /// The rings that are to follow the base, and all marks.
-    pub fn followers(&self) -> &Followers {
+    pub fn followers(&self) -> &NextRings {
         &self.followers
     }
 
     /// What others are told.
-    pub fn told(&self) -> Told {
-        Told {
+    pub fn told(&self) -> TransitionState {
+        TransitionState {
             base: Arc::clone(&self.base),
             followers: self.followers.clone(),
         }
@@ -284,7 +285,7 @@ impl Transition {
     }
 
     /// Takes what another member told.
-    pub fn hear(&mut self, told: Told) {
+    pub fn hear(&mut self, told: TransitionState) {
         let (mine, theirs) = (self.base_version(), RingVersion::from(told.base.as_ref()));
         if theirs < mine {
             return;
@@ -296,7 +297,7 @@ impl Transition {
     }
 
     /// Takes what another member told of rings that are to follow; those that follow another base ring are of no use here.
-    pub fn hear_followers(&mut self, followers: Followers) {
+    pub fn hear_followers(&mut self, followers: NextRings) {
         for proposal in followers.proposals.into_iter().take(PROPOSALS_MAX) {
             self.insert(proposal);
         }
@@ -338,7 +339,7 @@ impl Transition {
         if !self.everybody().contains(&self.me) {
             return Err(ProposeRefused::NoMember);
         }
-        let reads = |proposal: &&Proposal| self.has_ever_read(proposal.version());
+        let reads = |proposal: &&RingProposal| self.has_ever_read(proposal.version());
         if let Some(read) = self.followers.proposals.iter().find(reads) {
             return Err(ProposeRefused::Reading(read.ring.epoch()));
         }
@@ -346,7 +347,7 @@ impl Transition {
             return Err(ProposeRefused::TooMany);
         }
         let base = self.base_version();
-        self.insert(Proposal { ring, base, dead });
+        self.insert(RingProposal { ring, base, dead });
         Ok(())
     }
 
@@ -447,9 +448,9 @@ impl Transition {
     }
 
     /// The mark to be given next: to be [given](Self::give) once it is on disk.
-    pub fn due(&self, local: Local) -> Option<Mark> {
+    pub fn due(&self, local: LocalProgress) -> Option<StepMark> {
         let next = self.next()?.version();
-        let mark = |step| Mark {
+        let mark = |step| StepMark {
             ring: next,
             member: self.me.clone(),
             incarnation: self.lives[&self.me],
@@ -466,7 +467,7 @@ impl Transition {
     }
 
     /// A mark of this member is on disk.
-    pub fn give(&mut self, mark: Mark) {
+    pub fn give(&mut self, mark: StepMark) {
         self.followers.marks.insert(mark);
         self.settle();
     }
@@ -488,7 +489,7 @@ impl Transition {
     }
 
     /// Rings before the base whose holders may have what died with members that the base lists; see the module.
-    pub(super) fn kept(&self) -> impl Iterator<Item = &Proposal> {
+    pub(super) fn kept(&self) -> impl Iterator<Item = &RingProposal> {
         self.followers.kept.iter()
     }
 
@@ -531,7 +532,7 @@ impl Transition {
 
     fn has_marked(&self, member: &MemberId, ring: RingVersion, step: Step) -> bool {
         self.lives.get(member).is_some_and(|incarnation| {
-            self.followers.marks.contains(&Mark {
+            self.followers.marks.contains(&StepMark {
                 ring,
                 member: member.clone(),
                 incarnation: *incarnation,
@@ -556,7 +557,7 @@ impl Transition {
         RingVersion::from(self.base.as_ref())
     }
 
-    fn insert(&mut self, proposal: Proposal) {
+    fn insert(&mut self, proposal: RingProposal) {
         let (version, base) = (proposal.version(), self.base_version());
         let proposals = &mut self.followers.proposals;
         let place = proposals.partition_point(|known| known.version() < version);
@@ -590,7 +591,7 @@ impl Transition {
         let rings = kept.into_iter().chain(superseded).map(|proposal| proposal.ring);
         for ring in rings.chain([before]) {
             let dead = dead.clone();
-            self.keep(Proposal {
+            self.keep(RingProposal {
                 ring,
                 base: version,
                 dead,
@@ -598,7 +599,7 @@ impl Transition {
         }
     }
 
-    fn keep(&mut self, proposal: Proposal) {
+    fn keep(&mut self, proposal: RingProposal) {
         let (version, base) = (proposal.version(), self.base_version());
         if proposal.base != base || version >= base {
             return;
@@ -624,7 +625,12 @@ impl Transition {
         let base = self.base_version();
         self.followers.proposals.retain(|proposal| proposal.base == base);
         self.followers.kept.retain(|kept| kept.base == base);
-        let rings: BTreeSet<_> = self.followers.proposals.iter().map(Proposal::version).collect();
+        let rings: BTreeSet<_> = self
+            .followers
+            .proposals
+            .iter()
+            .map(RingProposal::version)
+            .collect();
         self.followers.marks.retain(|mark| rings.contains(&mark.ring));
         if self.heard.is_some() && self.unheard().is_empty() {
             self.heard = None;
@@ -632,7 +638,7 @@ impl Transition {
     }
 }
 
-impl Proposal {
+impl RingProposal {
     /// Which ring.
     pub fn version(&self) -> RingVersion {
         RingVersion::from(self.ring.as_ref())

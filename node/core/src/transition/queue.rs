@@ -6,12 +6,12 @@ use crate::types::{MemberId, PartitionId};
 
 /// Of each partition, with whom; one exchange of a partition at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Queue {
+pub(super) struct ExchangeQueue {
     left: BTreeMap<PartitionId, BTreeSet<MemberId>>,
     running: BTreeSet<PartitionId>,
 }
 
-impl Queue {
+impl ExchangeQueue {
     pub(super) fn new(left: BTreeMap<PartitionId, BTreeSet<MemberId>>) -> Self {
         Self {
             left,

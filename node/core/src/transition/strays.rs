@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use super::Layouts;
-use super::queue::Queue;
+use super::queue::ExchangeQueue;
 use crate::membership::RingVersion;
 use crate::types::{MemberId, PartitionId};
 
@@ -19,7 +19,7 @@ use crate::types::{MemberId, PartitionId};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Strays {
     base: Option<RingVersion>,
-    left: Queue,
+    left: ExchangeQueue,
     /// Exchanged with all, to be erased.
     safe: BTreeSet<PartitionId>,
 }
@@ -34,7 +34,7 @@ impl Strays {
             .into_iter()
             .filter(|partition| !layouts.holds_partition(*partition, me));
         let owners = |partition| owners(layouts, partition).cloned().collect();
-        self.left = Queue::new(strays.map(|partition| (partition, owners(partition))).collect());
+        self.left = ExchangeQueue::new(strays.map(|partition| (partition, owners(partition))).collect());
         self.safe.clear();
         self.base = Some(version);
     }

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::layouts::primaries;
-use super::queue::Queue;
+use super::queue::ExchangeQueue;
 use super::{Layouts, slots};
 use crate::membership::RingVersion;
 use crate::ring::{PARTITIONS_MAX, Placement};
@@ -23,10 +23,10 @@ use crate::types::{KeyHash, MemberId, PartitionId};
 /// What has been pulled for one ring, and what is left. Exchanges may only begin once [`may_sync`](super::Transition::may_sync)
 /// is true: what is written later reaches the new holder by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sync {
+pub struct RingSync {
     ring: RingVersion,
     /// Of each partition, numbered as in the base ring, the members that are still to be pulled from.
-    left: Queue,
+    left: ExchangeQueue,
     partitions: usize,
 }
 
@@ -51,7 +51,7 @@ impl SyncProgress {
     }
 }
 
-impl Sync {
+impl RingSync {
     /// What `me` has to pull for the newest ring; `None` while no ring is to follow.
     pub fn new(layouts: &Layouts, me: &MemberId) -> Option<Self> {
         let next = layouts.next()?;
@@ -64,7 +64,7 @@ impl Sync {
         Some(Self {
             ring: RingVersion::from(next.ring().as_ref()),
             partitions: left.len(),
-            left: Queue::new(left),
+            left: ExchangeQueue::new(left),
         })
     }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::dot::{Actor, COUNTER_MAX, Dot};
 use super::hlc::Stamp;
-use super::seen::{Run, Seen};
+use super::seen::{CounterRange, Seen};
 use super::sibling::{Content, Sibling};
 use super::state::KeyState;
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
@@ -142,7 +142,7 @@ pub(crate) fn read_seen(reader: &mut Reader) -> Result<Seen, DecodeError> {
     Ok(Seen::from_runs(actors))
 }
 
-fn read_runs(reader: &mut Reader) -> Result<Vec<Run>, DecodeError> {
+fn read_runs(reader: &mut Reader) -> Result<Vec<CounterRange>, DecodeError> {
     let count = reader.count(RUN_BYTES_MIN)?;
     if count == 0 {
         return Err(DecodeError::Invalid("actor without dots"));
@@ -154,7 +154,7 @@ fn read_runs(reader: &mut Reader) -> Result<Vec<Run>, DecodeError> {
         if missing > COUNTER_MAX || more > COUNTER_MAX || first_min + missing + more > COUNTER_MAX {
             return Err(DecodeError::Invalid("counter"));
         }
-        let run = Run {
+        let run = CounterRange {
             first: first_min + missing,
             last: first_min + missing + more,
         };

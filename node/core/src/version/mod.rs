@@ -27,7 +27,7 @@ pub(crate) use codec::{open_frame, put_actor, put_seen, read_actor, read_seen, s
 pub use context::{CONTEXT_BYTES_MAX, Context, ContextError};
 pub use dot::{Actor, COUNTER_MAX, Dot};
 pub use hlc::{Hlc, STAMP_AHEAD_MS_MAX, Stamp};
-pub use seen::{Run, Seen, SeenEntry};
+pub use seen::{CounterRange, Seen, SeenEntry};
 pub use sibling::{Content, Sibling};
 pub use state::KeyState;
 pub use truncate::truncated;

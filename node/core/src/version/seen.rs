@@ -13,12 +13,12 @@ use super::dot::{Actor, COUNTER_MAX, Dot};
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Seen {
     /// Per actor: not empty, ascending, with at least one missing counter between two runs.
-    actors: BTreeMap<Actor, Vec<Run>>,
+    actors: BTreeMap<Actor, Vec<CounterRange>>,
 }
 
 /// Consecutive counters of one actor, both ends included; `1 <= first <= last <=` [`COUNTER_MAX`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Run {
+pub struct CounterRange {
     /// The lowest counter.
     pub first: u64,
     /// The highest counter.
@@ -33,7 +33,7 @@ pub struct SeenEntry<'a> {
     /// All of `1..=counter`; 0: the first one is missing.
     pub counter: u64,
     /// Runs beyond a gap.
-    pub beyond: &'a [Run],
+    pub beyond: &'a [CounterRange],
 }
 
 impl Seen {
@@ -62,7 +62,7 @@ impl Seen {
         }
         add_run(
             self.actors.entry(dot.actor).or_default(),
-            Run {
+            CounterRange {
                 first: dot.counter,
                 last: dot.counter,
             },
@@ -146,7 +146,7 @@ impl Seen {
     /// The set as a version vector with exceptions, by actor.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = SeenEntry<'_>> {
         self.actors.iter().map(|(actor, runs)| match runs.split_first() {
-            Some((Run { first: 1, last }, beyond)) => SeenEntry {
+            Some((CounterRange { first: 1, last }, beyond)) => SeenEntry {
                 actor: *actor,
                 counter: *last,
                 beyond,
@@ -160,12 +160,12 @@ impl Seen {
     }
 
     /// All runs, by actor.
-    pub(super) fn runs(&self) -> impl ExactSizeIterator<Item = (&Actor, &[Run])> {
+    pub(super) fn runs(&self) -> impl ExactSizeIterator<Item = (&Actor, &[CounterRange])> {
         self.actors.iter().map(|(actor, runs)| (actor, runs.as_slice()))
     }
 
     /// Takes over what a decoder has found to be in order. The caller keeps the rules of the field.
-    pub(super) fn from_runs(actors: BTreeMap<Actor, Vec<Run>>) -> Self {
+    pub(super) fn from_runs(actors: BTreeMap<Actor, Vec<CounterRange>>) -> Self {
         debug_assert!(actors.values().all(|runs| {
             runs.windows(2).all(|pair| pair[0].last + 1 < pair[1].first)
                 && runs
@@ -194,7 +194,7 @@ impl fmt::Debug for Seen {
     }
 }
 
-impl fmt::Debug for Run {
+impl fmt::Debug for CounterRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.first == self.last {
             write!(f, "{}", self.first)
@@ -205,7 +205,7 @@ impl fmt::Debug for Run {
 }
 
 /// The run that holds `counter`.
-fn covering(runs: &[Run], counter: u64) -> Option<Run> {
+fn covering(runs: &[CounterRange], counter: u64) -> Option<CounterRange> {
     let after = runs.partition_point(|run| run.first <= counter);
     after
         .checked_sub(1)
@@ -213,19 +213,19 @@ fn covering(runs: &[Run], counter: u64) -> Option<Run> {
         .filter(|run| counter <= run.last)
 }
 
-fn runs_contain(runs: &[Run], counter: u64) -> bool {
+fn runs_contain(runs: &[CounterRange], counter: u64) -> bool {
     covering(runs, counter).is_some()
 }
 
 /// What is left of `runs` where none of `holes` is; both ascending.
-fn runs_without(runs: &[Run], holes: &[Run]) -> Vec<Run> {
+fn runs_without(runs: &[CounterRange], holes: &[CounterRange]) -> Vec<CounterRange> {
     let mut left = Vec::new();
     for run in runs {
         let mut first = run.first;
         let from = holes.partition_point(|hole| hole.last < run.first);
         for hole in holes[from..].iter().take_while(|hole| hole.first <= run.last) {
             if first < hole.first {
-                left.push(Run {
+                left.push(CounterRange {
                     first,
                     last: hole.first - 1,
                 });
@@ -233,7 +233,7 @@ fn runs_without(runs: &[Run], holes: &[Run]) -> Vec<Run> {
             first = hole.last + 1;
         }
         if first <= run.last {
-            left.push(Run {
+            left.push(CounterRange {
                 first,
                 last: run.last,
             });
@@ -243,17 +243,17 @@ fn runs_without(runs: &[Run], holes: &[Run]) -> Vec<Run> {
 }
 
 /// Adds a run and joins what it touches. True if a counter was new.
-fn add_run(runs: &mut Vec<Run>, run: Run) -> bool {
+fn add_run(runs: &mut Vec<CounterRange>, run: CounterRange) -> bool {
     // Runs from `start` to before `end` overlap the new one or stand right beside it.
     let start = runs.partition_point(|other| other.last + 1 < run.first);
     let end = runs.partition_point(|other| other.first <= run.last + 1);
     let joined = match runs.get(start..end) {
         Some([only]) if only.first <= run.first && run.last <= only.last => return false,
-        Some([first, .., last]) => Run {
+        Some([first, .., last]) => CounterRange {
             first: run.first.min(first.first),
             last: run.last.max(last.last),
         },
-        Some([only]) => Run {
+        Some([only]) => CounterRange {
             first: run.first.min(only.first),
             last: run.last.max(only.last),
         },

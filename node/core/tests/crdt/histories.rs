@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamo_core::crdt::{
-    self, DataType, FieldOperation, LeafOperation, LeafType, OP_IDS_MAX, Operation, TypedUpdate, View,
+    self, DataType, FieldOperation, LeafOperation, LeafType, OP_IDS_MAX, TypedOperation, TypedUpdate,
+    ValueView,
 };
 use dynamo_core::version::{Dot, KeyState, Seen, Stamp};
 use proptest::prelude::*;
@@ -266,7 +267,7 @@ impl World {
 
     /// What the writes of a log come to: each operation's increments once, and every element with an add that no
     /// removal in the log knew.
-    fn expected(&self, log: &BTreeSet<Dot>) -> Option<View> {
+    fn expected(&self, log: &BTreeSet<Dot>) -> Option<ValueView> {
         if log.is_empty() {
             return None;
         }
@@ -297,13 +298,13 @@ impl World {
         }
         let sums = sums.into_iter();
         let mut fields: Vec<_> = sums
-            .map(|(name, sum)| (field(LeafType::Counter, name), View::Counter(sum)))
+            .map(|(name, sum)| (field(LeafType::Counter, name), ValueView::Counter(sum)))
             .collect();
         if !elements.is_empty() {
-            let elements = View::Set(elements.into_iter().collect());
+            let elements = ValueView::Set(elements.into_iter().collect());
             fields.push((field(LeafType::Set, "s"), elements));
         }
-        Some(View::Map(fields))
+        Some(ValueView::Map(fields))
     }
 
     /// The splits heal, everybody hears everything.
@@ -328,12 +329,12 @@ fn has_op_id(operation: usize) -> bool {
     !operation.is_multiple_of(3)
 }
 
-fn operation_of(what: What) -> Operation {
+fn operation_of(what: What) -> TypedOperation {
     match what {
         What::Increment { counter, amount } => in_field(COUNTERS[counter], LeafOperation::Increment(amount)),
         What::Add { element } => in_field("s", LeafOperation::Add(vec![bytes(ELEMENTS[element])])),
         What::Remove { element } => in_field("s", LeafOperation::Remove(vec![bytes(ELEMENTS[element])])),
-        What::RemoveAll => Operation::Map(vec![FieldOperation::Remove(field(LeafType::Set, "s"))]),
+        What::RemoveAll => TypedOperation::Map(vec![FieldOperation::Remove(field(LeafType::Set, "s"))]),
     }
 }
 
@@ -428,11 +429,11 @@ fn c_long_histories_count_every_increment_once() {
         }
         if below(50) == 0 {
             heal(&mut nodes);
-            assert_eq!(nodes[node].view(), View::Counter(sum), "after {number}");
+            assert_eq!(nodes[node].view(), ValueView::Counter(sum), "after {number}");
         }
     }
     heal(&mut nodes);
-    assert_eq!(nodes[0].view(), View::Counter(sum));
+    assert_eq!(nodes[0].view(), ValueView::Counter(sum));
     let bytes = nodes[0].state().encode().len();
     assert!(bytes < 3 * NODES * 25 * OP_IDS_MAX, "{bytes} bytes");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dynamo_core::bucket::Conflict;
-use dynamo_core::crdt::{DataType, LeafOperation, Operation, View};
+use dynamo_core::crdt::{DataType, LeafOperation, TypedOperation, ValueView};
 use dynamo_core::reading;
 use dynamo_core::replica::{self, SiblingCaps, Update};
 use dynamo_core::version::{Content, KeyState, Seen, Stamp};
@@ -44,7 +44,7 @@ fn value(text: &str) -> Content {
 }
 
 /// Applies an operation of any type, whatever the record holds.
-fn apply(node: &mut Replica, data_type: DataType, operation: Operation, context: Option<&Seen>) {
+fn apply(node: &mut Replica, data_type: DataType, operation: TypedOperation, context: Option<&Seen>) {
     node.data_type = data_type;
     node.write(operation, context);
 }
@@ -57,7 +57,7 @@ fn plain(state: &KeyState, conflict: Conflict) -> Vec<Bytes> {
         .collect()
 }
 
-fn typed(state: &KeyState, conflict: Conflict) -> Option<View> {
+fn typed(state: &KeyState, conflict: Conflict) -> Option<ValueView> {
     reading::show(conflict, state, 0)?.typed
 }
 
@@ -67,16 +67,20 @@ fn context(state: &KeyState, conflict: Conflict) -> Seen {
 
 #[test]
 fn every_value_is_read_as_what_it_was_written_as_under_every_policy() {
-    let written: [(DataType, Operation, View); 5] = [
-        (COUNTER, increment(3), View::Counter(3)),
+    let written: [(DataType, TypedOperation, ValueView); 5] = [
+        (COUNTER, increment(3), ValueView::Counter(3)),
         (SET, add("potato"), set_of(&["potato"])),
-        (FLAG, Operation::Leaf(LeafOperation::Enable), View::Flag(true)),
+        (
+            FLAG,
+            TypedOperation::Leaf(LeafOperation::Enable),
+            ValueView::Flag(true),
+        ),
         (
             REGISTER,
-            Operation::Leaf(LeafOperation::Assign(bytes("x"))),
-            View::Register(Some(bytes("x"))),
+            TypedOperation::Leaf(LeafOperation::Assign(bytes("x"))),
+            ValueView::Register(Some(bytes("x"))),
         ),
-        (DataType::Map, Operation::Map(vec![]), View::Map(vec![])),
+        (DataType::Map, TypedOperation::Map(vec![]), ValueView::Map(vec![])),
     ];
     for conflict in CONFLICTS {
         let mut node = Replica::new(SET, 1);
@@ -170,12 +174,12 @@ fn values_of_two_types_are_both_kept_and_shown_one_after_the_other() {
     heal(&mut nodes);
     let state = nodes[0].state();
     assert_eq!(typed(&state, Conflict::Set), Some(set_of(&["leek", "onion"])));
-    assert_eq!(typed(&state, Conflict::Counter), Some(View::Counter(7)));
+    assert_eq!(typed(&state, Conflict::Counter), Some(ValueView::Counter(7)));
     let seen = context(&state, Conflict::Set);
     put(&mut nodes[0], Content::Tombstone, &seen);
     assert_eq!(
         typed(&nodes[0].state(), Conflict::Set),
-        Some(View::Counter(7)),
+        Some(ValueView::Counter(7)),
         "the delete had not seen it"
     );
 }
@@ -230,8 +234,8 @@ fn got(state: &KeyState, conflict: Conflict) -> Got {
     got.plain
         .extend(plain.map(|(_, sibling)| sibling.value().unwrap().clone()));
     match shown.typed {
-        Some(View::Set(elements)) => got.set.extend(elements),
-        Some(View::Map(fields)) => got.map.extend(fields.into_iter().map(|(field, _)| field.name)),
+        Some(ValueView::Set(elements)) => got.set.extend(elements),
+        Some(ValueView::Map(fields)) => got.map.extend(fields.into_iter().map(|(field, _)| field.name)),
         _ => {}
     }
     got

@@ -1,7 +1,7 @@
 //! Laws of the values themselves, and their bytes.
 
 use dynamo_core::crdt::{
-    DataType, FieldOperation, LeafOperation, LeafType, Operation, TypedUpdate, Value, resolve,
+    DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value, resolve,
 };
 use dynamo_core::version::{Seen, Stamp};
 use proptest::prelude::*;
@@ -41,7 +41,7 @@ fn leaf(leaf_type: LeafType, choice: u8) -> LeafOperation {
     }
 }
 
-fn operation(data_type: DataType, choice: u8) -> Operation {
+fn operation(data_type: DataType, choice: u8) -> TypedOperation {
     let leaf_type = [
         LeafType::Counter,
         LeafType::Set,
@@ -49,11 +49,11 @@ fn operation(data_type: DataType, choice: u8) -> Operation {
         LeafType::Register,
     ];
     match data_type {
-        DataType::Leaf(leaf_type) => Operation::Leaf(leaf(leaf_type, choice)),
+        DataType::Leaf(leaf_type) => TypedOperation::Leaf(leaf(leaf_type, choice)),
         DataType::Map => {
             let leaf_type = leaf_type[usize::from(choice / 4) % 4];
             let name = ["a", "b"][usize::from(choice / 16) % 2];
-            Operation::Map(vec![if choice.is_multiple_of(5) {
+            TypedOperation::Map(vec![if choice.is_multiple_of(5) {
                 FieldOperation::Remove(field(leaf_type, name))
             } else {
                 let (name, operation) = (bytes(name), leaf(leaf_type, choice));

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use dynamo_core::crdt::{
-    self, DataType, Field, FieldOperation, LeafOperation, LeafType, Operation, TypedRefused, TypedUpdate,
-    View,
+    self, DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedRefused,
+    TypedUpdate, ValueView,
 };
 use dynamo_core::reading;
-use dynamo_core::replica::{Coordinated, EpochEntry, Minter};
+use dynamo_core::replica::{CoordinatedWrite, EpochEntry, Minter};
 use dynamo_core::types::{Incarnation, OpId};
 use dynamo_core::version::{KeyState, Seen, Stamp};
 
@@ -18,7 +18,7 @@ pub(crate) const REGISTER: DataType = DataType::Leaf(LeafType::Register);
 /// What a reader of a typed key gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Read {
-    pub(crate) view: View,
+    pub(crate) view: ValueView,
     pub(crate) context: Seen,
 }
 
@@ -52,7 +52,7 @@ impl Replica {
     }
 
     /// Coordinates and stores.
-    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<Coordinated, TypedRefused> {
+    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<CoordinatedWrite, TypedRefused> {
         let done = crdt::coordinate(
             self.data_type,
             self.record.as_ref(),
@@ -67,7 +67,7 @@ impl Replica {
     }
 
     /// A write that must succeed; with a context or without.
-    pub(crate) fn write(&mut self, operation: Operation, context: Option<&Seen>) -> Coordinated {
+    pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> CoordinatedWrite {
         self.update(TypedUpdate {
             context: context.cloned(),
             ..update(operation)
@@ -87,7 +87,7 @@ impl Replica {
         read(self.data_type, &self.state(), 0).unwrap()
     }
 
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> ValueView {
         self.read().view
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn heal(nodes: &mut [Replica]) {
     }
 }
 
-pub(crate) fn update(operation: Operation) -> TypedUpdate {
+pub(crate) fn update(operation: TypedOperation) -> TypedUpdate {
     TypedUpdate {
         operation,
         context: None,
@@ -136,21 +136,21 @@ pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-pub(crate) fn increment(amount: i64) -> Operation {
-    Operation::Leaf(LeafOperation::Increment(amount))
+pub(crate) fn increment(amount: i64) -> TypedOperation {
+    TypedOperation::Leaf(LeafOperation::Increment(amount))
 }
 
-pub(crate) fn add(element: &str) -> Operation {
-    Operation::Leaf(LeafOperation::Add(vec![bytes(element)]))
+pub(crate) fn add(element: &str) -> TypedOperation {
+    TypedOperation::Leaf(LeafOperation::Add(vec![bytes(element)]))
 }
 
-pub(crate) fn remove(element: &str) -> Operation {
-    Operation::Leaf(LeafOperation::Remove(vec![bytes(element)]))
+pub(crate) fn remove(element: &str) -> TypedOperation {
+    TypedOperation::Leaf(LeafOperation::Remove(vec![bytes(element)]))
 }
 
 /// A change to one field of a map.
-pub(crate) fn in_field(name: &str, operation: LeafOperation) -> Operation {
-    Operation::Map(vec![FieldOperation::Update {
+pub(crate) fn in_field(name: &str, operation: LeafOperation) -> TypedOperation {
+    TypedOperation::Map(vec![FieldOperation::Update {
         name: bytes(name),
         operation,
     }])
@@ -163,6 +163,6 @@ pub(crate) fn field(leaf_type: LeafType, name: &str) -> Field {
     }
 }
 
-pub(crate) fn set_of(elements: &[&str]) -> View {
-    View::Set(elements.iter().map(|element| bytes(element)).collect())
+pub(crate) fn set_of(elements: &[&str]) -> ValueView {
+    ValueView::Set(elements.iter().map(|element| bytes(element)).collect())
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use dynamo_core::crdt::{
-    self, FieldOperation, LeafOperation, LeafType, OP_IDS_MAX, Operation, OperationError, TypedRefused,
-    TypedUpdate, View,
+    self, FieldOperation, LeafOperation, LeafType, OP_IDS_MAX, OperationError, TypedOperation, TypedRefused,
+    TypedUpdate, ValueView,
 };
 use dynamo_core::replica::{self, Update};
 use dynamo_core::version::{Content, Seen, Stamp};
@@ -21,7 +21,7 @@ fn c_concurrent_increments_of_a_field_add_up() {
     nodes[0].write(in_field("potato", LeafOperation::Increment(2)), None);
     nodes[1].write(in_field("potato", LeafOperation::Increment(1)), None);
     heal(&mut nodes);
-    let potatoes = View::Map(vec![(field(LeafType::Counter, "potato"), View::Counter(3))]);
+    let potatoes = ValueView::Map(vec![(field(LeafType::Counter, "potato"), ValueView::Counter(3))]);
     assert_eq!(nodes[0].view(), potatoes);
     assert_eq!(nodes[0].state().encode(), nodes[1].state().encode());
     assert_eq!(nodes[0].state().siblings().len(), 2);
@@ -33,7 +33,7 @@ fn c_concurrent_increments_of_a_field_add_up() {
         "a typed write leaves one sibling"
     );
     heal(&mut nodes);
-    let potatoes = View::Map(vec![(field(LeafType::Counter, "potato"), View::Counter(7))]);
+    let potatoes = ValueView::Map(vec![(field(LeafType::Counter, "potato"), ValueView::Counter(7))]);
     assert_eq!(nodes[1].view(), potatoes);
 }
 
@@ -111,11 +111,11 @@ fn a_blind_write_gives_no_right_to_remove_what_was_there() {
 
 #[test]
 fn a_removal_without_a_context_is_refused() {
-    let map = |part| Operation::Map(vec![part]);
+    let map = |part| TypedOperation::Map(vec![part]);
     let field = field(LeafType::Set, "f");
     for (data_type, operation) in [
         (SET, remove("x")),
-        (FLAG, Operation::Leaf(LeafOperation::Disable)),
+        (FLAG, TypedOperation::Leaf(LeafOperation::Disable)),
         (DataType::Map, in_field("f", LeafOperation::Disable)),
         (DataType::Map, map(FieldOperation::Remove(field))),
     ] {
@@ -127,39 +127,39 @@ fn a_removal_without_a_context_is_refused() {
 #[test]
 fn an_enable_beats_a_disable_that_did_not_know_it() {
     let (enable, disable) = (
-        Operation::Leaf(LeafOperation::Enable),
-        Operation::Leaf(LeafOperation::Disable),
+        TypedOperation::Leaf(LeafOperation::Enable),
+        TypedOperation::Leaf(LeafOperation::Disable),
     );
     let mut nodes = cluster::<2>(FLAG);
     nodes[0].write(enable.clone(), None);
     heal(&mut nodes);
     let seen = nodes[0].read().context;
     nodes[0].write(disable.clone(), Some(&seen));
-    assert_eq!(nodes[0].view(), View::Flag(false));
+    assert_eq!(nodes[0].view(), ValueView::Flag(false));
     nodes[1].write(enable, None);
     heal(&mut nodes);
-    assert_eq!(nodes[0].view(), View::Flag(true));
+    assert_eq!(nodes[0].view(), ValueView::Flag(true));
     let seen = nodes[0].read().context;
     nodes[0].write(disable, Some(&seen));
     heal(&mut nodes);
-    assert_eq!(nodes[1].view(), View::Flag(false));
+    assert_eq!(nodes[1].view(), ValueView::Flag(false));
 }
 
 #[test]
 fn of_concurrent_assignments_the_last_one_shows_and_both_are_replaced_by_the_next() {
     let assign = |value: &str, stamp| TypedUpdate {
         stamp: Stamp(stamp),
-        ..update(Operation::Leaf(LeafOperation::Assign(bytes(value))))
+        ..update(TypedOperation::Leaf(LeafOperation::Assign(bytes(value))))
     };
     let mut nodes = cluster::<2>(REGISTER);
     nodes[0].update(assign("late", 9)).unwrap();
     nodes[1].update(assign("early", 5)).unwrap();
     heal(&mut nodes);
-    assert_eq!(nodes[1].view(), View::Register(Some(bytes("late"))));
+    assert_eq!(nodes[1].view(), ValueView::Register(Some(bytes("late"))));
     // One who knows both replaces them, whatever the clocks say.
     nodes[1].update(assign("next", 1)).unwrap();
     heal(&mut nodes);
-    assert_eq!(nodes[0].view(), View::Register(Some(bytes("next"))));
+    assert_eq!(nodes[0].view(), ValueView::Register(Some(bytes("next"))));
 }
 
 /// D53: a retry counts once, here, elsewhere, and where the two attempts meet.
@@ -173,20 +173,20 @@ fn a_retried_increment_counts_once() {
     let first = nodes[0].update(attempt()).unwrap();
     let again = nodes[0].update(attempt()).unwrap();
     assert!(again.replayed && again.dot == first.dot);
-    assert_eq!(nodes[0].view(), View::Counter(5));
+    assert_eq!(nodes[0].view(), ValueView::Counter(5));
 
     // The second node has not heard of it.
     assert!(!nodes[1].update(attempt()).unwrap().replayed);
     nodes[1].write(increment(100), None);
     nodes[0].write(increment(1_000), None);
     heal(&mut nodes);
-    assert_eq!(nodes[2].view(), View::Counter(1_105));
+    assert_eq!(nodes[2].view(), ValueView::Counter(1_105));
     assert_eq!(nodes[2].update(attempt()).unwrap().dot, first.dot);
 
     // Taking it out for good, while another copy still has both.
     nodes[0].write(increment(10_000), None);
     heal(&mut nodes);
-    assert_eq!(nodes[1].view(), View::Counter(11_105));
+    assert_eq!(nodes[1].view(), ValueView::Counter(11_105));
     assert!(nodes[1].update(attempt()).unwrap().replayed);
 }
 
@@ -223,10 +223,10 @@ fn forgetting_op_ids_forgets_no_increment() {
             assert!(nodes[1].update(attempt).unwrap().replayed);
         }
         largest = largest.max(nodes[0].state().encode().len());
-        assert_eq!(nodes[0].view(), View::Counter(number + 1));
+        assert_eq!(nodes[0].view(), ValueView::Counter(number + 1));
     }
     heal(&mut nodes);
-    assert_eq!(nodes[1].view(), View::Counter(writes));
+    assert_eq!(nodes[1].view(), ValueView::Counter(writes));
     assert!(largest < 40 * OP_IDS_MAX, "{largest} bytes");
 }
 
@@ -247,7 +247,7 @@ fn many_actors_share_the_op_ids_that_are_remembered() {
             assert!(node.update(attempt).unwrap().replayed);
         }
     }
-    assert_eq!(node.view(), View::Counter(2_000));
+    assert_eq!(node.view(), ValueView::Counter(2_000));
     let bytes = node.state().encode().len();
     assert!(bytes < 45_000, "{bytes} bytes");
 }
@@ -264,17 +264,17 @@ fn a_lost_record_takes_no_increment_with_it() {
     nodes[0].record = None;
     nodes[0].write(increment(100), None);
     heal(&mut nodes);
-    assert_eq!(nodes[1].view(), View::Counter(111));
+    assert_eq!(nodes[1].view(), ValueView::Counter(111));
     // The record is an older one.
     nodes[0].record = Some(old);
     nodes[0].write(increment(1_000), None);
     heal(&mut nodes);
-    assert_eq!(nodes[0].view(), View::Counter(1_111));
+    assert_eq!(nodes[0].view(), ValueView::Counter(1_111));
     // Everything is gone.
     nodes[0] = Replica::new(COUNTER, 99);
     nodes[0].write(increment(10_000), None);
     heal(&mut nodes);
-    assert_eq!(nodes[0].view(), View::Counter(11_111));
+    assert_eq!(nodes[0].view(), ValueView::Counter(11_111));
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn a_map_changes_all_its_fields_at_once_and_loses_one_as_it_was_seen() {
         name: bytes(name),
         operation,
     };
-    let all = Operation::Map(vec![
+    let all = TypedOperation::Map(vec![
         part("a", LeafOperation::Increment(-3)),
         part("a", LeafOperation::Add(vec![bytes("x"), bytes("y")])),
         part("on", LeafOperation::Enable),
@@ -294,16 +294,16 @@ fn a_map_changes_all_its_fields_at_once_and_loses_one_as_it_was_seen() {
     heal(&mut nodes);
     let seen = nodes[1].read().context;
     nodes[0].write(in_field("a", LeafOperation::Add(vec![bytes("z")])), None);
-    let gone = Operation::Map(vec![
+    let gone = TypedOperation::Map(vec![
         FieldOperation::Remove(field(LeafType::Set, "a")),
         FieldOperation::Remove(field(LeafType::Counter, "a")),
         FieldOperation::Remove(field(LeafType::Register, "name")),
     ]);
     nodes[1].write(gone, Some(&seen));
     heal(&mut nodes);
-    let left = View::Map(vec![
+    let left = ValueView::Map(vec![
         (field(LeafType::Set, "a"), set_of(&["z"])),
-        (field(LeafType::Flag, "on"), View::Flag(true)),
+        (field(LeafType::Flag, "on"), ValueView::Flag(true)),
     ]);
     assert_eq!(nodes[0].view(), left);
     assert_eq!(nodes[0].state().encode(), nodes[1].state().encode());
@@ -335,9 +335,9 @@ fn a_deleted_key_begins_anew_and_an_update_beats_a_delete_that_did_not_know_it()
     nodes[1].write(increment(1), None);
     nodes[0].merge(&nodes[1].state());
     nodes[0].merge(&before);
-    assert_eq!(nodes[0].view(), View::Counter(1));
+    assert_eq!(nodes[0].view(), ValueView::Counter(1));
     nodes[0].write(increment(2), None);
-    assert_eq!(nodes[0].view(), View::Counter(3));
+    assert_eq!(nodes[0].view(), ValueView::Counter(3));
 }
 
 /// D17: an expired value counts for nothing, also for the next write.
@@ -349,7 +349,10 @@ fn an_expired_value_is_not_built_upon() {
         ..update(increment(5))
     };
     node.update(expiring).unwrap();
-    assert_eq!(read(COUNTER, &node.state(), 999).unwrap().view, View::Counter(5));
+    assert_eq!(
+        read(COUNTER, &node.state(), 999).unwrap().view,
+        ValueView::Counter(5)
+    );
     assert_eq!(read(COUNTER, &node.state(), 1_000), None);
     let later = TypedUpdate {
         wall_ms: 1_000,
@@ -358,25 +361,25 @@ fn an_expired_value_is_not_built_upon() {
     node.update(later).unwrap();
     assert_eq!(
         read(COUNTER, &node.state(), 1_000).unwrap().view,
-        View::Counter(2)
+        ValueView::Counter(2)
     );
 }
 
 #[test]
 fn what_breaks_a_limit_changes_nothing() {
-    let check = |data_type, operation: Operation| operation.check(data_type).unwrap_err();
+    let check = |data_type, operation: TypedOperation| operation.check(data_type).unwrap_err();
     assert_eq!(check(SET, increment(1)), OperationError::WrongType(SET));
     assert_eq!(
         check(DataType::Map, add("x")),
         OperationError::WrongType(DataType::Map)
     );
     assert_eq!(
-        check(DataType::Map, Operation::Map(vec![])),
+        check(DataType::Map, TypedOperation::Map(vec![])),
         OperationError::Parts(0)
     );
     let nameless = in_field("", LeafOperation::Enable);
     assert_eq!(check(DataType::Map, nameless), OperationError::FieldName(0));
-    let long = Operation::Leaf(LeafOperation::Add(vec![Bytes::from(vec![0; 70_000])]));
+    let long = TypedOperation::Leaf(LeafOperation::Add(vec![Bytes::from(vec![0; 70_000])]));
     assert_eq!(check(SET, long), OperationError::Element(70_000));
 
     let mut node = Replica::new(COUNTER, 1);

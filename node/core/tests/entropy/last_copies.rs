@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamo_core::entropy::Mode;
-use dynamo_core::recovery::{Fate, Recovery, Standing};
+use dynamo_core::recovery::{CopyCondition, OlderStoreFate, Recovery};
 use dynamo_core::types::{MemberId, PartitionId};
 
 use super::support::{PARTITION, Replica, exchange, keys, member};
@@ -203,16 +203,19 @@ fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
                 "it may have to give way"
             );
             let standing = |other: &MemberId| match other.as_str() {
-                "m2" => Standing::Whole {
+                "m2" => CopyCondition::Whole {
                     compared: false,
                     as_of_ms: 0,
                 },
-                _ => Standing::Older,
+                _ => CopyCondition::Older,
             };
             let standings = others_of(me)
                 .into_iter()
                 .map(|other| (other.clone(), standing(&other)));
-            assert_eq!(recovery.fate(&standings.collect(), false, GRACE_MS), Fate::Merge);
+            assert_eq!(
+                recovery.fate(&standings.collect(), false, GRACE_MS),
+                OlderStoreFate::Merge
+            );
             assert!(recovery.merges() && !recovery.merges());
             let again = Recovery::decode(recovery.encode(), 0, EARLIEST_MS).unwrap();
             assert_eq!(again.older(), recovery.older());
@@ -270,22 +273,26 @@ fn an_older_copy_beside_an_emptied_one_waits_for_a_person() {
 #[test]
 fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_have_removed_keys() {
     let recovery = placed(0, Recovery::of_older(5, false, 0, EARLIEST_MS));
-    let of = |as_of_ms, compared| Standing::Whole { compared, as_of_ms };
+    let of = |as_of_ms, compared| CopyCondition::Whole { compared, as_of_ms };
     let whole = |compared| of(0, compared);
     let near = of(5 + GRACE_MS, true);
     for (one, other, fate) in [
-        (whole(true), whole(true), Fate::SetAside),
-        (near, whole(true), Fate::SetAside),
-        (near, of(6 + GRACE_MS, true), Fate::SetAside),
-        (near, near, Fate::Merge),
-        (near, of(1, true), Fate::Merge),
-        (near, of(5, false), Fate::Open),
-        (whole(true), whole(false), Fate::Open),
-        (whole(true), Standing::Emptied, Fate::Open),
-        (whole(true), Standing::Silent, Fate::Open),
-        (Standing::Older, Standing::Silent, Fate::Open),
-        (whole(true), Standing::Older, Fate::Merge),
-        (Standing::Emptied, Standing::Older, Fate::Merge),
+        (whole(true), whole(true), OlderStoreFate::SetAside),
+        (near, whole(true), OlderStoreFate::SetAside),
+        (near, of(6 + GRACE_MS, true), OlderStoreFate::SetAside),
+        (near, near, OlderStoreFate::Merge),
+        (near, of(1, true), OlderStoreFate::Merge),
+        (near, of(5, false), OlderStoreFate::Open),
+        (whole(true), whole(false), OlderStoreFate::Open),
+        (whole(true), CopyCondition::Emptied, OlderStoreFate::Open),
+        (whole(true), CopyCondition::Silent, OlderStoreFate::Open),
+        (CopyCondition::Older, CopyCondition::Silent, OlderStoreFate::Open),
+        (whole(true), CopyCondition::Older, OlderStoreFate::Merge),
+        (
+            CopyCondition::Emptied,
+            CopyCondition::Older,
+            OlderStoreFate::Merge,
+        ),
     ] {
         for (one, other) in [(one, other), (other, one)] {
             let standings = BTreeMap::from([(member("m1"), one), (member("m2"), other)]);
@@ -296,7 +303,7 @@ fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_ha
             );
             assert_eq!(
                 recovery.fate(&standings, true, GRACE_MS),
-                Fate::Merge,
+                OlderStoreFate::Merge,
                 "{one:?}, {other:?}"
             );
         }
@@ -305,13 +312,13 @@ fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_ha
     let mut alone = Recovery::of_older(5, false, 0, EARLIEST_MS);
     assert_eq!(
         alone.fate(&none, false, GRACE_MS),
-        Fate::Open,
+        OlderStoreFate::Open,
         "its ring is not known yet"
     );
     alone.set_partitions(BTreeMap::from([(PartitionId(0), BTreeSet::new())]), 1);
     assert_eq!(
         alone.fate(&none, false, GRACE_MS),
-        Fate::Merge,
+        OlderStoreFate::Merge,
         "nobody else has anything"
     );
     assert!(!alone.is_whole() && alone.merges() && alone.is_whole());
@@ -319,7 +326,7 @@ fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_ha
     alone.set_partitions(BTreeMap::new(), 1);
     assert_eq!(
         alone.fate(&none, false, GRACE_MS),
-        Fate::SetAside,
+        OlderStoreFate::SetAside,
         "no ring lists it"
     );
 }

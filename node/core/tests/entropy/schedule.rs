@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dynamo_core::entropy::{Due, Schedule};
+use dynamo_core::entropy::{DueExchange, Schedule};
 use dynamo_core::ring::{Member, Placement, Ring};
 use dynamo_core::types::{ClusterId, MemberId, PartitionId, Zone};
 
@@ -51,12 +51,12 @@ impl Run {
                 && ends_ms <= now_ms
             {
                 self.running.pop_first();
-                let due = Due { partition, peer };
+                let due = DueExchange { partition, peer };
                 self.schedule
                     .ended(&due, began_ms, true, now_ms, self.random.next());
                 assert_eq!(self.schedule.last_ms(partition, &due.peer), Some(began_ms));
             }
-            while let Some(Due { partition, peer }) =
+            while let Some(DueExchange { partition, peer }) =
                 self.schedule.next(now_ms, &|member| !self.down.contains(member))
             {
                 assert!(!self.down.contains(&peer));

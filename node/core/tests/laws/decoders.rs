@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair};
 use dynamo_core::crdt::{
-    self, DataType, FieldOperation, LeafOperation, LeafType, Operation, TypedUpdate, Value,
+    self, DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value,
 };
 use dynamo_core::listing::Position;
 use dynamo_core::replica::{EpochEntry, Minter};
@@ -120,8 +120,8 @@ fn typed(random: &mut XorShift) -> Bytes {
             (LeafType::Register, _) => LeafOperation::Assign(element),
         };
         let operation = match data_type {
-            DataType::Leaf(_) => Operation::Leaf(leaf),
-            DataType::Map => Operation::Map(vec![FieldOperation::Update {
+            DataType::Leaf(_) => TypedOperation::Leaf(leaf),
+            DataType::Map => TypedOperation::Map(vec![FieldOperation::Update {
                 name: Bytes::from_static(b"f"),
                 operation: leaf,
             }]),

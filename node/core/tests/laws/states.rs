@@ -13,7 +13,7 @@ fn dots(state: &KeyState) -> Vec<Dot> {
 }
 
 /// A put at a node that has coordinated nothing before.
-fn put(stored: &KeyState, context: Seen, content: Content) -> replica::Coordinated {
+fn put(stored: &KeyState, context: Seen, content: Content) -> replica::CoordinatedWrite {
     let mut minter = Minter::new(
         Incarnation {
             generation: 1,

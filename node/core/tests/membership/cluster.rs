@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dynamo_core::membership::{Detector, Gossip, Silence, Target, View};
+use dynamo_core::membership::{Detector, Gossip, GossipPartner, Silence, View};
 use dynamo_core::ring::Ring;
 
 use super::support::{CLUSTER, Random, entry, id, ring, view};
@@ -43,7 +43,7 @@ impl Cluster {
         let all = || (0..count).map(entry).collect();
         let views = (0..count).map(|number| {
             let mut view = View::new(CLUSTER, entry(number), Some(Arc::new(ring(count, 1))));
-            let delta = view.delta_for(&dynamo_core::membership::Wanted::default());
+            let delta = view.delta_for(&dynamo_core::membership::DeltaRequest::default());
             view.merge(dynamo_core::membership::Delta {
                 members: all(),
                 ..delta
@@ -69,8 +69,10 @@ impl Cluster {
         let now_ms = self.round * 1000;
         let gossip = Gossip::new(self.seeds.len());
         let to = match gossip.next_target(&self.views[from], &self.detectors[from], self.random.next()) {
-            Some(Target::Member(member)) => (0..self.views.len()).find(|node| id(*node) == member).unwrap(),
-            Some(Target::Seed(index)) => self.seeds[index],
+            Some(GossipPartner::Member(member)) => {
+                (0..self.views.len()).find(|node| id(*node) == member).unwrap()
+            }
+            Some(GossipPartner::Seed(index)) => self.seeds[index],
             None => return,
         };
         if to == from {
@@ -222,7 +224,8 @@ fn m_seeds_lead_two_isolated_groups_together() {
             let mut cluster = Cluster::new((0..count).map(view).collect(), vec![0, count / 2], 0, seed);
             for half in [0..count / 2, count / 2..count] {
                 for node in half.clone() {
-                    let empty = cluster.views[node].delta_for(&dynamo_core::membership::Wanted::default());
+                    let empty =
+                        cluster.views[node].delta_for(&dynamo_core::membership::DeltaRequest::default());
                     let members = half.clone().map(entry).collect();
                     cluster.views[node].merge(dynamo_core::membership::Delta { members, ..empty });
                 }

@@ -1,7 +1,7 @@
 //! Who answers, with time written out.
 
 use dynamo_core::membership::detector::{PACE_MS, PROBE_INTERVAL_MS, REASON_BYTES_MAX};
-use dynamo_core::membership::{Detector, Gossip, Silence, Target};
+use dynamo_core::membership::{Detector, Gossip, GossipPartner, Silence};
 use dynamo_core::types::MemberId;
 
 use super::support::{exchange, id, view};
@@ -185,7 +185,7 @@ fn gossip_of_a_node_that_knows_nobody() {
     let (view, detector) = (view(0), detector());
     assert_eq!(Gossip::new(0).next_target(&view, &detector, 5), None);
     assert!(
-        matches!(Gossip::new(3).next_target(&view, &detector, 5), Some(Target::Seed(index)) if index < 3)
+        matches!(Gossip::new(3).next_target(&view, &detector, 5), Some(GossipPartner::Seed(index)) if index < 3)
     );
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamo_core::membership::{Claim, Digest, Life, MemberEntry, Policy, RingVersion, View};
+use dynamo_core::membership::{Claim, LifeEntry, MemberEntry, PolicyEntry, RingVersion, View, ViewDigest};
 use dynamo_core::ring::{Member, Ring, RingParts};
-use dynamo_core::transition::{Mark, Step};
+use dynamo_core::transition::{Step, StepMark};
 use dynamo_core::types::{ClusterId, Incarnation, MemberId, Zone};
 use dynamo_core::wire::DecodeError;
 
@@ -83,11 +83,11 @@ fn golden_view_of_format_version_2() {
     let synced: Vec<u64> = view.members().map(|entry| entry.synced).collect();
     assert_eq!(synced, [70_000, 128]);
     let policies: Vec<_> = view.policies().collect();
-    let cart = Policy {
+    let cart = PolicyEntry {
         version: 300,
         bytes: Bytes::from_static(&[1, 0, 255]),
     };
-    let empty = Policy {
+    let empty = PolicyEntry {
         version: 1,
         bytes: Bytes::new(),
     };
@@ -95,12 +95,12 @@ fn golden_view_of_format_version_2() {
     // What is known of a-0's life before is not lost: it contradicts a volume of then.
     let claim = Claim {
         member: MemberId::new("a-0").unwrap(),
-        lives: vec![Life {
+        lives: vec![LifeEntry {
             incarnation: Incarnation { generation: 0, id: 9 },
             synced: 4,
         }],
     };
-    let digest = Digest {
+    let digest = ViewDigest {
         claim: Some(claim),
         ..view.digest()
     };
@@ -132,7 +132,7 @@ fn golden_view_of_format_version_3() {
     assert_eq!(next.ring.version(), (301, 0xa5e3_9238_6d57_1dc9));
     assert_eq!(next.base, RingVersion::from(transition.base().as_ref()));
     assert_eq!(next.dead, [MemberId::new("a-0").unwrap()].into());
-    let mark = Mark {
+    let mark = StepMark {
         ring: next.version(),
         member: MemberId::new("b.1").unwrap(),
         incarnation: view.me().incarnation,

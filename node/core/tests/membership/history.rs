@@ -9,7 +9,8 @@ use dynamo_core::membership::history::ANNOUNCE_INTERVAL_MS;
 use dynamo_core::membership::log::{DELTA_LOG_MEMBERS_MAX, LOG_ENTRIES_MAX};
 use dynamo_core::membership::policies::{FORMATS_NAME, POLICIES_MAX, POLICY_BYTES_MAX};
 use dynamo_core::membership::{
-    Announcer, Changes, Delta, Digest, LogEntry, MemberEntry, Policy, PolicyError, Refusal, SelfHistory, View,
+    Announcer, Changes, Delta, DeltaRefusal, LogEntry, MemberEntry, PolicyEntry, PolicyEntryError,
+    SelfHistory, View, ViewDigest,
 };
 use dynamo_core::types::Incarnation;
 
@@ -18,7 +19,7 @@ use super::support::{CLUSTER, Random, delta, entry, exchange, id, ring, view};
 /// Messages without contents.
 fn silent(first: &View, second: &View) -> bool {
     let answer = second.answer(&first.digest());
-    answer.delta == delta(Vec::new()) && answer.wanted == dynamo_core::membership::Wanted::default()
+    answer.delta == delta(Vec::new()) && answer.wanted == dynamo_core::membership::DeltaRequest::default()
 }
 
 fn epochs(view: &View) -> Vec<u64> {
@@ -147,13 +148,13 @@ fn rings_that_cannot_be_are_not_logged() {
     let mut disordered = logged(3, 2);
     disordered.members.reverse();
     let changes = view.merge(log_delta(vec![logged(1, 0), disordered, logged(2, 2)]));
-    assert_eq!(changes.refused, [Refusal::Log(1), Refusal::Log(3)]);
+    assert_eq!(changes.refused, [DeltaRefusal::Log(1), DeltaRefusal::Log(3)]);
     assert!(changes.log);
     assert_eq!(epochs(&view), [2]);
 }
 
-fn policy(version: u64, bytes: &'static [u8]) -> Policy {
-    Policy {
+fn policy(version: u64, bytes: &'static [u8]) -> PolicyEntry {
+    PolicyEntry {
         version,
         bytes: Bytes::from_static(bytes),
     }
@@ -183,7 +184,7 @@ fn policies_reach_everybody_and_the_larger_wins() {
     assert_eq!(third.policy("log"), Some(&policy(2, b"")));
     assert_eq!(View::decode(third.encode()).unwrap(), third);
     // A node that knows nothing of policies is sent none.
-    let digest = Digest {
+    let digest = ViewDigest {
         policies: None,
         ..view(3).digest()
     };
@@ -229,7 +230,7 @@ fn policies_are_bounded_and_concurrent_ones_beyond_the_bound_end_alike() {
     let (mut first, mut second) = (full(0), full(300));
     assert_eq!(
         first.put_policy("zz", policy(1, b"")),
-        Err(PolicyError::Full("zz".into()))
+        Err(PolicyEntryError::Full("zz".into()))
     );
     assert_eq!(
         first.put_policy(&name(3), policy(2, b"")),
@@ -242,15 +243,18 @@ fn policies_are_bounded_and_concurrent_ones_beyond_the_bound_end_alike() {
     assert_eq!(second.policy(&name(3)), Some(&policy(2, b"")));
 
     let mut view = view(0);
-    let long = Policy {
+    let long = PolicyEntry {
         version: 1,
         bytes: vec![0; POLICY_BYTES_MAX + 1].into(),
     };
     assert!(matches!(
         view.put_policy("b", long),
-        Err(PolicyError::TooLong { bytes: 513, .. })
+        Err(PolicyEntryError::TooLong { bytes: 513, .. })
     ));
-    assert_eq!(view.put_policy("", policy(1, b"")), Err(PolicyError::Name(0)));
+    assert_eq!(
+        view.put_policy("", policy(1, b"")),
+        Err(PolicyEntryError::Name(0))
+    );
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Who speaks for a member: the one at home, or one that has moved; never a copy.
 
-use dynamo_core::membership::home::{HOME_DELAY_MS, HOME_PATIENCE_MS};
-use dynamo_core::membership::{Found, MemberEntry, Move, Verdict, View};
+use dynamo_core::membership::copy_check::{HOME_DELAY_MS, HOME_PATIENCE_MS};
+use dynamo_core::membership::{MemberEntry, Move, MoveVerdict, ProbeResult, View};
 use dynamo_core::types::{ClusterId, Incarnation};
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ const OTHER: Incarnation = Incarnation {
     generation: 2,
     id: 20,
 };
-const SERVES: Found = Found::Mate { moving: false };
-const MOVES: Found = Found::Mate { moving: true };
+const SERVES: ProbeResult = ProbeResult::Mate { moving: false };
+const MOVES: ProbeResult = ProbeResult::Mate { moving: true };
 
 /// A store that was at home at one address and is at another one now, since 1000.
 fn moved() -> Move {
@@ -25,44 +25,56 @@ fn moved() -> Move {
 
 #[test]
 fn who_finds_its_own_name_at_home_or_anywhere_is_a_copy() {
-    let namesake = Found::Namesake(OTHER);
-    assert_eq!(moved().judge(ME, namesake, (&[SERVES], &[]), 1000), Verdict::Copy);
-    let seeds = [Found::Nobody, namesake];
+    let namesake = ProbeResult::Namesake(OTHER);
     assert_eq!(
-        moved().judge(ME, Found::Nobody, (&[SERVES], &seeds), 1000),
-        Verdict::Copy
+        moved().judge(ME, namesake, (&[SERVES], &[]), 1000),
+        MoveVerdict::Copy
+    );
+    let seeds = [ProbeResult::Nobody, namesake];
+    assert_eq!(
+        moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &seeds), 1000),
+        MoveVerdict::Copy
     );
     // However long it has waited.
     let late_ms = 1000 + HOME_PATIENCE_MS;
-    assert_eq!(moved().judge(ME, namesake, (&[], &[]), late_ms), Verdict::Copy);
+    assert_eq!(
+        moved().judge(ME, namesake, (&[], &[]), late_ms),
+        MoveVerdict::Copy
+    );
 }
 
 #[test]
 fn where_another_copy_waits_all_are_copies() {
-    let verdict = moved().judge(ME, Found::Nobody, (&[SERVES], &[Found::Copy]), 1000);
-    assert_eq!(verdict, Verdict::Copy);
+    let verdict = moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &[ProbeResult::Copy]), 1000);
+    assert_eq!(verdict, MoveVerdict::Copy);
 }
 
 #[test]
 fn a_node_that_meets_itself_meets_nobody() {
-    let me = Found::Namesake(ME);
-    assert_eq!(moved().judge(ME, me, (&[], &[me]), 1000), Verdict::Open);
-    assert_eq!(moved().judge(ME, me, (&[SERVES], &[me]), 1000), Verdict::Moved);
+    let me = ProbeResult::Namesake(ME);
+    assert_eq!(moved().judge(ME, me, (&[], &[me]), 1000), MoveVerdict::Open);
+    assert_eq!(
+        moved().judge(ME, me, (&[SERVES], &[me]), 1000),
+        MoveVerdict::Moved
+    );
 }
 
 /// A member that was restarted with another IP address, and a cluster of which all were.
 #[test]
 fn who_starts_with_the_others_goes_on_at_once() {
     assert_eq!(
-        moved().judge(ME, Found::Nobody, (&[SERVES], &[]), 1000),
-        Verdict::Moved
+        moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &[]), 1000),
+        MoveVerdict::Moved
     );
     assert_eq!(
-        moved().judge(ME, Found::Nobody, (&[], &[MOVES]), 1000),
-        Verdict::Moved
+        moved().judge(ME, ProbeResult::Nobody, (&[], &[MOVES]), 1000),
+        MoveVerdict::Moved
     );
     // Its address belongs to another member now.
-    assert_eq!(moved().judge(ME, SERVES, (&[SERVES], &[]), 1000), Verdict::Moved);
+    assert_eq!(
+        moved().judge(ME, SERVES, (&[SERVES], &[]), 1000),
+        MoveVerdict::Moved
+    );
 }
 
 /// The others may be the originals, of which this one's has not started yet.
@@ -70,47 +82,50 @@ fn who_starts_with_the_others_goes_on_at_once() {
 fn who_was_there_long_before_the_others_gives_its_home_time() {
     let mut copy = moved();
     let begun_ms = 1000 + HOME_DELAY_MS;
-    assert_eq!(copy.judge(ME, Found::Nobody, (&[], &[]), 1000), Verdict::Open);
     assert_eq!(
-        copy.judge(ME, Found::Nobody, (&[SERVES], &[]), begun_ms),
-        Verdict::Open
+        copy.judge(ME, ProbeResult::Nobody, (&[], &[]), 1000),
+        MoveVerdict::Open
+    );
+    assert_eq!(
+        copy.judge(ME, ProbeResult::Nobody, (&[SERVES], &[]), begun_ms),
+        MoveVerdict::Open
     );
     let almost_ms = begun_ms + HOME_DELAY_MS - 1;
     assert_eq!(
-        copy.judge(ME, Found::Nobody, (&[SERVES], &[]), almost_ms),
-        Verdict::Open
+        copy.judge(ME, ProbeResult::Nobody, (&[SERVES], &[]), almost_ms),
+        MoveVerdict::Open
     );
     let mut late = copy.clone();
     assert_eq!(
-        late.judge(ME, Found::Nobody, (&[SERVES], &[]), almost_ms + 1),
-        Verdict::Moved
+        late.judge(ME, ProbeResult::Nobody, (&[SERVES], &[]), almost_ms + 1),
+        MoveVerdict::Moved
     );
     assert_eq!(
-        copy.judge(ME, Found::Namesake(OTHER), (&[SERVES], &[]), almost_ms + 1),
-        Verdict::Copy
+        copy.judge(ME, ProbeResult::Namesake(OTHER), (&[SERVES], &[]), almost_ms + 1),
+        MoveVerdict::Copy
     );
 }
 
 #[test]
 fn a_home_that_is_silent_may_be_slow() {
     let mut moved = moved();
-    let mut judge = |now_ms| moved.judge(ME, Found::Silent, (&[SERVES], &[]), now_ms);
-    assert_eq!(judge(1000), Verdict::Open);
-    assert_eq!(judge(1000 + HOME_DELAY_MS - 1), Verdict::Open);
-    assert_eq!(judge(1000 + HOME_DELAY_MS), Verdict::Moved);
+    let mut judge = |now_ms| moved.judge(ME, ProbeResult::Silent, (&[SERVES], &[]), now_ms);
+    assert_eq!(judge(1000), MoveVerdict::Open);
+    assert_eq!(judge(1000 + HOME_DELAY_MS - 1), MoveVerdict::Open);
+    assert_eq!(judge(1000 + HOME_DELAY_MS), MoveVerdict::Moved);
 }
 
 #[test]
 fn who_finds_nobody_waits_but_not_for_ever() {
     let mut alone = moved();
-    let nobody = [Found::Nobody; 2];
-    let judge = |it: &mut Move, now_ms| it.judge(ME, Found::Nobody, (&nobody, &nobody), now_ms);
-    assert_eq!(judge(&mut alone, 1000 + HOME_PATIENCE_MS - 1), Verdict::Open);
-    assert_eq!(judge(&mut alone, 1000 + HOME_PATIENCE_MS), Verdict::Moved);
+    let nobody = [ProbeResult::Nobody; 2];
+    let judge = |it: &mut Move, now_ms| it.judge(ME, ProbeResult::Nobody, (&nobody, &nobody), now_ms);
+    assert_eq!(judge(&mut alone, 1000 + HOME_PATIENCE_MS - 1), MoveVerdict::Open);
+    assert_eq!(judge(&mut alone, 1000 + HOME_PATIENCE_MS), MoveVerdict::Moved);
     let mut only = Move::begin("10.0.0.1:7701", "10.0.0.9:7701", true, 1000);
     assert_eq!(
         judge(&mut only, 1000),
-        Verdict::Moved,
+        MoveVerdict::Moved,
         "the only member has nobody to meet"
     );
 }
@@ -122,20 +137,27 @@ fn a_member_with_another_name_gives_its_home_more_time() {
     let home = "demo-0.demo-nodes.prod.svc:7701";
     let begin = |here| Move::begin(home, here, false, 1000);
     let staging = "demo-0.demo-nodes.staging.svc:7701";
-    let judge = |mut it: Move, known, seed, now_ms| it.judge(ME, Found::Nobody, (&[known], &[seed]), now_ms);
-    assert_eq!(judge(begin(staging), SERVES, MOVES, 1000), Verdict::Open);
+    let judge =
+        |mut it: Move, known, seed, now_ms| it.judge(ME, ProbeResult::Nobody, (&[known], &[seed]), now_ms);
+    assert_eq!(judge(begin(staging), SERVES, MOVES, 1000), MoveVerdict::Open);
     assert_eq!(
         judge(begin(staging), SERVES, MOVES, 1000 + HOME_PATIENCE_MS),
-        Verdict::Moved
+        MoveVerdict::Moved
     );
     assert_eq!(
-        judge(begin(staging), Found::Nobody, MOVES, 1000),
-        Verdict::Moved,
+        judge(begin(staging), ProbeResult::Nobody, MOVES, 1000),
+        MoveVerdict::Moved,
         "all have moved"
     );
-    assert_eq!(judge(begin("10.0.0.9:7701"), SERVES, MOVES, 1000), Verdict::Moved);
+    assert_eq!(
+        judge(begin("10.0.0.9:7701"), SERVES, MOVES, 1000),
+        MoveVerdict::Moved
+    );
     let another_port = "demo-0.demo-nodes.prod.svc:7801";
-    assert_eq!(judge(begin(another_port), SERVES, MOVES, 1000), Verdict::Moved);
+    assert_eq!(
+        judge(begin(another_port), SERVES, MOVES, 1000),
+        MoveVerdict::Moved
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use dynamo_core::membership::entry::{ADDRESS_BYTES_MAX, COUNTER_MAX};
 use dynamo_core::membership::log::LOG_ENTRIES_MAX;
 use dynamo_core::membership::message::DELTA_ENTRIES_MAX;
 use dynamo_core::membership::view::MEMBERS_MAX;
-use dynamo_core::membership::{Delta, EntryError, MemberEntry, Refusal, SelfHistory, View};
+use dynamo_core::membership::{Delta, DeltaRefusal, EntryError, MemberEntry, SelfHistory, View};
 use dynamo_core::types::{ClusterId, Incarnation, MemberId};
 
 use super::support::{CLUSTER, Random, delta, entry, exchange, id, ring, ring_of, view};
@@ -280,10 +280,10 @@ fn damaged_and_foreign_rings_are_refused() {
     let mut damaged = ring(3, 9).encode().to_vec();
     damaged[40] ^= 1;
     let changes = view.merge(ring_delta(damaged.into()));
-    assert!(matches!(changes.refused[..], [Refusal::RingDamaged(_)]) && !changes.ring);
+    assert!(matches!(changes.refused[..], [DeltaRefusal::RingDamaged(_)]) && !changes.ring);
     let foreign = ring_of(ClusterId([8; 16]), 3, 9);
     let changes = view.merge(ring_delta(foreign.encode()));
-    assert_eq!(changes.refused, [Refusal::RingForeign(ClusterId([8; 16]))]);
+    assert_eq!(changes.refused, [DeltaRefusal::RingForeign(ClusterId([8; 16]))]);
     assert!(!view.adopt(Arc::new(foreign)));
     assert_eq!(view, before);
 }
@@ -301,7 +301,10 @@ fn m_a_foreign_cluster_is_refused() {
     assert!(answer.delta.members.is_empty() && answer.delta.ring.is_none());
     assert!(answer.wanted.members.is_empty() && !answer.wanted.ring);
     let changes = view.merge(stranger.answer(&super::support::view(5).digest()).delta);
-    assert_eq!(changes.refused, [Refusal::ForeignCluster(ClusterId([8; 16]))]);
+    assert_eq!(
+        changes.refused,
+        [DeltaRefusal::ForeignCluster(ClusterId([8; 16]))]
+    );
     assert_eq!(view, before);
 }
 
@@ -325,11 +328,11 @@ fn entries_out_of_bounds_are_refused_and_the_others_taken() {
     assert_eq!(changes.refused.len(), 3);
     assert!(matches!(
         changes.refused[0],
-        Refusal::Entry(EntryError::TooLong { bytes: 265, .. })
+        DeltaRefusal::Entry(EntryError::TooLong { bytes: 265, .. })
     ));
     assert!(matches!(
         changes.refused[1],
-        Refusal::Entry(EntryError::TooLarge { field: "version", .. })
+        DeltaRefusal::Entry(EntryError::TooLarge { field: "version", .. })
     ));
     assert_eq!(view.members().len(), 2);
 }
@@ -348,7 +351,7 @@ fn a_full_view_makes_room_for_members_of_the_ring_only() {
     assert_eq!(view.members().len(), MEMBERS_MAX);
     let changes = view.merge(delta(vec![stranger(9999), entry(2)]));
     assert_eq!(changes.members, [id(2)]);
-    assert_eq!(changes.refused, [Refusal::Full(stranger(9999).member)]);
+    assert_eq!(changes.refused, [DeltaRefusal::Full(stranger(9999).member)]);
     assert_eq!(view.members().len(), MEMBERS_MAX);
     assert!(view.get(&id(0)).is_some() && view.get(&id(2)).is_some());
 }

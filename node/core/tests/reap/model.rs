@@ -10,7 +10,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 use dynamo_core::reap::{
-    Mark, Proposal, ReapCoordinator, ReapEffect, ReapEvent, ReapParties, Round, Target, visible_to_exchange,
+    ReapCoordinator, ReapEffect, ReapEvent, ReapMark, ReapParties, ReapProposal, ReapTarget, Round,
+    visible_to_exchange,
 };
 use dynamo_core::types::MemberId;
 
@@ -85,9 +86,9 @@ pub(super) struct Budget {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct Node {
     record: Option<State>,
-    mark: Option<Mark>,
+    mark: Option<ReapMark>,
     /// What a crash leaves. Equal to the above except on B.
-    synced: (Option<State>, Option<Mark>),
+    synced: (Option<State>, Option<ReapMark>),
     quiet: bool,
     suspect: bool,
 }
@@ -174,12 +175,12 @@ impl Model {
         self.job == Job::Reap && state.live & !T == 0
     }
 
-    fn target(self, state: State) -> Option<Target> {
+    fn target(self, state: State) -> Option<ReapTarget> {
         match self.job {
-            Job::Reap => self.reapable(state).then_some(Target::Absent),
+            Job::Reap => self.reapable(state).then_some(ReapTarget::Absent),
             Job::Truncate => {
                 let after = state.truncated();
-                (after != state).then(|| Target::Truncated(after.digest()))
+                (after != state).then(|| ReapTarget::Truncated(after.digest()))
             }
         }
     }
@@ -485,7 +486,7 @@ impl Model {
             epoch: 1,
             id: world.rounds,
         };
-        let proposal = Proposal {
+        let proposal = ReapProposal {
             position: position(),
             digest: state.digest(),
             target,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dynamo_core::reap::{
-    Holdings, Mark, Opinion, Proposal, QuietTable, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent,
-    ReapParties, ReapReport, Refusal, Removal, Replica, Round, Standing, Target, agree, clear, commit,
-    prepare, visible_to_exchange,
+    Holdings, NodeCondition, Opinion, QuietTable, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent,
+    ReapMark, ReapParties, ReapProposal, ReapRefusal, ReapReplica, ReapReport, ReapTarget, Removal, Round,
+    agree, clear, commit, prepare, visible_to_exchange,
 };
 use dynamo_core::replica::{EpochEntry, Minter, SiblingCaps, Update, coordinate, merge};
 use dynamo_core::types::{Incarnation, MemberId};
@@ -16,7 +16,7 @@ use super::model::State;
 
 const ROUND: Round = Round { epoch: 7, id: 1 };
 const GRACE_MS: u64 = 1000;
-const WHOLE: Standing = Standing {
+const WHOLE: NodeCondition = NodeCondition {
     epoch: 7,
     transition: false,
     suspect: false,
@@ -30,11 +30,11 @@ fn key(name: &'static str) -> Bytes {
     Bytes::from_static(name.as_bytes())
 }
 
-fn proposal(name: &'static str) -> Proposal {
-    Proposal {
+fn proposal(name: &'static str) -> ReapProposal {
+    ReapProposal {
         position: key(name),
         digest: 5,
-        target: Target::Absent,
+        target: ReapTarget::Absent,
     }
 }
 
@@ -80,7 +80,7 @@ fn prepared(member: &str, opinions: &[(&'static str, Opinion)]) -> ReapEvent {
     }
 }
 
-fn cleared(member: &str, result: Result<(), Refusal>) -> ReapEvent {
+fn cleared(member: &str, result: Result<(), ReapRefusal>) -> ReapEvent {
     ReapEvent::Cleared {
         member: id(member),
         result,
@@ -112,7 +112,7 @@ fn report(effects: &[ReapEffect]) -> ReapReport {
 
 const HOLDS: Opinion = Opinion::Holds { marked: false };
 const MARKED: Opinion = Opinion::Holds { marked: true };
-const DIFFERS: Opinion = Opinion::Refuses(Refusal::Differs);
+const DIFFERS: Opinion = Opinion::Refuses(ReapRefusal::Differs);
 
 fn agree_all(names: &[&'static str], opinion: Opinion) -> Vec<ReapEvent> {
     let opinions: Vec<_> = names.iter().map(|name| (*name, opinion)).collect();
@@ -165,10 +165,10 @@ fn z1_a_member_that_is_down_blocks_for_as_long_as_it_is() {
     );
     assert!(effects.is_empty(), "f has not answered");
     let report = report(&machine.step(ReapEvent::DeadlineReached));
-    assert_eq!(report.not_clear, Some((id("f"), Refusal::Silent)));
+    assert_eq!(report.not_clear, Some((id("f"), ReapRefusal::Silent)));
     assert_eq!(
         (report.removed, report.refused),
-        (0, BTreeMap::from([(Refusal::Silent, 2)]))
+        (0, BTreeMap::from([(ReapRefusal::Silent, 2)]))
     );
 }
 
@@ -183,33 +183,33 @@ fn z2_a_hint_anywhere_stops_the_round() {
         ..Holdings::default()
     };
     for holdings in [hints, strays] {
-        assert_eq!(clear(WHOLE, ROUND, holdings), Err(Refusal::NotClear));
+        assert_eq!(clear(WHOLE, ROUND, holdings), Err(ReapRefusal::NotClear));
     }
     assert_eq!(clear(WHOLE, ROUND, Holdings::default()), Ok(()));
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
     feed(&mut machine, agree_all(&["k"], HOLDS));
-    let report = report(&machine.step(cleared("f", Err(Refusal::NotClear))));
-    assert_eq!(report.not_clear, Some((id("f"), Refusal::NotClear)));
+    let report = report(&machine.step(cleared("f", Err(ReapRefusal::NotClear))));
+    assert_eq!(report.not_clear, Some((id("f"), ReapRefusal::NotClear)));
 }
 
 #[test]
 fn z3_suspects_other_epochs_and_ring_changes_answer_nothing_but_no() {
     let standings = [
         (
-            Standing {
+            NodeCondition {
                 suspect: true,
                 ..WHOLE
             },
-            Refusal::Suspect,
+            ReapRefusal::Suspect,
         ),
-        (Standing { epoch: 8, ..WHOLE }, Refusal::OtherEpoch),
+        (NodeCondition { epoch: 8, ..WHOLE }, ReapRefusal::OtherEpoch),
         (
-            Standing {
+            NodeCondition {
                 transition: true,
                 ..WHOLE
             },
-            Refusal::Transition,
+            ReapRefusal::Transition,
         ),
     ];
     let replica = held(5);
@@ -248,7 +248,7 @@ fn a_key_is_stopped_by_itself() {
     assert_eq!(report.removed, 0);
     assert_eq!(
         report.refused,
-        BTreeMap::from([(Refusal::Differs, 1), (Refusal::Silent, 1)])
+        BTreeMap::from([(ReapRefusal::Differs, 1), (ReapRefusal::Silent, 1)])
     );
 }
 
@@ -293,7 +293,10 @@ fn absence_without_a_mark_anywhere_is_no_agreement() {
             agreed("c", &[("k", HOLDS)]),
         ],
     );
-    assert_eq!(report(&effects).refused, BTreeMap::from([(Refusal::Differs, 1)]));
+    assert_eq!(
+        report(&effects).refused,
+        BTreeMap::from([(ReapRefusal::Differs, 1)])
+    );
 }
 
 #[test]
@@ -303,7 +306,10 @@ fn a_record_that_comes_or_goes_within_a_round_stops_it() {
     feed(&mut machine, agree_all(&["k"], MARKED));
     feed(&mut machine, clear_all());
     let effects = machine.step(prepared("b", &[("k", Opinion::AtTarget)]));
-    assert_eq!(report(&effects).refused, BTreeMap::from([(Refusal::Differs, 1)]));
+    assert_eq!(
+        report(&effects).refused,
+        BTreeMap::from([(ReapRefusal::Differs, 1)])
+    );
 }
 
 #[test]
@@ -330,7 +336,7 @@ fn answers_to_other_questions_and_repetitions_are_ignored() {
     for event in [
         agreed("a", &[("k", DIFFERS)]),
         agreed("f", &[("k", DIFFERS)]),
-        cleared("b", Err(Refusal::NotClear)),
+        cleared("b", Err(ReapRefusal::NotClear)),
         prepared("b", &[("k", DIFFERS)]),
         committed("b", &[]),
         ReapEvent::Start,
@@ -353,7 +359,7 @@ fn a_round_of_nothing_and_one_of_too_much() {
         members: vec![id("a")],
         force: false,
     };
-    let many = (0..1000u32).map(|number| Proposal {
+    let many = (0..1000u32).map(|number| ReapProposal {
         position: Bytes::copy_from_slice(&number.to_be_bytes()),
         ..proposal("k")
     });
@@ -364,8 +370,8 @@ fn a_round_of_nothing_and_one_of_too_much() {
     );
 }
 
-fn held(digest: u64) -> Replica {
-    Replica {
+fn held(digest: u64) -> ReapReplica {
+    ReapReplica {
         digest: Some(digest),
         reapable: true,
         mark: None,
@@ -378,24 +384,24 @@ fn a_replica_judges_by_its_own_record() {
     let opinion = |replica| agree(WHOLE, ROUND, &proposal("k"), &replica, GRACE_MS);
     assert_eq!(opinion(held(5)), HOLDS);
     assert_eq!(opinion(held(6)), DIFFERS);
-    let live = Replica {
+    let live = ReapReplica {
         reapable: false,
         ..held(5)
     };
     assert_eq!(opinion(live), DIFFERS, "by its clock the value has not expired");
-    let busy = Replica {
+    let busy = ReapReplica {
         quiet_ms: GRACE_MS - 1,
         ..held(5)
     };
-    assert_eq!(opinion(busy), Opinion::Refuses(Refusal::NotQuiet));
-    let absent = Replica {
+    assert_eq!(opinion(busy), Opinion::Refuses(ReapRefusal::NotQuiet));
+    let absent = ReapReplica {
         digest: None,
         reapable: false,
         ..held(5)
     };
     assert_eq!(opinion(absent), Opinion::AtTarget);
-    let truncation = Proposal {
-        target: Target::Truncated(6),
+    let truncation = ReapProposal {
+        target: ReapTarget::Truncated(6),
         ..proposal("k")
     };
     let of_values = |replica| agree(WHOLE, ROUND, &truncation, &replica, GRACE_MS);
@@ -408,23 +414,23 @@ fn a_replica_judges_by_its_own_record() {
 fn a_commit_is_compare_and_set_on_mark_and_digest() {
     let (opinion, mark) = prepare(WHOLE, ROUND, &proposal("k"), &held(5), GRACE_MS);
     assert_eq!(opinion, HOLDS);
-    let marked = Replica { mark, ..held(5) };
+    let marked = ReapReplica { mark, ..held(5) };
     assert_eq!(agree(WHOLE, ROUND, &proposal("k"), &marked, GRACE_MS), MARKED);
     assert_eq!(commit(ROUND, &marked), Ok(Removal::Delete));
     let other = Round { id: 2, ..ROUND };
-    assert_eq!(commit(other, &marked), Err(Refusal::NotMarked));
-    assert_eq!(commit(ROUND, &held(5)), Err(Refusal::NotMarked));
-    let changed = Replica {
+    assert_eq!(commit(other, &marked), Err(ReapRefusal::NotMarked));
+    assert_eq!(commit(ROUND, &held(5)), Err(ReapRefusal::NotMarked));
+    let changed = ReapReplica {
         digest: Some(6),
         ..marked
     };
-    assert_eq!(commit(ROUND, &changed), Err(Refusal::Differs));
-    let truncation = Proposal {
-        target: Target::Truncated(6),
+    assert_eq!(commit(ROUND, &changed), Err(ReapRefusal::Differs));
+    let truncation = ReapProposal {
+        target: ReapTarget::Truncated(6),
         ..proposal("k")
     };
     let (_, mark) = prepare(WHOLE, ROUND, &truncation, &marked, GRACE_MS);
-    let remarked = Replica { mark, ..held(5) };
+    let remarked = ReapReplica { mark, ..held(5) };
     assert_eq!(commit(ROUND, &remarked), Ok(Removal::Replace(6)));
     assert!(!visible_to_exchange(mark.as_ref()));
     assert!(visible_to_exchange(None));
@@ -432,23 +438,23 @@ fn a_commit_is_compare_and_set_on_mark_and_digest() {
 
 #[test]
 fn marks_survive_the_disk_and_go_stale() {
-    for target in [Target::Absent, Target::Truncated(u64::MAX)] {
-        let mark = Mark {
+    for target in [ReapTarget::Absent, ReapTarget::Truncated(u64::MAX)] {
+        let mark = ReapMark {
             round: ROUND,
             digest: 5,
             target,
         };
         let bytes = mark.encode();
-        assert_eq!(Mark::decode(bytes.clone()), Ok(mark));
+        assert_eq!(ReapMark::decode(bytes.clone()), Ok(mark));
         for length in 0..bytes.len() {
-            assert!(Mark::decode(bytes.slice(..length)).is_err(), "{length} bytes");
+            assert!(ReapMark::decode(bytes.slice(..length)).is_err(), "{length} bytes");
         }
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Mark::decode(damaged.into()).is_err(), "bit {bit}");
+            assert!(ReapMark::decode(damaged.into()).is_err(), "bit {bit}");
         }
-        let by = |epoch, transition| Standing {
+        let by = |epoch, transition| NodeCondition {
             epoch,
             transition,
             suspect: false,

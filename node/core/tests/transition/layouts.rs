@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dynamo_core::membership::RingVersion;
-use dynamo_core::ring::{Member, Placement, PlanError, Ring, Target, plan};
-use dynamo_core::transition::{Fenced, Layouts, Local, Mark, Step, Strays, Sync, Transition};
+use dynamo_core::ring::{DesiredRing, Member, Placement, PlanError, Ring, plan};
+use dynamo_core::transition::{Fenced, Layouts, LocalProgress, RingSync, Step, StepMark, Strays, Transition};
 use dynamo_core::types::{ClusterId, Incarnation, KeyHash, MemberId, PartitionId, Zone};
 
 use super::model::name;
@@ -24,11 +24,11 @@ fn first(count: usize) -> Ring {
     Ring::bootstrap(ClusterId([7; 16]), (0..count).map(member).collect(), 32, 3).unwrap()
 }
 
-fn target(members: &[usize]) -> Target {
-    Target {
+fn target(members: &[usize]) -> DesiredRing {
+    DesiredRing {
         members: members.iter().map(|index| member(*index)).collect(),
         partitions: 32,
-        ..Target::default()
+        ..DesiredRing::default()
     }
 }
 
@@ -88,7 +88,7 @@ fn the_slots_of_a_key_hold_both_lists_and_base_nodes_come_first() {
 fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
     let base = first(4);
     let (_, layouts) = proposed(4, &base, &[0, 1, 2, 3, 4], &[]);
-    let mut sync = Sync::new(&layouts, &name(4)).unwrap();
+    let mut sync = RingSync::new(&layouts, &name(4)).unwrap();
     let gets: BTreeSet<PartitionId> = (0..32)
         .map(PartitionId)
         .filter(|partition| layouts.holds(hash(&base, partition.0), &name(4)))
@@ -113,7 +113,7 @@ fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
         (gets.len(), gets.len())
     );
     // Who holds nothing new pulls nothing, at most for buckets with fewer replicas than the ring.
-    let stays = Sync::new(&layouts, &name(0)).unwrap();
+    let stays = RingSync::new(&layouts, &name(0)).unwrap();
     assert!(
         stays
             .open()
@@ -125,7 +125,7 @@ fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
 fn without_its_predecessor_a_new_holder_pulls_from_all_who_are_left() {
     let base = first(4);
     let (_, layouts) = proposed(4, &base, &[0, 1, 2, 4], &[3]);
-    let mut sync = Sync::new(&layouts, &name(4)).unwrap();
+    let mut sync = RingSync::new(&layouts, &name(4)).unwrap();
     let mut sources: BTreeMap<PartitionId, BTreeSet<MemberId>> = BTreeMap::new();
     while let Some((partition, source)) = sync.next(&|_| true, 7) {
         sources.entry(partition).or_default().insert(source.clone());
@@ -159,7 +159,7 @@ fn what_a_dead_predecessor_had_is_pulled_also_from_holders_by_superseded_rings()
             mine.lives(&member, LIFE);
             let incarnation = LIFE;
             let step = Step::Known;
-            mine.give(Mark {
+            mine.give(StepMark {
                 ring,
                 member,
                 incarnation,
@@ -168,7 +168,7 @@ fn what_a_dead_predecessor_had_is_pulled_also_from_holders_by_superseded_rings()
         }
         let layouts = Layouts::of(&mine, None);
         assert_eq!(layouts.written().count(), if known_to_all { 2 } else { 3 });
-        let mut sync = Sync::new(&layouts, &name(5)).unwrap();
+        let mut sync = RingSync::new(&layouts, &name(5)).unwrap();
         let mut asked_four = 0;
         while let Some((partition, source)) = sync.next(&|_| true, 7) {
             let hash = hash(&base, partition.0);
@@ -198,7 +198,7 @@ fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_befor
         .flat_map(|step| (0..5).map(move |member| (step, name(member))))
     {
         let is_dead = step == Step::Reading && member == name(4);
-        mine.give(Mark {
+        mine.give(StepMark {
             ring: RingVersion::from(next.as_ref()),
             member: if is_dead { name(7) } else { member },
             incarnation: LIFE,
@@ -223,7 +223,7 @@ fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_befor
         let mut mine = mine.clone();
         mine.hear(changed.told());
         let layouts = Layouts::of(&mine, Some(&serving));
-        let mut sync = Sync::new(&layouts, &name(5)).unwrap();
+        let mut sync = RingSync::new(&layouts, &name(5)).unwrap();
         let mut sources: BTreeMap<PartitionId, BTreeSet<MemberId>> = BTreeMap::new();
         while let Some((partition, source)) = sync.next(&|_| true, 7) {
             assert!(layouts.may_give_partition(partition, &source));
@@ -278,9 +278,9 @@ fn who_has_given_a_mark_takes_nothing_from_who_has_not_heard_of_its_ring() {
     let (mut transition, layouts) = proposed(0, &base, &[0, 1, 2, 3], &[]);
     let (old, new) = (RingVersion::from(&base), transition.newest());
     assert!(!layouts.is_behind(old));
-    let unmarked = Local {
+    let unmarked = LocalProgress {
         unmarked: Some(new),
-        ..Local::default()
+        ..LocalProgress::default()
     };
     let mark = transition.due(unmarked).unwrap();
     assert_eq!(mark.step, Step::Known);
@@ -374,7 +374,7 @@ fn a_plan_says_what_moves_and_refuses_what_is_no_ring() {
     let doubled = plan(
         &base,
         2,
-        &Target {
+        &DesiredRing {
             partitions: 64,
             ..target(&[0, 1, 2, 3])
         },
@@ -401,17 +401,17 @@ fn a_plan_says_what_moves_and_refuses_what_is_no_ring() {
         replaced.shares[&name(3)].partitions.0
     );
 
-    let refused = |target: Target| plan(&base, 2, &target).unwrap_err();
+    let refused = |target: DesiredRing| plan(&base, 2, &target).unwrap_err();
     assert!(matches!(refused(target(&[0, 1])), PlanError::Ring(_)));
     assert!(matches!(
-        refused(Target {
+        refused(DesiredRing {
             partitions: 128,
             ..target(&[0, 1, 2, 3])
         }),
         PlanError::Partitions { .. }
     ));
     assert_eq!(
-        refused(Target {
+        refused(DesiredRing {
             partitions: 64,
             ..target(&[0, 1, 2])
         }),

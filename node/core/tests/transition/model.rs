@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use dynamo_core::membership::RingVersion;
 use dynamo_core::ring::Ring;
-use dynamo_core::transition::{Layouts, Local, Proposal, ProposeRefused, Told, Transition, slots};
+use dynamo_core::transition::{
+    Layouts, LocalProgress, ProposeRefused, RingProposal, Transition, TransitionState, slots,
+};
 use dynamo_core::types::{Incarnation, MemberId};
 
 use node::{N, Node, Running, W, list, number, version};
@@ -50,14 +52,14 @@ enum Request {
     Read,
     /// For a new holder, or a suspect one.
     Pull,
-    Gossip(Told, BTreeMap<MemberId, Incarnation>),
+    Gossip(TransitionState, BTreeMap<MemberId, Incarnation>),
 }
 
 #[derive(Clone, Debug)]
 enum Reply {
     Written,
     Value { value: Value, suspect: bool },
-    Gossip(Told, BTreeMap<MemberId, Incarnation>),
+    Gossip(TransitionState, BTreeMap<MemberId, Incarnation>),
 }
 
 enum Event {
@@ -516,7 +518,7 @@ impl World {
             let synced = node.synced();
             let Some(it) = &mut node.transition else { return };
             let unmarked = Some(it.newest());
-            let local = Local {
+            let local = LocalProgress {
                 oldest,
                 synced,
                 unmarked,
@@ -614,7 +616,7 @@ impl World {
                 if self.mistake == Mistake::ProposesAlthoughItReads {
                     let base = version(it.base());
                     let mut told = it.told();
-                    told.followers.proposals.push(Proposal {
+                    told.followers.proposals.push(RingProposal {
                         ring,
                         base,
                         dead: BTreeSet::new(),

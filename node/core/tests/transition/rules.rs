@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use dynamo_core::ring::Ring;
 use dynamo_core::transition::{
-    Fenced, Followers, KEPT_MAX, Layouts, Local, ProposeRefused, Step, SyncProgress, Told, Transition,
+    Fenced, KEPT_MAX, Layouts, LocalProgress, NextRings, ProposeRefused, Step, SyncProgress, Transition,
+    TransitionState,
 };
 use dynamo_core::types::{Incarnation, MemberId};
 
@@ -19,8 +20,8 @@ fn life(generation: u32) -> Incarnation {
 }
 
 /// What a node says that has nothing under way and everything that it should hold.
-fn ready(of: &Transition) -> Local {
-    Local {
+fn ready(of: &Transition) -> LocalProgress {
+    LocalProgress {
         oldest: None,
         synced: Some(of.newest()),
         unmarked: Some(of.newest()),
@@ -128,7 +129,7 @@ fn known_waits_for_what_was_begun_without_the_ring() {
     let before = cluster.0[0].newest();
     cluster.propose(0, &NEW).unwrap();
     let member = &cluster.0[0];
-    let local = |oldest, unmarked| Local {
+    let local = |oldest, unmarked| LocalProgress {
         oldest: Some(oldest),
         synced: None,
         unmarked: Some(unmarked),
@@ -152,7 +153,7 @@ fn synced_is_a_word_about_the_newest_ring() {
     cluster.gossip();
     cluster.all(Step::Known);
     let due = |synced| {
-        cluster.0[1].due(Local {
+        cluster.0[1].due(LocalProgress {
             synced,
             ..ready(&cluster.0[1])
         })
@@ -492,9 +493,9 @@ fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
         "the ring serves, and lists the dead"
     );
     // It hears of the ring that serves first, and knows nothing of the dead.
-    let told = Told {
+    let told = TransitionState {
         base: Arc::clone(cluster.0[1].base()),
-        followers: Followers::default(),
+        followers: NextRings::default(),
     };
     let mut late = Transition::new(name(2), life(1), Arc::clone(cluster.0[2].base()), false);
     late.hear(told);
@@ -562,7 +563,7 @@ fn of_the_rings_before_a_few_are_kept() {
             .collect();
         let from = epoch.saturating_sub(KEPT_MAX as u64).max(1);
         assert_eq!(kept, (from..epoch).collect::<Vec<_>>());
-        let again = Followers::decode(told.followers().encode(), told.base().cluster_id()).unwrap();
+        let again = NextRings::decode(told.followers().encode(), told.base().cluster_id()).unwrap();
         assert_eq!(again, *told.followers());
         // Who goes by the same ring takes them, and drops older ones.
         let mut other = Transition::new(name(1), life(1), Arc::clone(told.base()), false);

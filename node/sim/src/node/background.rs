@@ -5,10 +5,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 use dynamo_core::admission::Task;
 use dynamo_core::coordinator::{Ack, FailureKind, ReplicaFailure};
-use dynamo_core::membership::{Changes, Delta, Target, Wanted};
+use dynamo_core::membership::{Changes, Delta, DeltaRequest, GossipPartner};
 use dynamo_core::recovery::Recovery;
 use dynamo_core::replica::Minter;
-use dynamo_core::trust::Exposed;
+use dynamo_core::trust::DataLoss;
 use dynamo_core::types::{Incarnation, MemberId};
 use dynamo_core::version::KeyState;
 
@@ -44,8 +44,8 @@ impl Live<'_> {
         let random = self.sh.rng.bits();
         let target = self.p.gossip.next_target(&self.p.view, &self.p.detector, random);
         let peer = target.map(|target| match target {
-            Target::Member(member) => self.sh.index_of(&member),
-            Target::Seed(seed) => seed,
+            GossipPartner::Member(member) => self.sh.index_of(&member),
+            GossipPartner::Seed(seed) => seed,
         });
         if let Some(peer) = peer
             && peer != self.me
@@ -125,7 +125,7 @@ impl Live<'_> {
     }
 
     /// Sends what a peer lacks. Once it has taken that down it knows of this life, and what it says from then on counts.
-    fn tell_news(&mut self, peer: NodeIx, wanted: &Wanted) {
+    fn tell_news(&mut self, peer: NodeIx, wanted: &DeltaRequest) {
         let delta = Box::new(self.p.view.delta_for(wanted));
         let life = self.p.view.me().incarnation;
         let of_me = wanted.members.contains(&self.sh.members[self.me]);
@@ -208,7 +208,7 @@ impl Live<'_> {
         self.sh.trace.line(now_us, || {
             format!("n{me} is exposed: peers remember {remembered}")
         });
-        let is_old = self.p.trust.exposed(self.p.incarnation, remembered) == Exposed::Old;
+        let is_old = self.p.trust.exposed(self.p.incarnation, remembered) == DataLoss::Old;
         let id = self.sh.rng.bits();
         let incarnation = self.p.incarnation.next(remembered.generation, id);
         self.sh.stats.incarnations += 1;

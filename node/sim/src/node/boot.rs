@@ -11,7 +11,7 @@ use dynamo_core::reap::QuietTable;
 use dynamo_core::recovery::Recovery;
 use dynamo_core::replica::Minter;
 use dynamo_core::transition::Strays;
-use dynamo_core::trust::{EPOCH_FIRST, Last, Life, Start, Trust};
+use dynamo_core::trust::{EPOCH_FIRST, LastRun, LifeOrigin, Start, Trust};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::Hlc;
 
@@ -53,7 +53,7 @@ impl Node {
             next_epoch,
             life,
         } = self.life(sh);
-        let same_life = life == Life::Kept;
+        let same_life = life == LifeOrigin::Kept;
         sh.stats.incarnations += u64::from(!same_life);
         let starts = number(&self.disk, STARTS).unwrap_or(0) + 1;
         // An administrator names a node again whose disk is empty; it has no ring then until gossip brings it one.
@@ -287,7 +287,7 @@ impl Node {
             });
             let next_epoch = marker.map(|marker| number_of(&marker[20..]));
             let careless = sh.knobs.mistake == Some(Mistake::UncleanStopKeepsIncarnation);
-            Last {
+            LastRun {
                 incarnation: incarnation_of(&bytes),
                 stopped: next_epoch.or(careless.then_some(EPOCH_FIRST)).ok_or("not clean"),
             }

@@ -7,12 +7,12 @@ use dynamo_core::admission::Task;
 use dynamo_core::coordinator::FailureKind;
 use dynamo_core::entropy::exchange::KEYS_PER_MESSAGE;
 use dynamo_core::entropy::{
-    Due, Exchange, ExchangeEffect, ExchangeEvent, ExchangeReport, KeyPage, KeySummary, Mode, PullResult,
-    PushResult, TreeState, Trees, has_news_for, record_hash, schedule,
+    DueExchange, Exchange, ExchangeEffect, ExchangeEvent, ExchangeReport, KeyPage, KeySummary, Mode,
+    PullResult, PushResult, TreeState, Trees, has_news_for, record_hash, schedule,
 };
 use dynamo_core::listing::Position;
 use dynamo_core::recovery::Recovery;
-use dynamo_core::transition::{Sync, Transition};
+use dynamo_core::transition::{RingSync, Transition};
 use dynamo_core::types::PartitionId;
 use dynamo_core::version::KeyState;
 
@@ -35,7 +35,7 @@ const RECORDS_MAX: usize = 16;
 /// An exchange that this node began.
 pub struct RunningExchange {
     machine: Exchange,
-    due: Due,
+    due: DueExchange,
     peer: NodeIx,
     began_ms: u64,
     purpose: Purpose,
@@ -106,7 +106,7 @@ impl Live<'_> {
         let detector = &self.p.detector;
         let Some(sync) = &mut self.p.sync else { return };
         if let Some((partition, peer)) = sync.next(&|member| detector.reachable(member), random) {
-            self.begin_exchange(Due { partition, peer }, Mode::PullOnly, Purpose::Sync);
+            self.begin_exchange(DueExchange { partition, peer }, Mode::PullOnly, Purpose::Sync);
         }
     }
 
@@ -141,12 +141,12 @@ impl Live<'_> {
             self.settle_recovery();
         }
         if let Some((mode, (partition, peer))) = next {
-            self.begin_exchange(Due { partition, peer }, mode, Purpose::Recovery);
+            self.begin_exchange(DueExchange { partition, peer }, mode, Purpose::Recovery);
         }
     }
 
     /// Begins one with a peer.
-    pub fn begin_exchange(&mut self, due: Due, mode: Mode, purpose: Purpose) {
+    pub fn begin_exchange(&mut self, due: DueExchange, mode: Mode, purpose: Purpose) {
         let began_ms = self.now_ms();
         let peer = self.sh.index_of(&due.peer);
         let Some(tree) = self.p.trees.ready(due.partition).cloned() else {
@@ -321,7 +321,7 @@ impl Live<'_> {
         }
     }
 
-    fn end_exchange(&mut self, due: &Due, began_ms: u64, purpose: Purpose, report: &ExchangeReport) {
+    fn end_exchange(&mut self, due: &DueExchange, began_ms: u64, purpose: Purpose, report: &ExchangeReport) {
         let (now_ms, random) = (self.now_ms(), self.sh.rng.bits());
         if report.finished {
             self.sh.stats.exchanges += 1;
@@ -369,8 +369,8 @@ impl Live<'_> {
     }
 
     /// What the exchange brought is on disk already; what was equal may have come by a write that is not synced yet.
-    fn end_sync(&mut self, due: Due, report: ExchangeReport) {
-        let ring = self.p.sync.as_ref().map(Sync::ring);
+    fn end_sync(&mut self, due: DueExchange, report: ExchangeReport) {
+        let ring = self.p.sync.as_ref().map(RingSync::ring);
         let life = self.p.view.me().incarnation;
         self.enqueue(
             0,
@@ -410,7 +410,12 @@ impl Live<'_> {
         let Some(transition) = self.p.view.transition() else {
             return;
         };
-        let pulled = self.p.sync.as_ref().filter(|sync| sync.is_done()).map(Sync::ring);
+        let pulled = self
+            .p
+            .sync
+            .as_ref()
+            .filter(|sync| sync.is_done())
+            .map(RingSync::ring);
         let whole = self.p.recovery.as_ref().is_some_and(Recovery::is_whole);
         if whole && transition.may_be_trusted(pulled) {
             self.p.recovery = None;

@@ -1,6 +1,6 @@
-//! Two nodes that go by one name, as `node/src/home.rs` keeps them apart.
+//! Two nodes that go by one name, as `node/src/copy_check.rs` keeps them apart.
 
-use dynamo_core::membership::{Delta, Found};
+use dynamo_core::membership::{Delta, ProbeResult};
 use dynamo_core::types::Incarnation;
 
 use super::Live;
@@ -16,7 +16,7 @@ impl Live<'_> {
             return true;
         };
         let found = self.sh.find(&known.peer_address, from);
-        !matches!(found, Found::Namesake(other) if other != life)
+        !matches!(found, ProbeResult::Namesake(other) if other != life)
     }
 
     /// Whether news come from those who go with another node of this one's name.
@@ -25,7 +25,7 @@ impl Live<'_> {
             return false;
         };
         let found = self.sh.find(address, self.me);
-        let another = matches!(found, Found::Namesake(life) if life != self.p.incarnation);
+        let another = matches!(found, ProbeResult::Namesake(life) if life != self.p.incarnation);
         self.p.doubled |= another;
         another
     }

@@ -13,9 +13,9 @@ use dynamo_core::entropy::{Schedule, Trees};
 use dynamo_core::membership::detector::Silence;
 use dynamo_core::membership::{Announcer, Detector, Gossip, RingVersion, View};
 use dynamo_core::reap::QuietTable;
-use dynamo_core::recovery::{Recovery, Standing};
+use dynamo_core::recovery::{CopyCondition, Recovery};
 use dynamo_core::replica::Minter;
-use dynamo_core::transition::{Strays, Sync, Transition};
+use dynamo_core::transition::{RingSync, Strays, Transition};
 use dynamo_core::trust::{Trust, is_suspect};
 use dynamo_core::types::{Incarnation, MemberId, PartitionId};
 use dynamo_core::version::{Hlc, KeyState};
@@ -99,7 +99,7 @@ pub struct Process {
     /// The newest ring that was known when no record was marked for reaping any more.
     pub unmarked: Option<RingVersion>,
     /// What the newest ring makes it pull.
-    pub sync: Option<Sync>,
+    pub sync: Option<RingSync>,
     /// Partitions that it is to give away.
     pub strays: Strays,
     /// What was found of them.
@@ -157,7 +157,7 @@ pub struct Process {
     /// What it knows of its own store.
     pub trust: Trust,
     /// What others say of their copies, while this one is an older one.
-    pub standings: BTreeMap<MemberId, Standing>,
+    pub standings: BTreeMap<MemberId, CopyCondition>,
     /// An older one has asked what this one is worth.
     pub asked_by_older: bool,
     /// Of which moment the disk was at the start; 0: not known.

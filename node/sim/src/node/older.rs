@@ -1,6 +1,6 @@
-//! A store that was put back to an older state, as `node/src/lives.rs` deals with it.
+//! A store that was put back to an older state, as `node/src/rollback.rs` deals with it.
 
-use dynamo_core::recovery::{Fate, Recovery, Standing};
+use dynamo_core::recovery::{CopyCondition, OlderStoreFate, Recovery};
 
 use super::{Exit, Live};
 use crate::messages::{NodeIx, Reply, Request};
@@ -23,11 +23,11 @@ impl Live<'_> {
     }
 
     /// What this store is worth to an older one.
-    pub fn store_standing(&self) -> Standing {
+    pub fn store_standing(&self) -> CopyCondition {
         match self.p.recovery.as_ref().map(Recovery::older) {
-            Some(Some(older)) if !older.partial => Standing::Older,
-            Some(_) => Standing::Emptied,
-            None => Standing::Whole {
+            Some(Some(older)) if !older.partial => CopyCondition::Older,
+            Some(_) => CopyCondition::Emptied,
+            None => CopyCondition::Whole {
                 compared: !self.unconfirmed() && self.not_heard_from().is_none(),
                 as_of_ms: if self.p.removed || self.p.as_of_ms == 0 {
                     0
@@ -54,10 +54,10 @@ impl Live<'_> {
             self.call(peer, timeout_ms, Request::Standing, move |live, result| {
                 let standing = match result {
                     Ok(Reply::Standing(standing)) => standing,
-                    _ => Standing::Silent,
+                    _ => CopyCondition::Silent,
                 };
                 if let Some(recovery) = &mut live.p.recovery {
-                    recovery.heard(&member, standing == Standing::Older);
+                    recovery.heard(&member, standing == CopyCondition::Older);
                 }
                 live.p.standings.insert(member, standing);
             });
@@ -73,15 +73,15 @@ impl Live<'_> {
             return;
         };
         match recovery.fate(&standings, self.p.asked_by_older, self.sh.knobs.grace_ms) {
-            Fate::SetAside => self.p.exit = Some(Exit::SetAside),
-            Fate::Merge => {
+            OlderStoreFate::SetAside => self.p.exit = Some(Exit::SetAside),
+            OlderStoreFate::Merge => {
                 recovery.merges();
                 self.sh.old[self.me] = None;
                 self.sh.stats.merged_copies += 1;
                 self.keep_recovery();
                 self.settle_recovery();
             }
-            Fate::Open => {}
+            OlderStoreFate::Open => {}
         }
     }
 

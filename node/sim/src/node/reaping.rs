@@ -8,8 +8,8 @@ use bytes::Bytes;
 use dynamo_core::admission::Task;
 use dynamo_core::listing::Position;
 use dynamo_core::reap::{
-    Holdings, Mark, Opinion, Proposal, ReapCoordinator, ReapEffect, ReapEvent, ReapParties, Refusal, Removal,
-    Replica, Round, Standing, agree, clear, commit, prepare, removable,
+    Holdings, NodeCondition, Opinion, ReapCoordinator, ReapEffect, ReapEvent, ReapMark, ReapParties,
+    ReapProposal, ReapRefusal, ReapReplica, Removal, Round, agree, clear, commit, prepare, removable,
 };
 use dynamo_core::types::{MemberId, PartitionId};
 use dynamo_core::version::{Actor, KeyState};
@@ -97,7 +97,7 @@ impl Live<'_> {
     }
 
     /// The first partition that this node leads and that has something to remove.
-    fn wanted(&mut self) -> Option<(PartitionId, Vec<Proposal>, BTreeMap<Bytes, KeyState>)> {
+    fn wanted(&mut self) -> Option<(PartitionId, Vec<ReapProposal>, BTreeMap<Bytes, KeyState>)> {
         let (now_ms, wall_ms) = (self.now_ms(), self.wall_ms());
         let alive: BTreeSet<u64> = self
             .p
@@ -108,7 +108,7 @@ impl Live<'_> {
         let retired = |actor: Actor| !alive.contains(&actor.incarnation);
         let actors_max = self.sh.knobs.actors_max;
         let mut shortened = BTreeMap::new();
-        let mut wanted: BTreeMap<PartitionId, Vec<Proposal>> = BTreeMap::new();
+        let mut wanted: BTreeMap<PartitionId, Vec<ReapProposal>> = BTreeMap::new();
         for key in self.sh.keys.all() {
             let info = self.sh.keys.get(key);
             let base = self.p.rings.as_ref().map(Rings::base);
@@ -133,7 +133,7 @@ impl Live<'_> {
             if let Some(shorter) = shorter {
                 shortened.insert(position.clone(), shorter);
             }
-            wanted.entry(partition).or_default().push(Proposal {
+            wanted.entry(partition).or_default().push(ReapProposal {
                 position,
                 digest: state.digest(),
                 target,
@@ -174,7 +174,7 @@ impl Live<'_> {
                             member,
                             result: match reply {
                                 Some(Reply::Cleared(result)) => result,
-                                _ => Err(Refusal::Silent),
+                                _ => Err(ReapRefusal::Silent),
                             },
                         });
                     }
@@ -245,8 +245,8 @@ impl Live<'_> {
         *member == self.sh.members[self.me]
     }
 
-    fn standing(&self, partition: PartitionId) -> Standing {
-        Standing {
+    fn standing(&self, partition: PartitionId) -> NodeCondition {
+        NodeCondition {
             epoch: self.epoch(),
             transition: self.in_transition(),
             suspect: self.suspect(partition),
@@ -258,12 +258,12 @@ impl Live<'_> {
         &mut self,
         round: Round,
         partition: PartitionId,
-        proposals: &[Proposal],
+        proposals: &[ReapProposal],
     ) -> BTreeMap<Bytes, Opinion> {
         let group = Group::default();
         let standing = self.standing(partition);
         let grace_ms = self.grace_ms();
-        let opinion = |proposal: &Proposal| {
+        let opinion = |proposal: &ReapProposal| {
             let key = self.key_at(&proposal.position)?;
             let replica = self.replica(&group, key)?;
             Some((
@@ -275,7 +275,7 @@ impl Live<'_> {
     }
 
     /// Answers `Clear`.
-    pub fn is_clear(&mut self, round: Round, partition: PartitionId) -> Result<(), Refusal> {
+    pub fn is_clear(&mut self, round: Round, partition: PartitionId) -> Result<(), ReapRefusal> {
         let of_partition = |key: KeyIx| self.partition_of(key) == Some(partition);
         let hints = self
             .hints
@@ -304,7 +304,7 @@ impl Live<'_> {
         &mut self,
         round: Round,
         partition: PartitionId,
-        proposals: Vec<Proposal>,
+        proposals: Vec<ReapProposal>,
         then: impl FnOnce(&mut Live<'_>, BTreeMap<Bytes, Opinion>) + 'static,
     ) {
         let opinions = Rc::new(RefCell::new(BTreeMap::new()));
@@ -344,7 +344,7 @@ impl Live<'_> {
     pub fn commit_marks(
         &mut self,
         round: Round,
-        proposals: Vec<Proposal>,
+        proposals: Vec<ReapProposal>,
         shortened: &Shortened,
         then: impl FnOnce(&mut Live<'_>, BTreeSet<Bytes>) + 'static,
     ) {
@@ -464,21 +464,21 @@ impl Live<'_> {
     }
 
     /// The mark that stands beside a record.
-    pub fn mark_of(&self, key: KeyIx) -> Option<Mark> {
+    pub fn mark_of(&self, key: KeyIx) -> Option<ReapMark> {
         match self.disk.get(Place::Mark(key)) {
-            Ok(Some(Value::Bytes(bytes))) => Mark::decode(bytes.clone()).ok(),
+            Ok(Some(Value::Bytes(bytes))) => ReapMark::decode(bytes.clone()).ok(),
             _ => None,
         }
     }
 
-    fn replica(&self, group: &Group, key: KeyIx) -> Option<Replica> {
+    fn replica(&self, group: &Group, key: KeyIx) -> Option<ReapReplica> {
         let state = self.state_in_group(group, Place::Data(key)).ok()?;
         let mark = match self.in_group(group, Place::Mark(key)) {
-            Ok(Some(Value::Bytes(bytes))) => Mark::decode(bytes).ok(),
+            Ok(Some(Value::Bytes(bytes))) => ReapMark::decode(bytes).ok(),
             _ => None,
         };
         let position = self.sh.keys.get(key).position.as_bytes();
-        Some(Replica {
+        Some(ReapReplica {
             digest: state.as_ref().map(|state| state.digest()),
             reapable: state.is_some_and(|state| state.is_reapable(self.wall_ms())),
             mark,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use dynamo_core::entropy::{Due, ExchangeReport, Mode};
+use dynamo_core::entropy::{DueExchange, ExchangeReport, Mode};
 use dynamo_core::membership::RingVersion;
 use dynamo_core::transition::Layouts;
 use dynamo_core::types::{MemberId, PartitionId};
@@ -89,7 +89,7 @@ impl Live<'_> {
             self.end_release(partition, &peer, &complete);
             return;
         }
-        self.begin_exchange(Due { partition, peer }, Mode::Both, Purpose::Release);
+        self.begin_exchange(DueExchange { partition, peer }, Mode::Both, Purpose::Release);
     }
 
     /// An exchange with an owner is over; whatever began under another base ring has ended with that.

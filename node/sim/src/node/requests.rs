@@ -10,7 +10,7 @@ use dynamo_core::coordinator::{
 };
 use dynamo_core::crdt::TypedUpdate;
 use dynamo_core::quorum::Quorum;
-use dynamo_core::replica::{Coordinated, Update};
+use dynamo_core::replica::{CoordinatedWrite, Update};
 use dynamo_core::types::MemberId;
 use dynamo_core::version::{Context, Dot, KeyState, Seen};
 
@@ -357,8 +357,8 @@ impl Live<'_> {
         );
     }
 
-    fn prepared(&mut self, request: u64, write: u32, coordinated: Coordinated) {
-        let Coordinated {
+    fn prepared(&mut self, request: u64, write: u32, coordinated: CoordinatedWrite) {
+        let CoordinatedWrite {
             dot, delta, state, ..
         } = coordinated;
         self.sh.ledger.named(write, dot);

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use dynamo_core::coordinator::{Ack, Candidate, Candidates, ReplicaFailure};
-use dynamo_core::membership::{RingVersion, View, Wanted};
+use dynamo_core::membership::{DeltaRequest, RingVersion, View};
 use dynamo_core::ring::Ring;
 use dynamo_core::transition::{
-    Layouts, Local, Mark, Proposal, ProposeRefused, Slot, Strays, Sync, Transition, slots,
+    Layouts, LocalProgress, ProposeRefused, RingProposal, RingSync, Slot, StepMark, Strays, Transition, slots,
 };
 use dynamo_core::types::{MemberId, PartitionId};
 
@@ -36,9 +36,9 @@ pub struct Rings {
 #[derive(Clone)]
 pub enum Pending {
     /// A step.
-    Mark(Mark),
+    Mark(StepMark),
     /// A ring, planned upon that base.
-    Proposal(Proposal),
+    Proposal(RingProposal),
 }
 
 impl Rings {
@@ -266,7 +266,7 @@ impl Live<'_> {
             self.plan_sync();
         }
         self.keep_trees();
-        if self.p.sync.as_ref().map(Sync::ring) != rings.get(1).map(|_| newest) {
+        if self.p.sync.as_ref().map(RingSync::ring) != rings.get(1).map(|_| newest) {
             self.plan_sync();
         }
         if rings.len() > 1 && self.p.unmarked < Some(newest) {
@@ -279,7 +279,7 @@ impl Live<'_> {
     /// What the newest ring makes this node pull is to be pulled from the beginning.
     pub fn plan_sync(&mut self) {
         let rings = self.p.rings.as_ref();
-        self.p.sync = rings.and_then(|rings| Sync::new(&rings.layouts, &self.sh.members[self.me]));
+        self.p.sync = rings.and_then(|rings| RingSync::new(&rings.layouts, &self.sh.members[self.me]));
     }
 
     fn base_changed(&mut self) {
@@ -378,10 +378,10 @@ impl Live<'_> {
         });
     }
 
-    fn local(&self) -> Local {
+    fn local(&self) -> LocalProgress {
         let careless = self.sh.knobs.mistake == Some(Mistake::KnownWithOldWritesInFlight);
         let oldest = self.p.under_way.values().min().copied();
-        Local {
+        LocalProgress {
             oldest: oldest.filter(|_| !careless),
             synced: self.synced(),
             unmarked: self.p.unmarked,
@@ -425,7 +425,7 @@ impl Live<'_> {
         self.enqueue(0, sync, write, then);
     }
 
-    fn add_proposal(&self, view: &mut View, proposal: Proposal) -> Result<(), ProposeRefused> {
+    fn add_proposal(&self, view: &mut View, proposal: RingProposal) -> Result<(), ProposeRefused> {
         let result = view.propose(Arc::clone(&proposal.ring), proposal.dead.clone());
         if matches!(result, Err(ProposeRefused::Reading(_)))
             && self.sh.knobs.mistake == Some(Mistake::ProposesAlthoughItReads)
@@ -433,7 +433,7 @@ impl Live<'_> {
         {
             let mut followers = transition.followers().clone();
             followers.proposals.push(proposal);
-            let mut delta = view.delta_for(&Wanted::default());
+            let mut delta = view.delta_for(&DeltaRequest::default());
             delta.followers = Some(followers.encode());
             view.merge(delta);
             return Ok(());
@@ -457,7 +457,7 @@ impl Live<'_> {
             self.rings_changed();
             return Err("the dead are not waited for from now on".to_owned());
         }
-        let proposal = Proposal { ring, base, dead };
+        let proposal = RingProposal { ring, base, dead };
         let mut view = self.p.view.clone();
         self.add_proposal(&mut view, proposal.clone())
             .map_err(|refused| refused.to_string())?;

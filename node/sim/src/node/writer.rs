@@ -214,7 +214,7 @@ impl Live<'_> {
         intent: Intent,
         hint_for: Option<NodeIx>,
         sync: bool,
-        prepared: impl FnOnce(&mut Live<'_>, replica::Coordinated) + 'static,
+        prepared: impl FnOnce(&mut Live<'_>, replica::CoordinatedWrite) + 'static,
         done: impl FnOnce(&mut Live<'_>, Result<Ack, ReplicaFailure>) + 'static,
     ) {
         let writer = usize::from(hint_for.is_some());
@@ -237,7 +237,7 @@ impl Live<'_> {
         key: KeyIx,
         intent: Intent,
         hint_for: Option<NodeIx>,
-    ) -> Result<replica::Coordinated, ReplicaFailure> {
+    ) -> Result<replica::CoordinatedWrite, ReplicaFailure> {
         self.admit(hint_for)?;
         let place = hint_for.map_or(Place::Data(key), |owner| Place::Hint(owner, key));
         if let Some(owner) = hint_for {

@@ -1,7 +1,7 @@
 //! Copies of members' disks that are started somewhere else while the cluster lives: what they ask and say by
 //! gossip. Data they neither take nor give: whoever believes that a member lives there reaches nobody.
 
-use dynamo_core::membership::{Found, MemberEntry, Move, Verdict, View};
+use dynamo_core::membership::{MemberEntry, Move, MoveVerdict, ProbeResult, View};
 use dynamo_core::types::Incarnation;
 
 use super::World;
@@ -72,9 +72,9 @@ impl World {
                 Standing::Waits => {}
                 Standing::Moving => {
                     let standing = match self.ask(&mut copy, life) {
-                        Verdict::Open => Standing::Moving,
-                        Verdict::Moved => Standing::Speaks,
-                        Verdict::Copy => Standing::Waits,
+                        MoveVerdict::Open => Standing::Moving,
+                        MoveVerdict::Moved => Standing::Speaks,
+                        MoveVerdict::Copy => Standing::Waits,
                     };
                     self.sh.copies.insert(copy.of, (life, standing));
                     let (of, now_us) = (copy.of, self.sh.now_us);
@@ -96,19 +96,19 @@ impl World {
         self.sh.queue.push(at_us, Event::Copies);
     }
 
-    fn ask(&self, copy: &mut Copy, life: Incarnation) -> Verdict {
+    fn ask(&self, copy: &mut Copy, life: Incarnation) -> MoveVerdict {
         let find = |address: String| self.sh.find(&address, copy.of);
         let node = |node: NodeIx| {
             let awake = self.nodes[node].paused_until_us <= self.sh.now_us;
             if copy.reaches && awake {
                 find(format!("n{node}:7701"))
             } else {
-                Found::Nobody
+                ProbeResult::Nobody
             }
         };
         let others = (0..self.sh.knobs.nodes).filter(|other| *other != copy.of);
-        let known: Vec<Found> = others.map(node).collect();
-        let seeds: Vec<Found> = self
+        let known: Vec<ProbeResult> = others.map(node).collect();
+        let seeds: Vec<ProbeResult> = self
             .sh
             .copies
             .keys()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dynamo_core::ring::{Member, Ring, Target, plan};
+use dynamo_core::ring::{DesiredRing, Member, Ring, plan};
 use dynamo_core::types::MemberId;
 
 use super::World;
@@ -75,7 +75,7 @@ impl World {
         let base = placement.ring();
         let target = match wanted {
             Wanted::Any(random) => self.target(base, &mut Rng::new(random, "target")),
-            Wanted::These(bits) => Target {
+            Wanted::These(bits) => DesiredRing {
                 members: (0..)
                     .zip(self.sh.knobs.members())
                     .filter(|(node, _)| bits >> node & 1 == 1)
@@ -89,7 +89,7 @@ impl World {
     }
 
     /// Whom it shall have: one more, one less, one in another's place, any others, the same, or twice as many partitions.
-    fn target(&self, base: &Ring, rng: &mut Rng) -> Target {
+    fn target(&self, base: &Ring, rng: &mut Rng) -> DesiredRing {
         let dead: Vec<&MemberId> = self
             .sh
             .buried
@@ -109,7 +109,7 @@ impl World {
             .filter(|member| base.index_of(&member.id).is_none())
             .cloned()
             .collect();
-        let mut target = Target {
+        let mut target = DesiredRing {
             members: Vec::new(),
             replaces: BTreeMap::new(),
             partitions: base.partitions(),

@@ -1,6 +1,6 @@
 //! Quiescence: hints drain, stores become whole, replicas become equal, within a bounded time.
 
-use dynamo_core::transition::{Sync, Transition};
+use dynamo_core::transition::{RingSync, Transition};
 
 use super::{Phase, QUIET_WITHIN_MS, World};
 use crate::disk::Place;
@@ -84,7 +84,7 @@ impl World {
             .map(|sync| (sync.ring().epoch, sync.progress()));
         let idle =
             process.recovery.is_none() && process.under_way.is_empty() && node.hints.iter().next().is_none();
-        let done = process.sync.as_ref().is_none_or(Sync::is_done);
+        let done = process.sync.as_ref().is_none_or(RingSync::is_done);
         if idle && done && transition.remembers() && process.trust.is_compared() {
             return None;
         }

@@ -35,7 +35,7 @@ const PAGE: ScanLimit = ScanLimit {
 /// So much is looked at in a row at most, in operations of background work.
 const OPERATIONS_MAX: usize = 100;
 
-type Answers = mpsc::Sender<Result<ChangesResponse, Status>>;
+type ChangesSender = mpsc::Sender<Result<ChangesResponse, Status>>;
 
 /// Begins to send them; it ends early if nobody reads them any more.
 pub(crate) fn start(
@@ -70,9 +70,9 @@ async fn run(
     node: &Arc<Node>,
     request: &ChangesRequest,
     known: Fingerprints,
-    answers: &Answers,
+    answers: &ChangesSender,
 ) -> Result<ChangesResponse, Status> {
-    let mut known: Known = known.keys.into_iter().zip(known.records).collect();
+    let mut known: KnownHashes = known.keys.into_iter().zip(known.records).collect();
     let ranges = request.ranges.chunks_exact(2);
     let mut left: Ranges = ranges
         .map(|range| HashRange::all(&(range[0]..=range[1])))
@@ -131,17 +131,17 @@ fn sources(node: &Node, hash: KeyHash) -> (usize, usize) {
 }
 
 /// Hashes of keys and of their records.
-type Known = HashSet<(u64, u64)>;
+type KnownHashes = HashSet<(u64, u64)>;
 /// What is still to be looked through.
 type Ranges = VecDeque<HashRange>;
 
 /// What one look at the store has found.
-struct Page {
+struct ChangesPage {
     /// What the backup does not know, also what is marked to be removed.
     new: Vec<StoredRecord>,
     operations: usize,
     /// What the backup knows and was not found so far.
-    known: Known,
+    known: KnownHashes,
     left: Ranges,
 }
 
@@ -149,8 +149,8 @@ struct Page {
 fn read(
     store: &dyn Store,
     mut left: Ranges,
-    mut known: Known,
-) -> Result<Result<Page, (Bytes, DecodeError)>, StoreError> {
+    mut known: KnownHashes,
+) -> Result<Result<ChangesPage, (Bytes, DecodeError)>, StoreError> {
     let (mut new, mut operations, mut bytes) = (Vec::new(), 0, 0);
     while operations < OPERATIONS_MAX
         && bytes < PAGE.bytes
@@ -174,7 +174,7 @@ fn read(
             new.push(StoredRecord { position, state });
         }
     }
-    Ok(Ok(Page {
+    Ok(Ok(ChangesPage {
         new,
         operations,
         known,
@@ -183,7 +183,7 @@ fn read(
 }
 
 /// Reads the next page; a damaged record is repaired, and ends this.
-async fn page(node: &Node, left: Ranges, known: Known) -> Result<Page, Status> {
+async fn page(node: &Node, left: Ranges, known: KnownHashes) -> Result<ChangesPage, Status> {
     let store = &node.records.store;
     let page = look(store, "reading records for a backup", |store| {
         read(store, left, known)

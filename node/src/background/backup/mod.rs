@@ -31,11 +31,11 @@ use tonic::Status;
 
 use super::{Task, exchange};
 use crate::{
-    node::{InUse, Node},
-    peers::Replication,
+    node::{Node, RingsInUse},
+    peers::ReplicaWriteOptions,
     storage::{
         DataKey, ScanLimit, Space, Store, StoreError,
-        keys::{HashRange, HintRange, Place},
+        keys::{HashRange, HintRange, RecordLocation},
         look, records,
         trees::PartitionTrees,
     },
@@ -127,13 +127,13 @@ pub(crate) async fn hand_hints(
     Ok(HandHintsResponse { hints })
 }
 
-type PageOfHints = (Vec<(DataKey, KeyState)>, Option<Place>);
+type PageOfHints = (Vec<(DataKey, KeyState)>, Option<RecordLocation>);
 
 async fn page_of_hints(
     node: &Node,
     owner: &MemberId,
     hashes: &RangeInclusive<u64>,
-    after: Option<Place>,
+    after: Option<RecordLocation>,
 ) -> Result<PageOfHints, Status> {
     let range = HintRange::hashes(owner, hashes);
     let read = look(
@@ -148,8 +148,8 @@ async fn page_of_hints(
             let mut hints = Vec::with_capacity(page.entries.len());
             let mut last = None;
             for (bytes, state) in page.entries {
-                let (owner, key) = Place::parse_hint(&bytes).map_err(|error| damaged(&error))?;
-                let place = Place::hint(&owner, &key);
+                let (owner, key) = RecordLocation::parse_hint(&bytes).map_err(|error| damaged(&error))?;
+                let place = RecordLocation::hint(&owner, &key);
                 hints.push((key, records::decode(&place, state)?));
                 last = Some(place);
             }
@@ -161,7 +161,7 @@ async fn page_of_hints(
 
 async fn hand(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     target: &MemberId,
     key: DataKey,
     state: KeyState,
@@ -176,7 +176,7 @@ async fn hand(
             .map_err(|_| failed());
     }
     let to = node.membership.to(target).ok_or_else(failed)?;
-    let replication = Replication {
+    let replication = ReplicaWriteOptions {
         sync: true,
         hint_for: None,
     };
@@ -211,7 +211,7 @@ pub(crate) async fn gather(node: &Arc<Node>, request: GatherRequest) -> Result<G
     let others = others.filter(|member| *member != in_use.me() && !dead.contains(*member));
     let mut silent = Vec::new();
     for member in others {
-        if let Err(why) = pull(node, partition, member).await {
+        if let Err(why) = catch_up_from(node, partition, member).await {
             silent.push(SilentMember {
                 member_id: member.to_string(),
                 why: why.to_owned(),
@@ -230,7 +230,11 @@ pub(crate) async fn gather(node: &Arc<Node>, request: GatherRequest) -> Result<G
     })
 }
 
-async fn pull(node: &Arc<Node>, partition: PartitionId, member: &MemberId) -> Result<(), &'static str> {
+async fn catch_up_from(
+    node: &Arc<Node>,
+    partition: PartitionId,
+    member: &MemberId,
+) -> Result<(), &'static str> {
     for attempt in 0..TRIES {
         if attempt > 0 {
             tokio::time::sleep(PAUSE).await;
@@ -305,7 +309,7 @@ fn hashes(first: u64, last: u64) -> Result<RangeInclusive<u64>, Status> {
     ))
 }
 
-fn moment(node: &Node, in_use: &InUse) -> Moment {
+fn moment(node: &Node, in_use: &RingsInUse) -> Moment {
     let (ring, base) = (in_use.newest(), in_use.placement().ring());
     Moment {
         incarnation_id: node.membership.incarnation().id,

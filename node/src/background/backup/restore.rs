@@ -19,7 +19,7 @@ use super::{Notes, Task, broken, notes::Note, take_back};
 use crate::{
     background::RECORDS_PER_OPERATION,
     clock, durable,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     storage::{DataKey, keys::HashRange, look, records},
 };
 
@@ -326,7 +326,7 @@ async fn goes_on(node: &Arc<Node>, everywhere: bool, lost: bool) -> Result<(), S
 }
 
 /// As after the loss of a disk.
-fn recover(node: &Node, in_use: &InUse) {
+fn recover(node: &Node, in_use: &RingsInUse) {
     let delay_ms = node.config.background.recovery_delay_ms;
     node.trust
         .recovers(Recovery::begin(clock::monotonic_ms(), delay_ms));

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use dynamo_core::version::{Dot, KeyState, Run, Seen, SeenEntry};
+use dynamo_core::version::{CounterRange, Dot, KeyState, Seen, SeenEntry};
 use futures::future::try_join_all;
 use tonic::Status;
 
@@ -45,7 +45,7 @@ fn without(state: &KeyState, lives: &BTreeSet<u64>) -> Option<KeyState> {
 }
 
 fn dots(entry: &SeenEntry<'_>) -> impl Iterator<Item = Dot> + use<> {
-    let first = Run {
+    let first = CounterRange {
         first: 1,
         last: entry.counter,
     };

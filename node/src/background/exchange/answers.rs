@@ -21,8 +21,8 @@ use futures::future::try_join_all;
 use crate::{
     clock,
     failure::{Failure, Reason},
-    lives,
-    node::{Digest, Node, TRANSFER_BYTES_MAX, Unless},
+    node::{Node, ReadIfChanged, RecordDigest, TRANSFER_BYTES_MAX},
+    rollback,
     storage::DataKey,
 };
 
@@ -33,7 +33,7 @@ pub(crate) fn tree_hashes(node: &Node, request: &TreeHashesRequest) -> Result<Tr
     if request.nodes.is_empty() {
         node.trust.asked_by_older().store(true, Relaxed);
     }
-    let (copy, as_of_ms) = (lives::copy(node).into(), lives::as_of_ms(node));
+    let (copy, as_of_ms) = (rollback::copy(node).into(), rollback::as_of_ms(node));
     let tree = node.records.tree(partition);
     let Some(tree) = tree.filter(|_| request.level == 0 || lets_in(node, request, partition)) else {
         return Ok(TreeHashesResponse {
@@ -112,9 +112,9 @@ pub(crate) async fn compare(node: &Arc<Node>, request: CompareRequest) -> Result
     let mut differing = Vec::new();
     for (index, record) in request.records.into_iter().enumerate() {
         let found = node
-            .read_unless(&place(record.position)?, Some(Digest(record.digest)))
+            .read_unless(&place(record.position)?, Some(RecordDigest(record.digest)))
             .await;
-        if matches!(found, Ok(Unless::Other(_))) {
+        if matches!(found, Ok(ReadIfChanged::Other(_))) {
             differing.push(index as u32);
         }
     }
@@ -153,7 +153,7 @@ async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<F
     let encoded = state.encode();
     let is_same = || asked.known_hash == record_hash(place.as_bytes(), &encoded);
     Ok(match known {
-        // It may have become the same since the asker compared hashes.
+        // It may have become the same since the requester compared hashes.
         Some(known) if is_same() || !has_news_for(&state, &known) => Found::NoNews(true),
         _ => Found::State(encoded),
     })

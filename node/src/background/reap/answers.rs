@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    reap::{self, Opinion, Proposal, ROUND_KEYS_MAX, Refusal, Removal, Round, Target},
+    reap::{self, Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, ReapTarget, Removal, Round},
     types::PartitionId,
     version::KeyState,
 };
@@ -14,8 +14,8 @@ use dynamo_proto::peer::{
 
 use crate::{
     failure::Failure,
-    lives,
     node::Node,
+    rollback,
     storage::{
         DataKey,
         writer::{Expected, Swap},
@@ -24,7 +24,7 @@ use crate::{
 
 /// Which question of a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ReapStep {
     Agree,
     Clear,
     Prepare,
@@ -32,7 +32,12 @@ pub(crate) enum Step {
 }
 
 /// A question; its header is the caller's to set.
-pub(crate) fn request(partition: PartitionId, round: Round, step: Step, keys: Vec<ReapKey>) -> ReapRequest {
+pub(crate) fn request(
+    partition: PartitionId,
+    round: Round,
+    step: ReapStep,
+    keys: Vec<ReapKey>,
+) -> ReapRequest {
     let keys = ReapKeys { keys };
     ReapRequest {
         header: None,
@@ -40,10 +45,10 @@ pub(crate) fn request(partition: PartitionId, round: Round, step: Step, keys: Ve
         epoch: round.epoch,
         round: round.id,
         step: Some(match step {
-            Step::Agree => reap_request::Step::Agree(keys),
-            Step::Clear => reap_request::Step::Clear(ReapClear {}),
-            Step::Prepare => reap_request::Step::Prepare(keys),
-            Step::Commit => reap_request::Step::Commit(keys),
+            ReapStep::Agree => reap_request::Step::Agree(keys),
+            ReapStep::Clear => reap_request::Step::Clear(ReapClear {}),
+            ReapStep::Prepare => reap_request::Step::Prepare(keys),
+            ReapStep::Commit => reap_request::Step::Commit(keys),
         }),
     }
 }
@@ -59,9 +64,9 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
     };
     let partition = PartitionId(request.partition);
     let (step, keys) = match request.step {
-        Some(reap_request::Step::Agree(keys)) => (Step::Agree, keys.keys),
-        Some(reap_request::Step::Prepare(keys)) => (Step::Prepare, keys.keys),
-        Some(reap_request::Step::Commit(keys)) => (Step::Commit, keys.keys),
+        Some(reap_request::Step::Agree(keys)) => (ReapStep::Agree, keys.keys),
+        Some(reap_request::Step::Prepare(keys)) => (ReapStep::Prepare, keys.keys),
+        Some(reap_request::Step::Commit(keys)) => (ReapStep::Commit, keys.keys),
         Some(reap_request::Step::Clear(_)) => return clear(node, round, partition).await,
         None => return Err(Failure::invalid("a question of a round is missing")),
     };
@@ -73,7 +78,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
     // The step `known` of a change of the ring waits for what is marked by the rings before it.
     let _operation = node.rings.in_use().map(|in_use| node.rings.begin(&in_use));
     let mut response = ReapResponse::default();
-    let answers = keys.into_iter().map(|key| one(node, round, step, key));
+    let answers = keys.into_iter().map(|key| answer_key(node, round, step, key));
     for opinion in futures::future::join_all(answers).await {
         response.opinions.push(opinion_to_proto(opinion).into());
     }
@@ -83,7 +88,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
 async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result<ReapResponse, Failure> {
     let opinion = match node.holdings(partition).await {
         Ok(holdings) => match reap::clear(node.standing(partition), round, holdings) {
-            Ok(()) if lives::removes(node).await => ReapOpinion::Yes,
+            Ok(()) if rollback::removes(node).await => ReapOpinion::Yes,
             Ok(()) => ReapOpinion::Unspecified,
             Err(refusal) => refusal_to_proto(refusal),
         },
@@ -98,15 +103,15 @@ async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result
     })
 }
 
-async fn one(node: &Arc<Node>, round: Round, step: Step, asked: ReapKey) -> Opinion {
-    let silent = Opinion::Refuses(Refusal::Silent);
+async fn answer_key(node: &Arc<Node>, round: Round, step: ReapStep, asked: ReapKey) -> Opinion {
+    let silent = Opinion::Refuses(ReapRefusal::Silent);
     let Ok(key) = DataKey::parse(asked.position.clone()) else {
         return silent;
     };
-    let proposal = Proposal {
+    let proposal = ReapProposal {
         position: asked.position,
         digest: asked.digest,
-        target: asked.truncated.map_or(Target::Absent, Target::Truncated),
+        target: asked.truncated.map_or(ReapTarget::Absent, ReapTarget::Truncated),
     };
     let replica = match node.records.reap_replica(&key).await {
         Ok(replica) => replica,
@@ -119,8 +124,8 @@ async fn one(node: &Arc<Node>, round: Round, step: Step, asked: ReapKey) -> Opin
     let standing = node.standing(partition.unwrap_or(PartitionId(0)));
     let grace_ms = node.config.background.reap_grace_ms;
     match step {
-        Step::Agree | Step::Clear => reap::agree(standing, round, &proposal, &replica, grace_ms),
-        Step::Prepare => {
+        ReapStep::Agree | ReapStep::Clear => reap::agree(standing, round, &proposal, &replica, grace_ms),
+        ReapStep::Prepare => {
             let (opinion, mark) = reap::prepare(standing, round, &proposal, &replica, grace_ms);
             let Some(mark) = mark else { return opinion };
             let expected = Expected {
@@ -129,7 +134,7 @@ async fn one(node: &Arc<Node>, round: Round, step: Step, asked: ReapKey) -> Opin
             };
             swapped(node, key, expected, Swap::Mark(mark.encode()), opinion).await
         }
-        Step::Commit => match reap::commit(round, &replica) {
+        ReapStep::Commit => match reap::commit(round, &replica) {
             Ok(removal) => {
                 let Some(mark) = replica.mark else { return silent };
                 let expected = Expected {
@@ -137,7 +142,7 @@ async fn one(node: &Arc<Node>, round: Round, step: Step, asked: ReapKey) -> Opin
                     mark: Some(mark.encode()),
                 };
                 let Some(swap) = swap_of(removal, asked.state) else {
-                    return Opinion::Refuses(Refusal::Differs);
+                    return Opinion::Refuses(ReapRefusal::Differs);
                 };
                 swapped(node, key, expected, swap, Opinion::Holds { marked: false }).await
             }
@@ -160,10 +165,10 @@ fn swap_of(removal: Removal, state: Bytes) -> Option<Swap> {
 async fn swapped(node: &Arc<Node>, key: DataKey, expected: Expected, swap: Swap, done: Opinion) -> Opinion {
     match node.records.writer.swap(key, expected, swap, true).await {
         Ok(Some(_)) => done,
-        Ok(None) => Opinion::Refuses(Refusal::Differs),
+        Ok(None) => Opinion::Refuses(ReapRefusal::Differs),
         Err(error) => {
             tracing::warn!(%error, "cannot mark or remove a record");
-            Opinion::Refuses(Refusal::Silent)
+            Opinion::Refuses(ReapRefusal::Silent)
         }
     }
 }
@@ -174,14 +179,14 @@ pub(crate) fn opinion(opinion: ReapOpinion) -> Opinion {
         ReapOpinion::Yes => return Opinion::Holds { marked: false },
         ReapOpinion::Marked => return Opinion::Holds { marked: true },
         ReapOpinion::AtTarget => return Opinion::AtTarget,
-        ReapOpinion::Unspecified => Refusal::Silent,
-        ReapOpinion::OtherEpoch => Refusal::OtherEpoch,
-        ReapOpinion::Transition => Refusal::Transition,
-        ReapOpinion::Suspect => Refusal::Suspect,
-        ReapOpinion::Differs => Refusal::Differs,
-        ReapOpinion::NotQuiet => Refusal::NotQuiet,
-        ReapOpinion::NotClear => Refusal::NotClear,
-        ReapOpinion::NotMarked => Refusal::NotMarked,
+        ReapOpinion::Unspecified => ReapRefusal::Silent,
+        ReapOpinion::OtherEpoch => ReapRefusal::OtherEpoch,
+        ReapOpinion::Transition => ReapRefusal::Transition,
+        ReapOpinion::Suspect => ReapRefusal::Suspect,
+        ReapOpinion::Differs => ReapRefusal::Differs,
+        ReapOpinion::NotQuiet => ReapRefusal::NotQuiet,
+        ReapOpinion::NotClear => ReapRefusal::NotClear,
+        ReapOpinion::NotMarked => ReapRefusal::NotMarked,
     })
 }
 
@@ -194,15 +199,15 @@ fn opinion_to_proto(opinion: Opinion) -> ReapOpinion {
     }
 }
 
-fn refusal_to_proto(refusal: Refusal) -> ReapOpinion {
+fn refusal_to_proto(refusal: ReapRefusal) -> ReapOpinion {
     match refusal {
-        Refusal::OtherEpoch => ReapOpinion::OtherEpoch,
-        Refusal::Transition => ReapOpinion::Transition,
-        Refusal::Suspect => ReapOpinion::Suspect,
-        Refusal::Differs => ReapOpinion::Differs,
-        Refusal::NotQuiet => ReapOpinion::NotQuiet,
-        Refusal::NotClear => ReapOpinion::NotClear,
-        Refusal::NotMarked => ReapOpinion::NotMarked,
-        Refusal::Silent => ReapOpinion::Unspecified,
+        ReapRefusal::OtherEpoch => ReapOpinion::OtherEpoch,
+        ReapRefusal::Transition => ReapOpinion::Transition,
+        ReapRefusal::Suspect => ReapOpinion::Suspect,
+        ReapRefusal::Differs => ReapOpinion::Differs,
+        ReapRefusal::NotQuiet => ReapOpinion::NotQuiet,
+        ReapRefusal::NotClear => ReapOpinion::NotClear,
+        ReapRefusal::NotMarked => ReapOpinion::NotMarked,
+        ReapRefusal::Silent => ReapOpinion::Unspecified,
     }
 }

@@ -12,7 +12,7 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-const OTHERS: Others = Others {
+const OTHERS: SpecialMethods = SpecialMethods {
     one_value: &["/Put"],
     exempt: &["/exempt"],
     streams: &[("/stream", 1000)],

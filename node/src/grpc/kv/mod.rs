@@ -2,25 +2,25 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use dynamo_core::access::{Right, Wish};
+use dynamo_core::access::{Action, Right};
 use dynamo_lane::{Clients, Serving};
 use dynamo_proto::{CLUSTER_METADATA, v1, v1::key_value_server::KeyValue};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future::join_all, stream::BoxStream};
 use tonic::{Request, Response, Status, Streaming, service::Interceptor};
 
-use super::late;
+use super::deadline;
 use crate::{
     admin::buckets,
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
     failure::{self, Failure, Reason},
     messages::{
         convert, fit,
-        write::{Decided, Write},
+        write::{ClientWrite, ConditionalReply},
     },
-    net::Line,
+    net::ConnectionInfo,
     node::Node,
-    request::{Deadline, list, put_if, read, still_wanted, write},
-    security::Asker,
+    request::{Deadline, list, put_if, read, write, yield_for_cancellation},
+    security::Requester,
     watch,
 };
 
@@ -44,9 +44,9 @@ impl KvService {
 
 /// Refuses requests that name another cluster: their client has an address that was another node's.
 #[derive(Clone)]
-pub(crate) struct MeantHere(pub(crate) Arc<Node>);
+pub(crate) struct TargetCheck(pub(crate) Arc<Node>);
 
-impl Interceptor for MeantHere {
+impl Interceptor for TargetCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let (Some(meant), Some(mine)) = (
             request.metadata().get(CLUSTER_METADATA),
@@ -68,20 +68,20 @@ type KeyStream = Pin<Box<dyn Stream<Item = Result<v1::ListKeysResponse, Status>>
 impl KeyValue for KvService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let limit = limit::of(request.get_ref().reply_bytes_max, request.metadata());
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, mut request) = self.begin(request).await;
-        may(&self.node, &asker, Right::Read, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         request.reply_bytes_max = limit;
         let _permit = self.node.admit()?;
-        Ok(Response::new(read::one(&self.node, request, deadline).await?))
+        Ok(Response::new(read::serve(&self.node, request, deadline).await?))
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
-        may(&self.node, &asker, Right::Write, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Write, &request.bucket)?;
         let _permit = self.node.admit()?;
-        let written = write::one(&self.node, Write::Put(request), deadline).await?;
+        let written = write::serve(&self.node, ClientWrite::Put(request), deadline).await?;
         Ok(Response::new(written.into_put()))
     }
 
@@ -89,11 +89,11 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
-        may(&self.node, &asker, Right::Write, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Write, &request.bucket)?;
         let _permit = self.node.admit()?;
-        let written = write::one(&self.node, Write::Delete(request), deadline).await?;
+        let written = write::serve(&self.node, ClientWrite::Delete(request), deadline).await?;
         Ok(Response::new(written.into_delete()))
     }
 
@@ -101,12 +101,12 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::UpdateRequest>,
     ) -> Result<Response<v1::UpdateResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
-        may(&self.node, &asker, Right::Write, &request.bucket)?;
-        may_see_value(&self.node, &asker, &request)?;
+        authorize(&self.node, &requester, Right::Write, &request.bucket)?;
+        may_see_value(&self.node, &requester, &request)?;
         let _permit = self.node.admit()?;
-        let written = write::one(&self.node, Write::Update(request), deadline).await?;
+        let written = write::serve(&self.node, ClientWrite::Update(request), deadline).await?;
         Ok(Response::new(written.into_update()))
     }
 
@@ -114,10 +114,10 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::PutIfRequest>,
     ) -> Result<Response<v1::PutIfResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
-        let write = request.put.map(Write::Put);
-        let decided = self.decide(&asker, write, deadline).await?;
+        let write = request.put.map(ClientWrite::Put);
+        let decided = self.decide(&requester, write, deadline).await?;
         Ok(Response::new(decided.into_put_if()))
     }
 
@@ -125,10 +125,10 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::UpdateIfRequest>,
     ) -> Result<Response<v1::UpdateIfResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
-        let write = request.update.map(Write::Update);
-        let decided = self.decide(&asker, write, deadline).await?;
+        let write = request.update.map(ClientWrite::Update);
+        let decided = self.decide(&requester, write, deadline).await?;
         Ok(Response::new(decided.into_update_if()))
     }
 
@@ -136,11 +136,11 @@ impl KeyValue for KvService {
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let limit = limit::of(request.get_ref().reply_bytes_max, request.metadata());
-        let (asker, line) = (Asker::of(&request), Line::of(request.extensions()));
+        let (requester, line) = (Requester::of(&request), ConnectionInfo::of(request.extensions()));
         let mut request = request.into_inner();
-        may(&self.node, &asker, Right::Read, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         request.reply_bytes_max = limit;
-        let events = watch::open(&self.node, request, asker, line).await?;
+        let events = watch::open(&self.node, request, requester, line).await?;
         Ok(Response::new(events.err_into().boxed()))
     }
 
@@ -148,13 +148,14 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::EnsureBucketRequest>,
     ) -> Result<Response<v1::EnsureBucketResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let (deadline, mut request) = self.begin(request).await;
         request.bucket = convert::bucket_name(&request.bucket)?.to_owned();
         let security = &self.node.security;
-        if let Err(refused) = security.check(&asker, Wish::Bucket(Right::Admin, &request.bucket)) {
+        if let Err(refused) = security.check(&requester, Action::Bucket(Right::Admin, &request.bucket)) {
             let mut rights = [Right::Read, Right::Write].into_iter();
-            let uses_it = rights.any(|right| security.allows(&asker, Wish::Bucket(right, &request.bucket)));
+            let uses_it =
+                rights.any(|right| security.allows(&requester, Action::Bucket(right, &request.bucket)));
             return if uses_it && buckets::is_there(&self.node, request)? {
                 Ok(Response::new(v1::EnsureBucketResponse {}))
             } else {
@@ -170,9 +171,9 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::ReplicaGetRequest>,
     ) -> Result<Response<v1::ReplicaGetResponse>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let request = request.into_inner();
-        may(&self.node, &asker, Right::Read, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         let _permit = self.node.admit()?;
         Ok(Response::new(read::replica(&self.node, request).await?))
     }
@@ -183,7 +184,7 @@ impl KeyValue for KvService {
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
         let asked = request.get_ref().requests.iter().map(|one| one.reply_bytes_max);
         let limit = limit::of(asked.max().unwrap_or_default(), request.metadata());
-        let asker = &Asker::of(&request);
+        let requester = &Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
         let count = request.requests.len();
         batch_size(count)?;
@@ -191,14 +192,14 @@ impl KeyValue for KvService {
         let reads = request.requests.into_iter().map(|mut one| {
             one.reply_bytes_max = limit;
             async move {
-                may(&self.node, asker, Right::Read, &one.bucket)?;
-                read::one(&self.node, one, deadline).await
+                authorize(&self.node, requester, Right::Read, &one.bucket)?;
+                read::serve(&self.node, one, deadline).await
             }
         });
         // What is read and has no room is read in vain.
         let at_a_time = if limit == 0 { BATCH_KEYS_MAX } else { BATCH_READS };
         let mut reads = futures::stream::iter(reads).buffered(at_a_time);
-        let mut reply = fit::Filling::new(limit);
+        let mut reply = fit::ReplyFiller::new(limit);
         while let Some(result) = reads.next().await {
             if !reply.add(result) {
                 break;
@@ -211,13 +212,13 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::BatchPutRequest>,
     ) -> Result<Response<v1::BatchPutResponse>, Status> {
-        let asker = &Asker::of(&request);
+        let requester = &Requester::of(&request);
         let (deadline, request) = self.begin(request).await;
         batch_size(request.requests.len())?;
         let _permit = self.node.admit()?;
         let writes = request.requests.into_iter().map(|one| async move {
-            may(&self.node, asker, Right::Write, &one.bucket)?;
-            write::one(&self.node, Write::Put(one), deadline).await
+            authorize(&self.node, requester, Right::Write, &one.bucket)?;
+            write::serve(&self.node, ClientWrite::Put(one), deadline).await
         });
         let results: Vec<Result<_, Status>> = join_all(writes).await;
         let results = results.into_iter().map(|result| v1::PutResult {
@@ -237,10 +238,10 @@ impl KeyValue for KvService {
         &self,
         request: Request<Streaming<v1::Requests>>,
     ) -> Result<Response<Self::ServeStream>, Status> {
-        let stops = self.node.process.parts().cancelled_owned();
-        let stream = stream::Stream {
+        let stops = self.node.process.clients_closing().cancelled_owned();
+        let stream = stream::ClientStream {
             node: Arc::clone(&self.node),
-            asker: Arc::new(Asker::of(&request)),
+            requester: Arc::new(Requester::of(&request)),
         };
         Ok(Response::new(dynamo_lane::serve(
             stream,
@@ -257,9 +258,9 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::ListKeysRequest>,
     ) -> Result<Response<Self::ListKeysStream>, Status> {
-        let asker = Asker::of(&request);
+        let requester = Requester::of(&request);
         let request = request.into_inner();
-        may(&self.node, &asker, Right::Read, &request.bucket)?;
+        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         let in_use = self.node.serving()?;
         let bucket = convert::bucket_name(&request.bucket)?.to_owned();
         let page_size = match request.page_size {
@@ -296,7 +297,7 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::GetRingRequest>,
     ) -> Result<Response<v1::GetRingResponse>, Status> {
-        self.node.security.check(&Asker::of(&request), Wish::Ring)?;
+        self.node.security.check(&Requester::of(&request), Action::Ring)?;
         let in_use = self.node.serving()?;
         let ring = in_use.reading()?.ring();
         let known = request.into_inner().known_epoch == ring.epoch();
@@ -310,25 +311,25 @@ impl KeyValue for KvService {
 impl KvService {
     async fn decide(
         &self,
-        asker: &Asker,
-        write: Option<Write>,
+        requester: &Requester,
+        write: Option<ClientWrite>,
         deadline: Deadline,
-    ) -> Result<Decided, Status> {
+    ) -> Result<ConditionalReply, Status> {
         let write =
             write.ok_or_else(|| Failure::invalid("the request must say what to write").not_applied())?;
         let (bucket, _) = write.bucket().map_err(Failure::not_applied)?;
         // A refusal shows what is there.
         for right in [Right::Write, Right::Read] {
-            may(&self.node, asker, right, bucket).map_err(Failure::not_applied)?;
+            authorize(&self.node, requester, right, bucket).map_err(Failure::not_applied)?;
         }
         let permit = self.node.admit()?;
-        put_if::one(&self.node, write, deadline, permit).await
+        put_if::serve(&self.node, write, deadline, permit).await
     }
 
     async fn begin<T>(&self, request: Request<T>) -> (Deadline, T) {
-        still_wanted().await;
+        yield_for_cancellation().await;
         let named = request.metadata().get("grpc-timeout");
-        let asked = named.and_then(|text| late::timeout(text.to_str().ok()?));
+        let asked = named.and_then(|text| deadline::timeout(text.to_str().ok()?));
         (
             Deadline::within(asked, self.node.config.limits.request_timeout_ms),
             request.into_inner(),
@@ -337,20 +338,25 @@ impl KvService {
 }
 
 /// An update that returns the value is a read, too.
-fn may_see_value(node: &Node, asker: &Asker, update: &v1::UpdateRequest) -> Result<(), Failure> {
+fn may_see_value(node: &Node, requester: &Requester, update: &v1::UpdateRequest) -> Result<(), Failure> {
     if !update.return_value {
         return Ok(());
     }
-    may(node, asker, Right::Read, &update.bucket).map_err(Failure::not_applied)
+    authorize(node, requester, Right::Read, &update.bucket).map_err(Failure::not_applied)
 }
 
 /// Refuses a request about a bucket that its sender may not make.
-pub(crate) fn may(node: &Node, asker: &Asker, right: Right, bucket: &str) -> Result<(), Failure> {
+pub(crate) fn authorize(
+    node: &Node,
+    requester: &Requester,
+    right: Right,
+    bucket: &str,
+) -> Result<(), Failure> {
     if !node.security.is_on() {
         return Ok(());
     }
     let named = convert::bucket_name(bucket);
-    let checked = named.and_then(|bucket| node.security.check(asker, Wish::Bucket(right, bucket)));
+    let checked = named.and_then(|bucket| node.security.check(requester, Action::Bucket(right, bucket)));
     checked.map_err(|failure| match right {
         Right::Read => failure,
         Right::Write | Right::Admin => failure.not_applied(),

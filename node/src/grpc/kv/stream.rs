@@ -3,19 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_core::access::Right;
-use dynamo_lane::{Begun, Bounds, Clients, Serves};
+use dynamo_lane::{Bounds, Clients, Serves, StartedRequest};
 use dynamo_proto::v1::{
     Error, Request, Requests, Response, request::Request as Asked, response::Response as Answer,
 };
 use prost::Message as _;
 
-use super::{may, may_see_value};
+use super::{authorize, may_see_value};
 use crate::{
     failure::{Failure, to_error},
-    messages::write::{Write, Written},
+    messages::write::{ClientWrite, WriteReply},
     node::Node,
     request::{Deadline, read, write},
-    security::Asker,
+    security::Requester,
     telemetry::traces,
 };
 
@@ -26,23 +26,23 @@ pub(super) const BOUNDS: Bounds = Bounds {
 };
 
 /// Serves one client.
-pub(super) struct Stream {
+pub(super) struct ClientStream {
     pub(super) node: Arc<Node>,
-    pub(super) asker: Arc<Asker>,
+    pub(super) requester: Arc<Requester>,
 }
 
-impl Serves for Stream {
+impl Serves for ClientStream {
     type Protocol = Clients;
 
-    fn begin(&self, message: Requests) -> Vec<Begun<Response>> {
+    fn begin(&self, message: Requests) -> Vec<StartedRequest<Response>> {
         let begin = |request: Request| {
             let asked = (request.timeout_ms > 0).then(|| Duration::from_millis(request.timeout_ms.into()));
             let deadline = Deadline::within(asked, self.node.config.limits.request_timeout_ms);
-            let (node, asker) = (Arc::clone(&self.node), Arc::clone(&self.asker));
+            let (node, requester) = (Arc::clone(&self.node), Arc::clone(&self.requester));
             let bytes = request.encoded_len();
             let answer = Box::pin(async move {
                 let method = request.request.as_ref().map_or("", method);
-                let answer = one(&node, &asker, request.request, deadline);
+                let answer = serve_request(&node, &requester, request.request, deadline);
                 let answer = traces::served(method, request.traceparent, answer, |answer| {
                     let error = answer.as_ref().err()?;
                     Some(error.reason.clone())
@@ -53,36 +53,36 @@ impl Serves for Stream {
                     response: Some(answer.unwrap_or_else(Answer::Error)),
                 })
             });
-            Begun { bytes, answer }
+            StartedRequest { bytes, answer }
         };
         message.requests.into_iter().map(begin).collect()
     }
 }
 
-async fn one(
+async fn serve_request(
     node: &Arc<Node>,
-    asker: &Asker,
+    requester: &Requester,
     asked: Option<Asked>,
     deadline: Deadline,
 ) -> Result<Answer, Error> {
     if let Some((right, bucket)) = asked.as_ref().map(needs) {
-        may(node, asker, right, bucket)?;
+        authorize(node, requester, right, bucket)?;
     }
     let _permit = node.admit()?;
     match asked {
-        Some(Asked::Get(get)) => Ok(Answer::Get(read::one(node, get, deadline).await?)),
+        Some(Asked::Get(get)) => Ok(Answer::Get(read::serve(node, get, deadline).await?)),
         Some(Asked::ReplicaGet(get)) => Ok(Answer::ReplicaGet(read::replica(node, get).await?)),
         Some(Asked::Put(put)) => {
-            let written = written(node, Write::Put(put), deadline).await?;
+            let written = written(node, ClientWrite::Put(put), deadline).await?;
             Ok(Answer::Put(written.into_put()))
         }
         Some(Asked::Delete(delete)) => {
-            let written = written(node, Write::Delete(delete), deadline).await?;
+            let written = written(node, ClientWrite::Delete(delete), deadline).await?;
             Ok(Answer::Delete(written.into_delete()))
         }
         Some(Asked::Update(update)) => {
-            may_see_value(node, asker, &update)?;
-            let written = written(node, Write::Update(update), deadline).await?;
+            may_see_value(node, requester, &update)?;
+            let written = written(node, ClientWrite::Update(update), deadline).await?;
             Ok(Answer::Update(written.into_update()))
         }
         None => Err(Failure::invalid("a request on a stream must ask something").into()),
@@ -111,7 +111,7 @@ fn needs(asked: &Asked) -> (Right, &str) {
     }
 }
 
-async fn written(node: &Arc<Node>, write: Write, deadline: Deadline) -> Result<Written, Error> {
-    let written = write::one(node, write, deadline).await;
+async fn written(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Result<WriteReply, Error> {
+    let written = write::serve(node, write, deadline).await;
     written.map_err(|status| to_error(&status))
 }

@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 use crate::{
     clock,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     storage::{Batch, DataKey, Space, Store, format},
 };
 
@@ -50,7 +50,7 @@ pub(in crate::node) struct Former {
 }
 
 /// What a copy may lack.
-struct Lack {
+struct PossibleGap {
     /// Numbers by which it was written.
     former: Vec<(Quorum, BTreeSet<usize>)>,
     /// Other primaries that may have it.
@@ -138,7 +138,7 @@ impl Node {
         let Some(in_use) = self.rings.in_use() else {
             return true;
         };
-        let Some(Lack { mut former, others }) = self.lack(&in_use, key) else {
+        let Some(PossibleGap { mut former, others }) = self.lack(&in_use, key) else {
             self.forget_former().await;
             return true;
         };
@@ -165,7 +165,7 @@ impl Node {
         false
     }
 
-    fn lack(&self, in_use: &InUse, key: &DataKey) -> Option<Lack> {
+    fn lack(&self, in_use: &RingsInUse, key: &DataKey) -> Option<PossibleGap> {
         let policies = self.former()?;
         let now = in_use.quorum_of(&self.bucket(key.bucket())).ok()?;
         let partition = in_use.partition_of(key);
@@ -201,14 +201,14 @@ impl Node {
         let most = former.iter().map(|(numbers, _)| numbers.n as usize).max()?;
         let others = primaries.into_iter().enumerate().take(most);
         let others = others.filter(|(place, member)| *place != own && self.peers.reachable(member));
-        Some(Lack {
+        Some(PossibleGap {
             former,
             others: others.map(|(place, member)| (place, member.clone())).collect(),
         })
     }
 
     /// Merges what another primary itself has of a key. False if that is not known.
-    async fn take_from(&self, in_use: &InUse, key: &DataKey, member: &MemberId) -> bool {
+    async fn take_from(&self, in_use: &RingsInUse, key: &DataKey, member: &MemberId) -> bool {
         let Some(to) = self.membership.to(member).map(|to| in_use.stamped(to)) else {
             return false;
         };

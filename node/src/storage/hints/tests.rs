@@ -272,7 +272,7 @@ async fn a_damaged_hint_holds_up_nobody() {
     let mut bytes = delta(10).encode().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let mut batch = Batch::new();
-    let place = Place::hint(&owner("a"), &key("bad"));
+    let place = RecordLocation::hint(&owner("a"), &key("bad"));
     batch.put(Space::Data, place.as_bytes().clone(), bytes);
     store.write(batch, true).unwrap();
     let page = hints.scan(&owner("a"), None, NO_LIMIT).await.unwrap();

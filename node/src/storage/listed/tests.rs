@@ -54,7 +54,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// All keys that are found in pages of so many.
-fn list(store: &dyn Store, wanted: &Wanted, entries: usize, index: bool) -> Vec<DataKey> {
+fn list(store: &dyn Store, wanted: &IndexQuery, entries: usize, index: bool) -> Vec<DataKey> {
     let mut wanted = wanted.clone();
     let mut keys = Vec::new();
     loop {
@@ -133,7 +133,7 @@ proptest! {
         entries in 1..5usize,
     ) {
         let store: Arc<dyn Store> = Arc::new(MemoryStore::immediate());
-        let index = Index::new(1, Listed::UpTo(Bytes::new()));
+        let index = Index::new(1, IndexCoverage::UpTo(Bytes::new()));
         block_on(async {
             let writer = writer(&store);
             for step in before.into_iter().chain(meanwhile) {
@@ -147,7 +147,7 @@ proptest! {
         let positions = records.entries.into_iter().map(|(key, _)| Some(DataKey::parse(key).unwrap()));
         for after in positions.step_by(5).chain([None]) {
             for bucket in ["a", "b", "ab", "none"] {
-                let wanted = Wanted {
+                let wanted = IndexQuery {
                     bucket: Some(bucket.to_owned()),
                     prefix: prefix.map(|byte| vec![byte].into()).unwrap_or_default(),
                     hashes: 0..=u64::MAX,
@@ -173,7 +173,7 @@ fn the_writer_keeps_one_entry_for_each_record() {
             .map(|(entry, _)| named_by(&entry).unwrap());
         keys.collect::<BTreeSet<_>>()
     };
-    let index = Index::new(1, Listed::Whole);
+    let index = Index::new(1, IndexCoverage::Whole);
     block_on(async {
         let writer = writer(&store);
         for number in 0..3 {
@@ -184,7 +184,7 @@ fn the_writer_keeps_one_entry_for_each_record() {
         assert_eq!(store.sequence(), before);
         take(Step::Remove(key(0, 2)), &store, &writer, &index).await;
         let owner = dynamo_core::types::MemberId::new("node-1").unwrap();
-        let hint = crate::storage::keys::Place::hint(&owner, &key(1, 9));
+        let hint = crate::storage::keys::RecordLocation::hint(&owner, &key(1, 9));
         writer.merge(hint, state(), false).await.unwrap();
     });
     assert_eq!(entries(), BTreeSet::from([key(0, 0), key(0, 1)]));

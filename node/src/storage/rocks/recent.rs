@@ -21,20 +21,20 @@ const USUAL_BYTES: usize = 1024;
 const RESERVED_MAX: usize = 1 << 16;
 
 /// The values of [`Space::Data`] and [`Space::Epochs`] that are used most. What is not in it may yet be in the store.
-pub(super) struct Recent {
-    values: Cache<Key, Bytes, Weight>,
+pub(super) struct RecordCache {
+    values: Cache<CacheKey, Bytes, Weight>,
     digests: DigestCache,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Key(Space, Bytes);
+struct CacheKey(Space, Bytes);
 
-/// A [`Key`] that nobody has made yet.
+/// A [`CacheKey`] that nobody has made yet.
 #[derive(Hash)]
-struct Sought<'a>(Space, &'a [u8]);
+struct CacheKeyRef<'a>(Space, &'a [u8]);
 
-impl Equivalent<Key> for Sought<'_> {
-    fn equivalent(&self, key: &Key) -> bool {
+impl Equivalent<CacheKey> for CacheKeyRef<'_> {
+    fn equivalent(&self, key: &CacheKey) -> bool {
         self.0 == key.0 && self.1 == key.1
     }
 }
@@ -42,13 +42,13 @@ impl Equivalent<Key> for Sought<'_> {
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<Key, Bytes> for Weight {
-    fn weight(&self, key: &Key, value: &Bytes) -> u64 {
+impl Weighter<CacheKey, Bytes> for Weight {
+    fn weight(&self, key: &CacheKey, value: &Bytes) -> u64 {
         (ENTRY_BYTES + key.1.len() + value.len()) as u64
     }
 }
 
-impl Recent {
+impl RecordCache {
     /// A sixth of `bytes` is for digests.
     pub(super) fn new(bytes: usize) -> Self {
         let digests = DigestCache::new(bytes / 6);
@@ -73,10 +73,10 @@ impl Recent {
         if !keeps(space) {
             return look();
         }
-        if let Some(value) = self.values.get(&Sought(space, key)) {
+        if let Some(value) = self.values.get(&CacheKeyRef(space, key)) {
             return Ok(Some(value));
         }
-        let key = Key(space, Bytes::copy_from_slice(key));
+        let key = CacheKey(space, Bytes::copy_from_slice(key));
         // Whoever else looks for it now does not wait for this one, nor this one for him.
         let place = match self.values.get_value_or_guard(&key, Some(Duration::ZERO)) {
             GuardResult::Value(value) => return Ok(Some(value)),
@@ -106,13 +106,13 @@ impl Recent {
     /// together; who no longer found the mark, and then the record here, would take it for one that is to stay.
     fn hold_removed(&self, batch: &Batch) -> Vec<impl Sized> {
         let removed = batch.changes().iter().filter(|change| change.value.is_none());
-        let keys = removed.map(|change| Key(change.space, change.key.clone()));
+        let keys = removed.map(|change| CacheKey(change.space, change.key.clone()));
         keys.filter(|key| keeps(key.0))
             .map(|key| self.hold(&key))
             .collect()
     }
 
-    fn hold<'a>(&'a self, key: &Key) -> impl Sized + use<'a> {
+    fn hold<'a>(&'a self, key: &CacheKey) -> impl Sized + use<'a> {
         loop {
             // Also what somebody is about to put here.
             self.values.remove(key);
@@ -125,7 +125,7 @@ impl Recent {
     /// The store has taken a batch.
     fn written(&self, batch: &Batch) {
         for change in batch.changes().iter().filter(|change| keeps(change.space)) {
-            let key = Key(change.space, change.key.clone());
+            let key = CacheKey(change.space, change.key.clone());
             match &change.value {
                 Some(value) => self.values.insert(key, value.clone()),
                 None => drop(self.values.remove(&key)),
@@ -167,14 +167,14 @@ mod tests {
     }
 
     /// What a read finds where the store has this.
-    fn read(recent: &Recent, stored: Option<&'static str>) -> Option<Bytes> {
+    fn read(recent: &RecordCache, stored: Option<&'static str>) -> Option<Bytes> {
         let look = || Ok::<_, Infallible>(stored.map(Bytes::from));
         recent.get(Space::Data, b"k", look).unwrap()
     }
 
     #[test]
     fn what_was_written_or_read_is_not_looked_up_again() {
-        let recent = Recent::new(BYTES);
+        let recent = RecordCache::new(BYTES);
         assert_eq!(read(&recent, None), None);
         assert_eq!(read(&recent, Some("1")).unwrap(), "1");
         assert_eq!(read(&recent, Some("not looked at")).unwrap(), "1");
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn an_old_value_that_was_read_while_the_key_was_written_is_not_kept() {
         for newer in [Some("new"), None] {
-            let recent = Recent::new(BYTES);
+            let recent = RecordCache::new(BYTES);
             let found = recent.get(Space::Data, b"k", || {
                 recent.written(&batch(&[newer]));
                 Ok::<_, Infallible>(Some(Bytes::from("old")))
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn what_is_being_removed_is_asked_of_the_store() {
-        let recent = Recent::new(BYTES);
+        let recent = RecordCache::new(BYTES);
         recent.written(&batch(&[Some("1")]));
         let removal = batch(&[None]);
         let held = recent.hold_removed(&removal);
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn it_holds_no_more_than_it_may() {
-        let recent = Recent::new(BYTES);
+        let recent = RecordCache::new(BYTES);
         for number in 0..10_000_u32 {
             let mut batch = Batch::new();
             batch.put(Space::Data, number.to_be_bytes().to_vec(), vec![0; 1024]);

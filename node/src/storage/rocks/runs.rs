@@ -14,17 +14,17 @@ use super::{RocksStore, store_error};
 use crate::storage::{
     Space, Store as _, StoreError,
     keys::entry_of,
-    run::{KEPT_MAX, Run},
+    run::{KEPT_MAX, SortedRun},
 };
 
 /// Where the files are, and how they are written: as the database writes its own.
-pub(super) struct Runs {
+pub(super) struct RunFiles {
     directory: PathBuf,
     options: Options,
     next: AtomicU64,
 }
 
-impl Runs {
+impl RunFiles {
     /// Removes what an earlier process has left.
     pub(super) fn open(store: &Path, options: Options) -> io::Result<Self> {
         let directory = store.join("incoming");
@@ -43,7 +43,7 @@ impl Runs {
     pub(super) fn write(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         let mut entries = Vec::new();
         let run = self.write_file(&mut records.inspect(|(key, _)| entries.push(entry_of(key))))?;
         entries.sort_unstable();
@@ -54,7 +54,7 @@ impl Runs {
     fn write_file(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
-    ) -> Result<Option<Run>, StoreError> {
+    ) -> Result<Option<SortedRun>, StoreError> {
         let Some((first, value)) = records.next() else {
             return Ok(None);
         };
@@ -65,7 +65,7 @@ impl Runs {
         let number = self.next.fetch_add(1, Relaxed);
         let path = self.directory.join(format!("{number}.sst"));
         // From here on the file goes with it.
-        let mut run = Run::new(path, first.clone(), &value);
+        let mut run = SortedRun::new(path, first.clone(), &value);
         let mut writer = SstFileWriter::create(&self.options);
         writer.open(run.path()).map_err(|error| failed(&error))?;
         writer.put(&first, &value).map_err(|error| failed(&error))?;
@@ -84,7 +84,7 @@ fn failed(error: &rocksdb::Error) -> StoreError {
 
 impl RocksStore {
     /// What is between the run's ends is written to a second run, which is newer than the first: RocksDB takes in both or none.
-    pub(super) fn ingest(&self, run: &Run) -> Result<Option<Vec<Bytes>>, StoreError> {
+    pub(super) fn ingest(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         let (first, last) = run.ends();
         let between = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
         let kept = self.scan(Space::Data, between, KEPT_MAX)?;
@@ -100,7 +100,7 @@ impl RocksStore {
     }
 
     /// All of them or none, durably.
-    fn take_in_files(&self, space: Space, files: &[Option<&Run>]) -> Result<(), StoreError> {
+    fn take_in_files(&self, space: Space, files: &[Option<&SortedRun>]) -> Result<(), StoreError> {
         let files: Vec<_> = files.iter().flatten().map(|file| file.path()).collect();
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);

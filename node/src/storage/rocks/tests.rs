@@ -340,7 +340,7 @@ fn place(key: u32) -> Bytes {
     [&u64::from(key).to_be_bytes()[..], b"\x01b"].concat().into()
 }
 
-fn run_of(store: &RocksStore, keys: impl IntoIterator<Item = u32>) -> Run {
+fn run_of(store: &RocksStore, keys: impl IntoIterator<Item = u32>) -> SortedRun {
     let mut records = keys
         .into_iter()
         .map(|key| (place(key), Bytes::from_static(b"run")));

@@ -30,7 +30,7 @@ const RESTART_MS_MAX: u64 = 10 * 60 * 1000;
 
 /// A store that was set aside, or what is known of it after its end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct KeptStore {
     /// Its directory in the node's data directory.
     pub name: String,
     /// What it takes; 0 once it is deleted.
@@ -47,7 +47,7 @@ pub struct Kept {
 ///
 /// # Errors
 /// If a directory cannot be read.
-pub fn kept(data_dir: &Path) -> io::Result<Vec<Kept>> {
+pub fn kept(data_dir: &Path) -> io::Result<Vec<KeptStore>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
@@ -67,7 +67,7 @@ pub fn kept(data_dir: &Path) -> io::Result<Vec<Kept>> {
             let at_ms = modified_ms(&path)?;
             (at_ms, granted(data_dir, at_ms).unwrap_or_default())
         };
-        let kept = Kept {
+        let kept = KeptStore {
             bytes: if is_there { bytes_below(&path)? } else { 0 },
             name: name.to_owned(),
             reason,
@@ -178,7 +178,7 @@ fn remove_file(data_dir: &Path, name: &str) -> io::Result<()> {
 
 /// The store that is to be deleted next, and why, if the node has everything that it needs, or others can give it: the oldest, if
 /// the disk is about to refuse data, or if there are too many or too large ones. `free_bytes_min`: what writes leave free.
-pub fn gives_way(kept: &[Kept], disk: Disk, free_bytes_min: u64) -> Option<(&Kept, &'static str)> {
+pub fn gives_way(kept: &[KeptStore], disk: Disk, free_bytes_min: u64) -> Option<(&KeptStore, &'static str)> {
     let mut there = kept.iter().filter(|kept| kept.is_there);
     let oldest = there.clone().next()?;
     let (count, bytes) = (

@@ -2,12 +2,12 @@ use std::collections::BTreeSet;
 
 use dynamo_core::types::{ClusterId, Incarnation, MemberId, Zone};
 
-use super::{kept::Kept, *};
+use super::{kept::KeptStore, *};
 use crate::{
     durable::{Identity, Started},
     storage::{DataKey, Disk},
 };
-use dynamo_core::trust::Life;
+use dynamo_core::trust::LifeOrigin;
 
 fn who() -> Identity {
     Identity {
@@ -25,7 +25,7 @@ fn key() -> DataKey {
 /// A node's data directory with some data in it, stopped cleanly.
 fn used() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let (store, aside) = open(directory.path(), Part::Data, RocksOptions::default()).unwrap();
+    let (store, aside) = open(directory.path(), StoreKind::Data, RocksOptions::default()).unwrap();
     assert_eq!(aside, None);
     let started = durable::start(&store, 7, "").unwrap();
     let mut batch = durable::identity(&who());
@@ -38,7 +38,7 @@ fn used() -> tempfile::TempDir {
 }
 
 fn reopen(directory: &Path) -> (RocksStore, Option<SetAside>) {
-    open(directory, Part::Data, RocksOptions::default()).unwrap()
+    open(directory, StoreKind::Data, RocksOptions::default()).unwrap()
 }
 
 fn names(directory: &Path) -> BTreeSet<String> {
@@ -61,7 +61,11 @@ fn assert_goes_on_suspect(started: &Started) {
     assert_eq!(started.view.as_deref(), Some(&b"whom it knew"[..]));
     assert_eq!(started.seeds.as_deref(), Some(&b"a:7701"[..]));
     assert_eq!(started.suspect.as_deref(), Some(&b""[..]));
-    assert!(matches!(started.life, Life::Renewed { .. }), "{:?}", started.life);
+    assert!(
+        matches!(started.life, LifeOrigin::Renewed { .. }),
+        "{:?}",
+        started.life
+    );
     assert_eq!(
         (started.previous, started.fresh),
         (None, true),
@@ -74,7 +78,7 @@ fn assert_goes_on_suspect(started: &Started) {
 #[test]
 fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
     let directory = used();
-    request(directory.path(), "bad sectors\n", Fate::SetAside).unwrap();
+    request(directory.path(), "bad sectors\n", Disposal::SetAside).unwrap();
     let (store, aside) = reopen(directory.path());
     let aside = aside.unwrap();
     assert_eq!(aside.path, directory.path().join("set-aside-1"));
@@ -95,7 +99,7 @@ fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
     let kept = RocksStore::open(&directory.path().join("set-aside-1"), RocksOptions::default()).unwrap();
     assert!(holds_data(&kept), "salvage finds it");
 
-    request(directory.path(), "again", Fate::SetAside).unwrap();
+    request(directory.path(), "again", Disposal::SetAside).unwrap();
     let (_store, aside) = reopen(directory.path());
     assert_eq!(aside.unwrap().path, directory.path().join("set-aside-2"));
 }
@@ -150,7 +154,7 @@ fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
     let (store, aside) = reopen(directory.path());
     assert_eq!(aside.unwrap().carried, [""; 0]);
     let started = durable::start(&store, 8, "").unwrap();
-    assert_eq!((started.identity, started.life), (None, Life::First));
+    assert_eq!((started.identity, started.life), (None, LifeOrigin::First));
     assert_eq!(started.suspect.as_deref(), Some(&b""[..]));
 }
 
@@ -159,11 +163,11 @@ fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
 fn an_interrupted_change_goes_on_at_the_next_start() {
     let after_the_first_rename = used();
     let path = after_the_first_rename.path();
-    request(path, "r", Fate::SetAside).unwrap();
-    let paths = Paths::new(path, Part::Data);
+    request(path, "r", Disposal::SetAside).unwrap();
+    let paths = Paths::new(path, StoreKind::Data);
     let carried = carry(&paths.store, RocksOptions::default()).unwrap();
     paths
-        .prepare_new(Part::Data, &carried, RocksOptions::default())
+        .prepare_new(StoreKind::Data, &carried, RocksOptions::default())
         .unwrap();
     paths.move_aside("r").unwrap();
     let (store, aside) = reopen(path);
@@ -175,7 +179,7 @@ fn an_interrupted_change_goes_on_at_the_next_start() {
 
     let while_the_new_one_is_made = used();
     let path = while_the_new_one_is_made.path();
-    request(path, "r", Fate::SetAside).unwrap();
+    request(path, "r", Disposal::SetAside).unwrap();
     fs::create_dir(path.join("data.new")).unwrap();
     let (store, aside) = reopen(path);
     assert_eq!(aside.unwrap().path, path.join("set-aside-1"));
@@ -186,13 +190,13 @@ fn an_interrupted_change_goes_on_at_the_next_start() {
 fn what_an_empty_store_would_not_heal_stays_an_error() {
     let directory = used();
     let (_store, _) = reopen(directory.path());
-    let error = open(directory.path(), Part::Data, RocksOptions::default()).unwrap_err();
+    let error = open(directory.path(), StoreKind::Data, RocksOptions::default()).unwrap_err();
     assert!(
         matches!(error, SetAsideError::Open(OpenError::Locked { .. })),
         "{error}"
     );
-    request(directory.path(), "r", Fate::SetAside).unwrap();
-    let error = open(directory.path(), Part::Data, RocksOptions::default()).unwrap_err();
+    request(directory.path(), "r", Disposal::SetAside).unwrap();
+    let error = open(directory.path(), StoreKind::Data, RocksOptions::default()).unwrap_err();
     assert!(
         matches!(error, SetAsideError::Open(OpenError::Locked { .. })),
         "{error}"
@@ -202,7 +206,7 @@ fn what_an_empty_store_would_not_heal_stays_an_error() {
 #[test]
 fn damaged_hints_are_set_aside_alone() {
     let directory = used();
-    drop(open(directory.path(), Part::Hints, RocksOptions::default()).unwrap());
+    drop(open(directory.path(), StoreKind::Hints, RocksOptions::default()).unwrap());
     for entry in fs::read_dir(directory.path().join("hints")).unwrap() {
         let path = entry.unwrap().path();
         if path
@@ -215,13 +219,13 @@ fn damaged_hints_are_set_aside_alone() {
             fs::write(&path, b"not a manifest at all").unwrap();
         }
     }
-    let (hints, aside) = open(directory.path(), Part::Hints, RocksOptions::default()).unwrap();
+    let (hints, aside) = open(directory.path(), StoreKind::Hints, RocksOptions::default()).unwrap();
     assert_eq!(aside.unwrap().path, directory.path().join("hints-set-aside-1"));
     assert_eq!(hints.get(Space::Meta, meta::SUSPECT).unwrap(), None);
     let (store, aside) = reopen(directory.path());
     assert_eq!(aside, None);
     assert!(holds_data(&store));
-    assert_eq!(durable::start(&store, 8, "").unwrap().life, Life::Kept);
+    assert_eq!(durable::start(&store, 8, "").unwrap().life, LifeOrigin::Kept);
 }
 
 /// What a member held that has left is deleted, wherever the process ends meanwhile, and the node keeps its name.
@@ -244,8 +248,8 @@ fn what_was_handed_over_is_erased_at_the_next_start() {
     for (number, ended_after) in steps.into_iter().enumerate() {
         let directory = used();
         let path = directory.path();
-        request(path, "the member left with ring 2", Fate::Erased).unwrap();
-        ended_after(&Paths::new(path, Part::Data));
+        request(path, "the member left with ring 2", Disposal::Erased).unwrap();
+        ended_after(&Paths::new(path, StoreKind::Data));
         let (store, aside) = reopen(path);
         assert_eq!(aside, None, "{number}");
         assert!(!holds_data(&store), "{number}");
@@ -258,7 +262,7 @@ fn what_was_handed_over_is_erased_at_the_next_start() {
 fn prepare(paths: &Paths) {
     let carried = carry(&paths.store, RocksOptions::default()).unwrap();
     paths
-        .prepare_new(Part::Data, &carried, RocksOptions::default())
+        .prepare_new(StoreKind::Data, &carried, RocksOptions::default())
         .unwrap();
 }
 
@@ -267,7 +271,7 @@ fn prepare(paths: &Paths) {
 fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
     let directory = used();
     let path = directory.path();
-    request(path, "bad\nsectors", Fate::SetAside).unwrap();
+    request(path, "bad\nsectors", Disposal::SetAside).unwrap();
     drop(reopen(path));
     let [found] = &kept::kept(path).unwrap()[..] else {
         panic!("one store");
@@ -291,7 +295,7 @@ fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
             .starts_with("deleted, as the disk was about to be full"),
         "{deleted:?}"
     );
-    request(path, "again", Fate::SetAside).unwrap();
+    request(path, "again", Disposal::SetAside).unwrap();
     let aside = reopen(path).1.unwrap();
     assert_eq!(
         aside.path,
@@ -308,8 +312,8 @@ fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
 #[test]
 fn the_oldest_gives_way_to_data_and_to_newer_ones() {
     const GIB: u64 = 1 << 30;
-    let stores = |sizes: &[u64]| -> Vec<Kept> {
-        let store = |(number, bytes): (usize, &u64)| Kept {
+    let stores = |sizes: &[u64]| -> Vec<KeptStore> {
+        let store = |(number, bytes): (usize, &u64)| KeptStore {
             name: format!("set-aside-{number}"),
             bytes: *bytes,
             reason: String::new(),

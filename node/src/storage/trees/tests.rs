@@ -235,7 +235,7 @@ async fn a_record_that_was_unreadable_makes_its_partition_fold_again() {
     assert!(trees.snapshot(partition).is_some());
     trees.committed(&[RecordChange {
         place: key(1).into(),
-        before: Before::Unreadable,
+        before: PreviousRecord::Unreadable,
         after: Some(delta(10).encode()),
     }]);
     assert!(trees.snapshot(partition).is_none());

@@ -9,23 +9,23 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     crdt,
-    replica::{self, Coordinated},
+    replica::{self, CoordinatedWrite},
     version::{Content, Dot, KeyState, Sibling},
 };
 use tokio::sync::oneshot;
 
 use super::{
-    Committed, Durability, Shared, WriteError, WriterOptions,
-    follow::{Before, Follower},
-    group::{Epoch, Group, Ready, Record},
+    Committed, Durability, WriteError, WriterOptions, WriterShared,
+    follow::{Follower, PreviousRecord},
+    group::{Epoch, Group, ReadyGroup, Record},
     mint::Mint,
-    operation::{Announced, Expected, Intent, Operation, Preparation, Swap, Swapped},
+    operation::{Announced, Expected, Intent, Preparation, Swap, Swapped, WriterOperation},
     reclaim::Reclaim,
-    room::{Need, Room},
+    room::{DiskSpace, SpaceNeed},
 };
 use crate::{
     clock,
-    storage::{Cached, Space, Store, StoreError, keys::Place, records},
+    storage::{Cached, Space, Store, StoreError, keys::RecordLocation, records},
 };
 
 pub(super) struct Committer {
@@ -33,8 +33,8 @@ pub(super) struct Committer {
     mint: Mint,
     options: WriterOptions,
     follower: Option<Arc<dyn Follower>>,
-    shared: Arc<Shared>,
-    room: Room,
+    shared: Arc<WriterShared>,
+    room: DiskSpace,
     reclaim: Reclaim,
     /// Records that are marked, at least; mostly there are none, and so none to be looked for.
     marks: u64,
@@ -43,25 +43,25 @@ pub(super) struct Committer {
     /// Batches written without a sync.
     unsynced_batches: u64,
     /// Prepared by who must not wait for a disk, and not written.
-    left: Option<Ready>,
+    left: Option<ReadyGroup>,
 }
 
 /// What is to become of a group that was to be carried out without the disk.
 pub(super) enum AtOnce {
     Done,
     /// These remain, and perhaps a batch that is ready to be written: for who may wait.
-    HandOver(Vec<Operation>),
+    HandOver(Vec<WriterOperation>),
 }
 
 /// A sync that is due, to be made while others write.
 pub(super) struct DueSync {
     pub(super) store: Arc<dyn Store>,
-    pub(super) covers: Covered,
+    pub(super) covers: SyncCoverage,
 }
 
 /// What a sync that begins now covers.
 #[derive(Clone, Copy)]
-pub(super) struct Covered {
+pub(super) struct SyncCoverage {
     sequence: u64,
     unsynced_batches: u64,
     at_ms: u64,
@@ -82,7 +82,7 @@ impl Committer {
         mint: Mint,
         options: WriterOptions,
         follower: Option<Arc<dyn Follower>>,
-        shared: Arc<Shared>,
+        shared: Arc<WriterShared>,
     ) -> Self {
         let marks = records::count_marks(&*store).unwrap_or(u64::MAX);
         // What a store holds when it has been opened is durable.
@@ -91,7 +91,7 @@ impl Committer {
             reclaim: Reclaim::new(Arc::clone(&store)),
             store,
             mint,
-            room: Room::new(options.free_bytes_min),
+            room: DiskSpace::new(options.free_bytes_min),
             marks,
             options,
             follower,
@@ -133,8 +133,8 @@ impl Committer {
         })
     }
 
-    fn covered(&self) -> Covered {
-        Covered {
+    fn covered(&self) -> SyncCoverage {
+        SyncCoverage {
             sequence: self.store.sequence(),
             unsynced_batches: self.unsynced_batches,
             at_ms: clock::monotonic_ms(),
@@ -142,7 +142,7 @@ impl Committer {
     }
 
     /// A sync that began then has been made.
-    pub(super) fn synced(&mut self, covers: Covered) {
+    pub(super) fn synced(&mut self, covers: SyncCoverage) {
         let newer = self.unsynced_batches > covers.unsynced_batches;
         self.unsynced_since_ms = newer.then_some(covers.at_ms);
         self.shared.tally.syncs.fetch_add(1, Relaxed);
@@ -158,13 +158,13 @@ impl Committer {
     }
 
     /// Carries out a group; waits for the disk, where that is needed.
-    pub(super) fn commit(&mut self, operations: Vec<Operation>) -> Result<(), StoreError> {
+    pub(super) fn commit(&mut self, operations: Vec<WriterOperation>) -> Result<(), StoreError> {
         let mut group = Group::default();
         self.prepare_all(operations, &mut group)?;
         self.finish(group)
     }
 
-    fn prepare_all(&mut self, operations: Vec<Operation>, group: &mut Group) -> Result<(), StoreError> {
+    fn prepare_all(&mut self, operations: Vec<WriterOperation>, group: &mut Group) -> Result<(), StoreError> {
         for operation in operations {
             self.prepare(operation, group)?;
             group.operations += 1;
@@ -184,13 +184,13 @@ impl Committer {
         self.left.take().map_or(Ok(()), |ready| self.complete(ready))
     }
 
-    fn complete(&mut self, mut ready: Ready) -> Result<(), StoreError> {
+    fn complete(&mut self, mut ready: ReadyGroup) -> Result<(), StoreError> {
         let result = self.write(&mut ready);
         self.conclude(ready, result)
     }
 
     /// Writes a group's changes, and syncs if the mode or one of the group demands it.
-    fn write(&mut self, ready: &mut Ready) -> Result<(), StoreError> {
+    fn write(&mut self, ready: &mut ReadyGroup) -> Result<(), StoreError> {
         let sync = ready.sync || self.options.durability == Durability::Every;
         if ready.batch.is_empty() {
             return if sync { self.sync() } else { Ok(()) };
@@ -205,7 +205,7 @@ impl Committer {
         Ok(())
     }
 
-    fn wrote(&mut self, ready: &Ready, bytes: usize) {
+    fn wrote(&mut self, ready: &ReadyGroup, bytes: usize) {
         self.marks = self.marks.saturating_add_signed(ready.more_marks);
         self.room.wrote(bytes);
         if ready.hidden > 0 {
@@ -223,7 +223,7 @@ impl Committer {
     }
 
     /// Answers a group's waiters.
-    fn conclude(&self, ready: Ready, result: Result<(), StoreError>) -> Result<(), StoreError> {
+    fn conclude(&self, ready: ReadyGroup, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(error) = result {
             // Before the group's waiters are dropped, who then ask for the reason.
             self.shared.queue.fail(error.clone());
@@ -243,7 +243,7 @@ impl Committer {
 
     /// Carries out a group where nobody may wait for a disk. Whether anything is unsynced for the first time is in
     /// [`Committer::wait`].
-    pub(super) fn commit_at_once(&mut self, operations: Vec<Operation>) -> Result<AtOnce, StoreError> {
+    pub(super) fn commit_at_once(&mut self, operations: Vec<WriterOperation>) -> Result<AtOnce, StoreError> {
         let mut group = Group::default();
         if !operations
             .iter()
@@ -271,12 +271,12 @@ impl Committer {
     }
 
     /// Whether an operation needs no disk: nothing of it is synced, and all that it reads is in memory, and now in the group.
-    fn at_hand(&self, operation: &Operation, group: &mut Group) -> bool {
+    fn at_hand(&self, operation: &WriterOperation, group: &mut Group) -> bool {
         let (place, coordinated) = match operation {
-            Operation::Coordinate {
+            WriterOperation::Coordinate {
                 place, sync: false, ..
             } => (place, true),
-            Operation::Merge {
+            WriterOperation::Merge {
                 place, sync: false, ..
             } => (place, false),
             _ => return false,
@@ -295,10 +295,10 @@ impl Committer {
         !coordinated || read_epoch(place, record, look).is_ok()
     }
 
-    fn prepare(&mut self, operation: Operation, group: &mut Group) -> Result<(), StoreError> {
+    fn prepare(&mut self, operation: WriterOperation, group: &mut Group) -> Result<(), StoreError> {
         let bytes = operation.bytes() as u64;
         match operation {
-            Operation::Coordinate {
+            WriterOperation::Coordinate {
                 place,
                 intent,
                 sync,
@@ -313,7 +313,7 @@ impl Committer {
                 // A request that is gone no longer listens; its write goes on.
                 let _ = prepared.send(preparation);
             }
-            Operation::Merge {
+            WriterOperation::Merge {
                 place,
                 delta,
                 sync,
@@ -326,7 +326,7 @@ impl Committer {
                     .and_then(|()| self.merge(&place, &delta, group));
                 group.finish(merged, sync, done);
             }
-            Operation::Swap {
+            WriterOperation::Swap {
                 place,
                 expected,
                 swap,
@@ -337,13 +337,13 @@ impl Committer {
                 group.sync |= sync && matches!(result, Ok(Some(_)));
                 let _ = swapped.send(result);
             }
-            Operation::Repair { place, state, done } => {
+            WriterOperation::Repair { place, state, done } => {
                 let repaired = self
-                    .admit(bytes, group, |_, _| Ok(Need::Data))
+                    .admit(bytes, group, |_, _| Ok(SpaceNeed::Data))
                     .and_then(|()| self.repair(&place, state, group));
                 group.finish(repaired, true, done);
             }
-            Operation::Meta {
+            WriterOperation::Meta {
                 batch,
                 sync,
                 minter,
@@ -355,7 +355,7 @@ impl Committer {
                     self.mint.renew(minter);
                 }
             }
-            Operation::Look(look) => {
+            WriterOperation::Look(look) => {
                 // It finds all that was submitted before it.
                 self.finish(std::mem::take(group))?;
                 look(&*self.store);
@@ -369,7 +369,7 @@ impl Committer {
         &mut self,
         bytes: u64,
         group: &mut Group,
-        need: impl FnOnce(&Self, &mut Group) -> Result<Need, WriteError>,
+        need: impl FnOnce(&Self, &mut Group) -> Result<SpaceNeed, WriteError>,
     ) -> Result<(), WriteError> {
         if self.room.check(&*self.store).is_err() {
             self.make_room();
@@ -394,47 +394,57 @@ impl Committer {
 
     /// A client's delete removes what it covers of the values that are here. One that covers what only others have is of use,
     /// too; one that covers nothing is not.
-    fn need_of(&self, place: &Place, intent: &Intent, group: &mut Group) -> Result<Need, WriteError> {
+    fn need_of(
+        &self,
+        place: &RecordLocation,
+        intent: &Intent,
+        group: &mut Group,
+    ) -> Result<SpaceNeed, WriteError> {
         let (update, covers_all) = match intent {
             Intent::Siblings(update) => (update, false),
             Intent::Lww { update, .. } => (update, true),
-            Intent::Typed { .. } => return Ok(Need::Data),
+            Intent::Typed { .. } => return Ok(SpaceNeed::Data),
         };
         if update.content != Content::Tombstone {
-            return Ok(Need::Data);
+            return Ok(SpaceNeed::Data);
         }
         let state = self.record(place, group)?.state.as_ref();
         let mut siblings = state.into_iter().flat_map(KeyState::siblings);
         let removes = siblings
             .any(|(dot, sibling)| sibling.value().is_some() && (covers_all || update.context.contains(dot)));
         Ok(if removes {
-            Need::Removal
+            SpaceNeed::Removal
         } else if update.context.is_empty() {
-            Need::Data
+            SpaceNeed::Data
         } else {
-            Need::Tombstone
+            SpaceNeed::Tombstone
         })
     }
 
     /// What another node sends may delete values here, bring some, or neither.
-    fn need_of_merge(&self, place: &Place, delta: &KeyState, group: &mut Group) -> Result<Need, WriteError> {
+    fn need_of_merge(
+        &self,
+        place: &RecordLocation,
+        delta: &KeyState,
+        group: &mut Group,
+    ) -> Result<SpaceNeed, WriteError> {
         let before = self.record(place, group)?.state.clone().unwrap_or_default();
         let news =
             |(dot, sibling): (&Dot, &Sibling)| sibling.value().is_some() && !before.seen().contains(dot);
         if delta.siblings().iter().any(news) {
-            return Ok(Need::Data);
+            return Ok(SpaceNeed::Data);
         }
         let values = |state: &KeyState| state.siblings().values().filter_map(Sibling::value).count();
         let count = values(&before);
         let merged = replica::merge(Some(before), delta);
         Ok(if !merged.changed || values(&merged.state) < count {
-            Need::Removal
+            SpaceNeed::Removal
         } else {
-            Need::Tombstone
+            SpaceNeed::Tombstone
         })
     }
 
-    fn coordinate(&self, place: &Place, intent: Intent, group: &mut Group) -> Preparation {
+    fn coordinate(&self, place: &RecordLocation, intent: Intent, group: &mut Group) -> Preparation {
         let record = self.record(place, group)?;
         read_epoch(place, record, |space| self.store.get(space, place.as_bytes()))
             .map_err(|error| self.read_failed(error))?;
@@ -456,7 +466,7 @@ impl Committer {
                 }
             })
             .ok_or(WriteError::Stopped)??;
-        let Coordinated {
+        let CoordinatedWrite {
             state,
             entry,
             dot,
@@ -477,7 +487,7 @@ impl Committer {
         Ok((Announced { dot, delta, replayed }, committed))
     }
 
-    fn merge(&self, place: &Place, delta: &KeyState, group: &mut Group) -> Result<(), WriteError> {
+    fn merge(&self, place: &RecordLocation, delta: &KeyState, group: &mut Group) -> Result<(), WriteError> {
         let record = self.record(place, group)?;
         let merged = replica::merge(record.state.take(), delta);
         record.state = Some(merged.state);
@@ -490,13 +500,13 @@ impl Committer {
         Ok(())
     }
 
-    fn arrived(&self, place: &Place, state: Option<&KeyState>) {
+    fn arrived(&self, place: &RecordLocation, state: Option<&KeyState>) {
         if let (Some(follower), Some(state)) = (&self.follower, state) {
             follower.arrived(place, state);
         }
     }
 
-    fn swap(&self, place: &Place, expected: &Expected, swap: Swap, group: &mut Group) -> Swapped {
+    fn swap(&self, place: &RecordLocation, expected: &Expected, swap: Swap, group: &mut Group) -> Swapped {
         let record = self.record(place, group)?;
         if !record.is(expected) {
             return Ok(None);
@@ -508,14 +518,19 @@ impl Committer {
     }
 
     /// Replaces a damaged record, or merges into one that is not.
-    fn repair(&self, place: &Place, state: Option<KeyState>, group: &mut Group) -> Result<(), WriteError> {
+    fn repair(
+        &self,
+        place: &RecordLocation,
+        state: Option<KeyState>,
+        group: &mut Group,
+    ) -> Result<(), WriteError> {
         let found = self.record(place, group).map(drop);
         match (found, state) {
             (Ok(()), Some(state)) => self.merge(place, &state, group),
             (Ok(()), None) => Ok(()),
             (Err(WriteError::Read(StoreError::Damaged { .. })), state) => {
                 let stored = self.store.get(Space::Data, place.as_bytes());
-                let stored = stored.map_or(Before::Unreadable, Before::Known);
+                let stored = stored.map_or(PreviousRecord::Unreadable, PreviousRecord::Known);
                 let mark = records::read_mark(&*self.store, place).ok().flatten();
                 let mut record = Record::new(stored, None, mark);
                 // A count that is no longer known is not counted on: a new epoch begins.
@@ -532,7 +547,7 @@ impl Committer {
     }
 
     /// The record as the group has left it so far; read from the store at its first use.
-    fn record<'a>(&self, place: &Place, group: &'a mut Group) -> Result<&'a mut Record, WriteError> {
+    fn record<'a>(&self, place: &RecordLocation, group: &'a mut Group) -> Result<&'a mut Record, WriteError> {
         match group.records.entry(place.clone()) {
             Entry::Occupied(known) => Ok(known.into_mut()),
             Entry::Vacant(vacant) => {
@@ -544,13 +559,17 @@ impl Committer {
 
     fn read<E: From<StoreError>>(
         &self,
-        place: &Place,
+        place: &RecordLocation,
         look: impl Fn(Space) -> Result<Option<Bytes>, E>,
     ) -> Result<Record, E> {
         let stored = look(Space::Data)?;
         let state = stored.clone().map(|value| records::decode(place, value));
         let mark = if self.marks > 0 { look(Space::Marks)? } else { None };
-        Ok(Record::new(Before::Known(stored), state.transpose()?, mark))
+        Ok(Record::new(
+            PreviousRecord::Known(stored),
+            state.transpose()?,
+            mark,
+        ))
     }
 
     fn read_failed(&self, error: StoreError) -> WriteError {
@@ -565,7 +584,7 @@ impl Committer {
 
 /// Reads a record's epoch entry, unless its group has it already.
 fn read_epoch<E: From<StoreError>>(
-    place: &Place,
+    place: &RecordLocation,
     record: &mut Record,
     look: impl Fn(Space) -> Result<Option<Bytes>, E>,
 ) -> Result<(), E> {

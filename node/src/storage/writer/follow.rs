@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dynamo_core::version::KeyState;
 
-use crate::storage::keys::Place;
+use crate::storage::keys::RecordLocation;
 
 /// Follows a store: learns of every change after it was written, from who wrote it, in the order of the log.
 pub trait Follower: Send + Sync {
@@ -13,7 +13,7 @@ pub trait Follower: Send + Sync {
     }
 
     /// Something has arrived for this record, be it what it had already; this is its state now.
-    fn arrived(&self, _place: &Place, _state: &KeyState) {}
+    fn arrived(&self, _place: &RecordLocation, _state: &KeyState) {}
 
     /// These records have changed; each is named once.
     fn committed(&self, changes: &[RecordChange]);
@@ -23,16 +23,16 @@ pub trait Follower: Send + Sync {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordChange {
     /// Which.
-    pub place: Place,
+    pub place: RecordLocation,
     /// Its encoded state before.
-    pub before: Before,
+    pub before: PreviousRecord,
     /// Its encoded state now.
     pub after: Option<Bytes>,
 }
 
 /// What a record was.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Before {
+pub enum PreviousRecord {
     /// These bytes, or absent.
     Known(Option<Bytes>),
     /// Damaged on disk, so that nobody can tell.

@@ -7,25 +7,25 @@ use dynamo_core::{replica::EpochEntry, version::KeyState};
 
 use super::{
     WriteError,
-    follow::{Before, RecordChange},
-    operation::{Done, Expected, Swap},
+    follow::{PreviousRecord, RecordChange},
+    operation::{CommitSender, Expected, Swap},
 };
-use crate::storage::{Batch, Space, keys::Place};
+use crate::storage::{Batch, Space, keys::RecordLocation};
 
 /// What a group of operations has come to so far.
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) records: BTreeMap<Place, Record>,
+    pub(super) records: BTreeMap<RecordLocation, Record>,
     pub(super) meta: Batch,
     pub(super) sync: bool,
     pub(super) operations: u64,
-    pub(super) waiters: Vec<Done>,
+    pub(super) waiters: Vec<CommitSender>,
     /// Bytes that its operations bring.
     pub(super) growth: u64,
 }
 
 /// A group of which nothing is left to be worked out.
-pub(super) struct Ready {
+pub(super) struct ReadyGroup {
     pub(super) batch: Batch,
     /// What a follower is to be told once the batch is written.
     pub(super) changes: Vec<RecordChange>,
@@ -35,13 +35,13 @@ pub(super) struct Ready {
     pub(super) hidden: u64,
     pub(super) sync: bool,
     pub(super) operations: u64,
-    pub(super) waiters: Vec<Done>,
+    pub(super) waiters: Vec<CommitSender>,
 }
 
 /// One record within a group.
 pub(super) struct Record {
     /// Its bytes in the store.
-    stored: Before,
+    stored: PreviousRecord,
     /// As the group has left it so far.
     pub(super) state: Option<KeyState>,
     pub(super) changed: bool,
@@ -73,7 +73,7 @@ impl Epoch {
 
 impl Record {
     /// As the store has it.
-    pub(super) fn new(stored: Before, state: Option<KeyState>, mark: Option<Bytes>) -> Self {
+    pub(super) fn new(stored: PreviousRecord, state: Option<KeyState>, mark: Option<Bytes>) -> Self {
         Self {
             stored,
             state,
@@ -112,7 +112,7 @@ impl Record {
 
 impl Group {
     /// Answers an operation that failed, or lets it wait for the commit.
-    pub(super) fn finish(&mut self, result: Result<(), WriteError>, sync: bool, done: Done) {
+    pub(super) fn finish(&mut self, result: Result<(), WriteError>, sync: bool, done: CommitSender) {
         match result {
             Ok(()) => {
                 self.sync |= sync;
@@ -123,10 +123,10 @@ impl Group {
     }
 
     /// Everything that changed, as one batch: a record, its epoch entry and its mark are never apart.
-    pub(super) fn ready(self) -> Ready {
+    pub(super) fn ready(self) -> ReadyGroup {
         let more_marks =
             |record: &Record| i64::from(record.mark.is_some()) - i64::from(record.stored_mark.is_some());
-        let mut ready = Ready {
+        let mut ready = ReadyGroup {
             more_marks: self.records.values().map(more_marks).sum(),
             batch: self.meta,
             changes: Vec::new(),
@@ -145,7 +145,7 @@ impl Group {
 impl Record {
     /// Adds its changes. Gives the bytes that stay on the disk until a compaction, though nobody reads them any more; where a
     /// record has grown, that is left to the compactions to which growth leads.
-    fn write(self, place: Place, batch: &mut Batch, changes: &mut Vec<RecordChange>) -> u64 {
+    fn write(self, place: RecordLocation, batch: &mut Batch, changes: &mut Vec<RecordChange>) -> u64 {
         let key = place.as_bytes().clone();
         match self.epoch {
             Epoch::NotRead | Epoch::Stored(_) => {}
@@ -159,14 +159,14 @@ impl Record {
             }
         }
         let stored = match &self.stored {
-            Before::Known(stored) => stored.clone(),
-            Before::Unreadable => None,
+            PreviousRecord::Known(stored) => stored.clone(),
+            PreviousRecord::Unreadable => None,
         };
         let stored_bytes = stored.as_ref().map_or(0, Bytes::len);
         let mut after = stored;
         if self.changed {
             after = self.state.as_ref().map(KeyState::encode);
-            let was_there = matches!(self.stored, Before::Known(Some(_)));
+            let was_there = matches!(self.stored, PreviousRecord::Known(Some(_)));
             let entry = if was_there && after.is_some() {
                 None
             } else {
@@ -189,12 +189,12 @@ impl Record {
             0
         };
         let before = if self.stored_mark.is_some() {
-            Before::Known(None)
+            PreviousRecord::Known(None)
         } else {
             self.stored
         };
         let after = after.filter(|_| self.mark.is_none());
-        if !matches!(&before, Before::Known(known) if *known == after) {
+        if !matches!(&before, PreviousRecord::Known(known) if *known == after) {
             changes.push(RecordChange { place, before, after });
         }
         hidden as u64

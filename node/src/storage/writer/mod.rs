@@ -35,7 +35,7 @@ use dynamo_core::{
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::{Batch, Space, Store, StoreError, keys::Place};
+use super::{Batch, Space, Store, StoreError, keys::RecordLocation};
 use crate::durable::Renewal;
 
 mod committer;
@@ -59,7 +59,7 @@ mod room;
 mod serve;
 
 pub use error::WriteError;
-pub use follow::{Before, Follower, RecordChange};
+pub use follow::{Follower, PreviousRecord, RecordChange};
 pub use mint::Mint;
 pub use operation::{Expected, Intent, Swap};
 pub use queue::{GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
@@ -67,9 +67,9 @@ pub use room::free_bytes_min;
 pub(crate) use room::has_room;
 
 use committer::Committer;
-use operation::{Announced, Answer, Operation, Outcome};
-use queue::Queue;
-use serve::{Here, Seat, Task};
+use operation::{Announced, CommitReceiver, PendingReply, WriterOperation};
+use queue::WriterQueue;
+use serve::{CommitterSlot, InlineWriter, WriterTask};
 
 /// When a write counts as accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub struct WriterOptions {
 /// waits, and ends.
 #[derive(Clone)]
 pub struct Writer {
-    handle: Arc<Inner>,
+    handle: Arc<WriterInner>,
 }
 
 /// A write that has its dot, before it is committed.
@@ -111,7 +111,7 @@ pub struct Prepared {
     pub delta: KeyState,
     /// The record has this operation already; nothing new is stored.
     pub replayed: bool,
-    answer: Answer,
+    answer: PendingReply,
 }
 
 /// A write that is in the store.
@@ -123,7 +123,7 @@ pub struct Committed {
 
 /// Resolves when the store has failed.
 #[derive(Debug)]
-pub struct Failure {
+pub struct FailureSignal {
     failed: oneshot::Receiver<StoreError>,
 }
 
@@ -161,7 +161,7 @@ impl Writer {
         store: Arc<dyn Store>,
         minter: Minter,
         options: WriterOptions,
-    ) -> io::Result<(Self, Failure)> {
+    ) -> io::Result<(Self, FailureSignal)> {
         Self::start_with(store, Mint::new(minter), options, None)
     }
 
@@ -176,20 +176,20 @@ impl Writer {
         mint: Mint,
         options: WriterOptions,
         follower: Option<Arc<dyn Follower>>,
-    ) -> io::Result<(Self, Failure)> {
+    ) -> io::Result<(Self, FailureSignal)> {
         let (failed_in, failed) = oneshot::channel();
         let (ended_in, ended) = oneshot::channel();
         let blocks = store.blocks();
         let runtime = Handle::try_current().ok();
         let runtime = runtime.filter(|_| blocks && matches!(options.durability, Durability::Interval(_)));
-        let shared = Arc::new(Shared {
-            queue: Queue::new(runtime.is_some()),
-            tally: Tally::default(),
+        let shared = Arc::new(WriterShared {
+            queue: WriterQueue::new(runtime.is_some()),
+            tally: AtomicCounters::default(),
             synced: AtomicU64::default(),
             failed: Mutex::new(Some(failed_in)),
         });
         let committer = Committer::new(store, mint.clone(), options, follower, Arc::clone(&shared));
-        let seat = Seat::new(committer, Arc::clone(&shared));
+        let seat = CommitterSlot::new(committer, Arc::clone(&shared));
         let runs = if blocks {
             let seat = Arc::new(seat);
             let for_thread = Arc::clone(&seat);
@@ -197,20 +197,20 @@ impl Writer {
                 .name("dynamo-writer".to_owned())
                 .spawn(move || serve::thread(&for_thread, ended_in))?;
             if let Some(runtime) = runtime {
-                runtime.spawn(Task(seat).serve());
+                runtime.spawn(WriterTask(seat).serve());
             }
-            Runs::Apart(Mutex::new(Some(joined)))
+            Executor::Apart(Mutex::new(Some(joined)))
         } else {
             let ended = Mutex::new(Some(ended_in));
-            Runs::Here(Box::new(Here { seat, ended }))
+            Executor::Here(Box::new(InlineWriter { seat, ended }))
         };
-        let handle = Arc::new(Inner {
+        let handle = Arc::new(WriterInner {
             shared,
             mint,
             ended: Mutex::new(Some(ended)),
             runs,
         });
-        Ok((Self { handle }, Failure { failed }))
+        Ok((Self { handle }, FailureSignal { failed }))
     }
 
     /// Coordinates a client's write: gives it a dot, and stores the record and its epoch entry as one. With `sync`, it
@@ -222,12 +222,12 @@ impl Writer {
     /// See [`WriteError`]. After an error nothing of this write has been stored or may be sent, but for `Storage`.
     pub async fn coordinate(
         &self,
-        place: impl Into<Place>,
+        place: impl Into<RecordLocation>,
         intent: impl Into<Intent>,
         sync: bool,
     ) -> Result<Prepared, WriteError> {
         let (prepared, answer) = oneshot::channel();
-        self.push(Operation::Coordinate {
+        self.push(WriterOperation::Coordinate {
             place: place.into(),
             intent: intent.into(),
             sync,
@@ -252,12 +252,12 @@ impl Writer {
     /// See [`WriteError`].
     pub async fn merge(
         &self,
-        place: impl Into<Place>,
+        place: impl Into<RecordLocation>,
         delta: KeyState,
         sync: bool,
     ) -> Result<Committed, WriteError> {
         let (done, answer) = oneshot::channel();
-        self.push(Operation::Merge {
+        self.push(WriterOperation::Merge {
             place: place.into(),
             delta,
             sync,
@@ -273,13 +273,13 @@ impl Writer {
     /// See [`WriteError`].
     pub async fn swap(
         &self,
-        place: impl Into<Place>,
+        place: impl Into<RecordLocation>,
         expected: Expected,
         swap: Swap,
         sync: bool,
     ) -> Result<Option<Committed>, WriteError> {
         let (swapped, answer) = oneshot::channel();
-        self.push(Operation::Swap {
+        self.push(WriterOperation::Swap {
             place: place.into(),
             expected,
             swap,
@@ -302,7 +302,7 @@ impl Writer {
     /// See [`WriteError`].
     pub async fn replace_corrupt(
         &self,
-        place: impl Into<Place>,
+        place: impl Into<RecordLocation>,
         state: KeyState,
     ) -> Result<Committed, WriteError> {
         self.repair(place.into(), Some(state)).await
@@ -312,7 +312,7 @@ impl Writer {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn remove_corrupt(&self, place: impl Into<Place>) -> Result<Committed, WriteError> {
+    pub async fn remove_corrupt(&self, place: impl Into<RecordLocation>) -> Result<Committed, WriteError> {
         self.repair(place.into(), None).await
     }
 
@@ -326,7 +326,7 @@ impl Writer {
         look: impl FnOnce(&dyn Store) -> T + Send + 'static,
     ) -> Result<T, WriteError> {
         let (found, answer) = oneshot::channel();
-        self.push(Operation::Look(Box::new(move |store| {
+        self.push(WriterOperation::Look(Box::new(move |store| {
             let _ = found.send(look(store));
         })))?;
         answer.await.map_err(|_| self.handle.shared.queue.why_closed())
@@ -384,7 +384,7 @@ impl Writer {
 
     /// Numbers since the start.
     pub fn counters(&self) -> WriterCounters {
-        let Shared { queue, tally, .. } = &*self.handle.shared;
+        let WriterShared { queue, tally, .. } = &*self.handle.shared;
         WriterCounters {
             groups: tally.groups.load(Relaxed),
             operations: tally.operations.load(Relaxed),
@@ -399,9 +399,9 @@ impl Writer {
         }
     }
 
-    async fn repair(&self, place: Place, state: Option<KeyState>) -> Result<Committed, WriteError> {
+    async fn repair(&self, place: RecordLocation, state: Option<KeyState>) -> Result<Committed, WriteError> {
         let (done, answer) = oneshot::channel();
-        self.push(Operation::Repair { place, state, done })?;
+        self.push(WriterOperation::Repair { place, state, done })?;
         self.answer(answer).wait().await
     }
 
@@ -410,7 +410,7 @@ impl Writer {
             return Err(WriteError::WrongSpace(change.space.name()));
         }
         let (done, answer) = oneshot::channel();
-        self.push(Operation::Meta {
+        self.push(WriterOperation::Meta {
             batch,
             sync,
             minter,
@@ -419,14 +419,14 @@ impl Writer {
         self.answer(answer).wait().await
     }
 
-    fn push(&self, operation: Operation) -> Result<(), WriteError> {
+    fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
         self.handle.shared.queue.push(operation)?;
         self.handle.serve();
         Ok(())
     }
 
-    fn answer(&self, committed: Outcome) -> Answer {
-        Answer {
+    fn answer(&self, committed: CommitReceiver) -> PendingReply {
+        PendingReply {
             committed,
             shared: Arc::clone(&self.handle.shared),
         }
@@ -443,7 +443,7 @@ impl Prepared {
     }
 }
 
-impl Failure {
+impl FailureSignal {
     /// Waits until the store fails; for ever if it does not. The process then ends, to open the store anew.
     pub async fn failed(&mut self) -> StoreError {
         match (&mut self.failed).await {
@@ -461,35 +461,35 @@ impl std::fmt::Debug for Writer {
     }
 }
 
-struct Inner {
-    shared: Arc<Shared>,
+struct WriterInner {
+    shared: Arc<WriterShared>,
     mint: Mint,
     ended: Mutex<Option<oneshot::Receiver<()>>>,
-    runs: Runs,
+    runs: Executor,
 }
 
 /// Who carries out what waits.
-enum Runs {
+enum Executor {
     /// A thread.
     Apart(Mutex<Option<JoinHandle<()>>>),
     /// Whoever submits it.
-    Here(Box<Here>),
+    Here(Box<InlineWriter>),
 }
 
-impl Inner {
+impl WriterInner {
     fn serve(&self) {
-        if let Runs::Here(here) = &self.runs {
+        if let Executor::Here(here) = &self.runs {
             here.serve();
         }
     }
 }
 
-impl Drop for Inner {
+impl Drop for WriterInner {
     /// Waits for the thread, and so for its last sync: a process must not end while the store closes.
     fn drop(&mut self) {
         self.shared.queue.close();
         self.serve();
-        if let Runs::Apart(thread) = &self.runs
+        if let Executor::Apart(thread) = &self.runs
             && let Some(thread) = thread.lock().take()
         {
             // It has told of its panic by the failure.
@@ -499,14 +499,14 @@ impl Drop for Inner {
 }
 
 /// What handles and the committer share.
-struct Shared {
-    queue: Queue,
-    tally: Tally,
+struct WriterShared {
+    queue: WriterQueue,
+    tally: AtomicCounters,
     synced: AtomicU64,
     failed: Mutex<Option<oneshot::Sender<StoreError>>>,
 }
 
-impl Shared {
+impl WriterShared {
     /// The writer ends.
     fn fail(&self, error: StoreError) {
         self.queue.fail(error.clone());
@@ -517,7 +517,7 @@ impl Shared {
 }
 
 #[derive(Default)]
-struct Tally {
+struct AtomicCounters {
     groups: AtomicU64,
     operations: AtomicU64,
     bytes: AtomicU64,

@@ -10,8 +10,8 @@ use dynamo_core::{
 };
 use tokio::sync::oneshot;
 
-use super::{Committed, Shared, WriteError};
-use crate::storage::{Batch, Store, keys::Place};
+use super::{Committed, WriteError, WriterShared};
+use crate::storage::{Batch, Store, keys::RecordLocation};
 
 /// The record that a [`Swap`] is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,48 +76,48 @@ impl Intent {
     }
 }
 
-pub(super) enum Operation {
+pub(super) enum WriterOperation {
     Coordinate {
-        place: Place,
+        place: RecordLocation,
         intent: Intent,
         sync: bool,
         prepared: oneshot::Sender<Preparation>,
     },
     Merge {
-        place: Place,
+        place: RecordLocation,
         delta: KeyState,
         sync: bool,
-        done: Done,
+        done: CommitSender,
     },
     Swap {
-        place: Place,
+        place: RecordLocation,
         expected: Expected,
         swap: Swap,
         sync: bool,
         swapped: oneshot::Sender<Swapped>,
     },
     Repair {
-        place: Place,
+        place: RecordLocation,
         state: Option<KeyState>,
-        done: Done,
+        done: CommitSender,
     },
     Meta {
         batch: Batch,
         sync: bool,
         minter: Option<Minter>,
-        done: Done,
+        done: CommitSender,
     },
-    Look(Look),
+    Look(Inspection),
 }
 
 /// Runs on the writer's thread and answers by itself.
-pub(super) type Look = Box<dyn FnOnce(&dyn Store) + Send>;
+pub(super) type Inspection = Box<dyn FnOnce(&dyn Store) + Send>;
 
-pub(super) type Done = oneshot::Sender<Result<Committed, WriteError>>;
-pub(super) type Outcome = oneshot::Receiver<Result<Committed, WriteError>>;
-pub(super) type Preparation = Result<(Announced, Outcome), WriteError>;
+pub(super) type CommitSender = oneshot::Sender<Result<Committed, WriteError>>;
+pub(super) type CommitReceiver = oneshot::Receiver<Result<Committed, WriteError>>;
+pub(super) type Preparation = Result<(Announced, CommitReceiver), WriteError>;
 /// None: the record is another one.
-pub(super) type Swapped = Result<Option<Outcome>, WriteError>;
+pub(super) type Swapped = Result<Option<CommitReceiver>, WriteError>;
 
 pub(super) struct Announced {
     pub(super) dot: Dot,
@@ -128,7 +128,7 @@ pub(super) struct Announced {
 /// What an operation takes in memory beside its key and values, roughly.
 const OPERATION_BYTES: usize = 512;
 
-impl Operation {
+impl WriterOperation {
     /// What it takes in the queue.
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
@@ -158,12 +158,12 @@ fn values_bytes(state: &KeyState) -> usize {
 }
 
 /// An answer that is still to come; the writer drops its end when it fails.
-pub(super) struct Answer {
-    pub(super) committed: Outcome,
-    pub(super) shared: Arc<Shared>,
+pub(super) struct PendingReply {
+    pub(super) committed: CommitReceiver,
+    pub(super) shared: Arc<WriterShared>,
 }
 
-impl Answer {
+impl PendingReply {
     pub(super) async fn wait(self) -> Result<Committed, WriteError> {
         self.committed
             .await
@@ -171,7 +171,7 @@ impl Answer {
     }
 }
 
-impl std::fmt::Debug for Answer {
+impl std::fmt::Debug for PendingReply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Answer")
     }

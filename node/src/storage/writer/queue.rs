@@ -9,7 +9,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use super::{Operation, WriteError};
+use super::{WriteError, WriterOperation};
 use crate::storage::StoreError;
 
 /// Operations that may wait; further ones are refused at once.
@@ -26,19 +26,19 @@ const AT_ONCE_OPERATIONS_MAX: usize = 64;
 /// Bytes after which such a group takes no further operation.
 const AT_ONCE_BYTES_MAX: usize = 256 << 10;
 
-pub(super) struct Queue {
-    state: Mutex<State>,
+pub(super) struct WriterQueue {
+    state: Mutex<QueueState>,
     /// For the thread.
     arrived: Condvar,
     /// For the task.
     submitted: Notify,
 }
 
-struct State {
-    operations: VecDeque<Operation>,
+struct QueueState {
+    operations: VecDeque<WriterOperation>,
     bytes: usize,
     /// Whose turn it is.
-    turn: Turn,
+    turn: ActiveRunner,
     /// The thread is to look at what is not in the queue.
     called: bool,
     closed: bool,
@@ -47,7 +47,7 @@ struct State {
 
 /// Who carries out what waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum ActiveRunner {
     /// The thread, or whoever submits, for good: there is no task.
     ThreadForGood,
     /// The thread, until nothing waits.
@@ -59,24 +59,24 @@ enum Turn {
 }
 
 /// What the writer's thread is to do next.
-pub(super) enum Taken {
-    Group(Vec<Operation>),
+pub(super) enum ThreadWork {
+    Group(Vec<WriterOperation>),
     /// Nothing waits; it was called, or has waited long enough.
     Nothing,
     Closed,
 }
 
-impl Queue {
+impl WriterQueue {
     /// `with_task`: a task serves it, too.
     pub(super) fn new(with_task: bool) -> Self {
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(QueueState {
                 operations: VecDeque::new(),
                 bytes: 0,
                 turn: if with_task {
-                    Turn::Task
+                    ActiveRunner::Task
                 } else {
-                    Turn::ThreadForGood
+                    ActiveRunner::ThreadForGood
                 },
                 called: false,
                 closed: false,
@@ -87,7 +87,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn push(&self, operation: Operation) -> Result<(), WriteError> {
+    pub(super) fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
         let mut state = self.state.lock();
         if state.closed {
             return Err(state.why_closed());
@@ -104,9 +104,9 @@ impl Queue {
         let turn = state.turn;
         drop(state);
         match turn {
-            Turn::Thread | Turn::ThreadForGood => drop(self.arrived.notify_one()),
-            Turn::Task | Turn::TaskWithGroup if first => self.submitted.notify_one(),
-            Turn::Task | Turn::TaskWithGroup => {}
+            ActiveRunner::Thread | ActiveRunner::ThreadForGood => drop(self.arrived.notify_one()),
+            ActiveRunner::Task | ActiveRunner::TaskWithGroup if first => self.submitted.notify_one(),
+            ActiveRunner::Task | ActiveRunner::TaskWithGroup => {}
         }
         Ok(())
     }
@@ -116,21 +116,21 @@ impl Queue {
         self.submitted.notified().await;
     }
 
-    /// What the task is to carry out. None: nothing waits, or it is the thread's turn. Else it calls [`Queue::done`] or
-    /// [`Queue::hand_over`].
-    pub(super) fn take_at_once(&self) -> Option<Vec<Operation>> {
+    /// What the task is to carry out. None: nothing waits, or it is the thread's turn. Else it calls [`WriterQueue::done`] or
+    /// [`WriterQueue::hand_over`].
+    pub(super) fn take_at_once(&self) -> Option<Vec<WriterOperation>> {
         let mut state = self.state.lock();
-        if state.turn != Turn::Task || state.closed || state.operations.is_empty() {
+        if state.turn != ActiveRunner::Task || state.closed || state.operations.is_empty() {
             return None;
         }
-        state.turn = Turn::TaskWithGroup;
+        state.turn = ActiveRunner::TaskWithGroup;
         Some(state.take_group(AT_ONCE_OPERATIONS_MAX, AT_ONCE_BYTES_MAX))
     }
 
     /// The task has carried out its group. `call`: the thread has something to do from now on.
     pub(super) fn done(&self, call: bool) {
         let mut state = self.state.lock();
-        state.turn = Turn::Task;
+        state.turn = ActiveRunner::Task;
         state.called |= call;
         if call || state.closed {
             self.arrived.notify_one();
@@ -138,11 +138,11 @@ impl Queue {
     }
 
     /// The thread is to carry out the task's group, and what comes meanwhile.
-    pub(super) fn hand_over(&self, group: Vec<Operation>) {
+    pub(super) fn hand_over(&self, group: Vec<WriterOperation>) {
         let mut state = self.state.lock();
-        state.turn = Turn::Thread;
+        state.turn = ActiveRunner::Thread;
         state.called = true;
-        state.bytes += group.iter().map(Operation::bytes).sum::<usize>();
+        state.bytes += group.iter().map(WriterOperation::bytes).sum::<usize>();
         for operation in group.into_iter().rev() {
             state.operations.push_front(operation);
         }
@@ -151,32 +151,32 @@ impl Queue {
 
     /// There is no task any more.
     pub(super) fn task_ended(&self) {
-        self.state.lock().turn = Turn::ThreadForGood;
+        self.state.lock().turn = ActiveRunner::ThreadForGood;
         self.arrived.notify_one();
     }
 
     /// Waits for operations, for `wait` at most, and takes as many as fit into one group. `Closed` once the queue is
     /// closed and empty.
-    pub(super) fn take(&self, wait: Option<Duration>) -> Taken {
+    pub(super) fn take(&self, wait: Option<Duration>) -> ThreadWork {
         let until = wait.map(|wait| Instant::now() + wait);
         let mut state = self.state.lock();
         let (mut slept, mut waited) = (false, false);
         loop {
-            if state.closed && state.turn == Turn::Task {
-                state.turn = Turn::ThreadForGood;
+            if state.closed && state.turn == ActiveRunner::Task {
+                state.turn = ActiveRunner::ThreadForGood;
             }
-            let mine = matches!(state.turn, Turn::Thread | Turn::ThreadForGood);
+            let mine = matches!(state.turn, ActiveRunner::Thread | ActiveRunner::ThreadForGood);
             if mine && !state.operations.is_empty() {
                 break;
             }
             if mine && state.closed {
-                return Taken::Closed;
+                return ThreadWork::Closed;
             }
             if std::mem::take(&mut state.called) || waited {
-                return Taken::Nothing;
+                return ThreadWork::Nothing;
             }
-            if state.turn == Turn::Thread {
-                state.turn = Turn::Task;
+            if state.turn == ActiveRunner::Thread {
+                state.turn = ActiveRunner::Task;
             }
             slept = true;
             match until {
@@ -190,7 +190,7 @@ impl Queue {
             std::thread::yield_now();
             state = self.state.lock();
         }
-        Taken::Group(state.take_group(GROUP_OPERATIONS_MAX, GROUP_BYTES_MAX))
+        ThreadWork::Group(state.take_group(GROUP_OPERATIONS_MAX, GROUP_BYTES_MAX))
     }
 
     /// Operations that wait.
@@ -229,8 +229,8 @@ impl Queue {
     }
 }
 
-impl State {
-    fn take_group(&mut self, operations_max: usize, bytes_max: usize) -> Vec<Operation> {
+impl QueueState {
+    fn take_group(&mut self, operations_max: usize, bytes_max: usize) -> Vec<WriterOperation> {
         let mut group = Vec::new();
         let mut bytes = 0;
         while group.len() < operations_max && bytes < bytes_max {

@@ -14,7 +14,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::room::Missing;
+use super::room::Shortfall;
 use crate::{clock, storage::Store};
 
 /// Between two attempts, if one fails.
@@ -23,17 +23,17 @@ const AGAIN_MS: u64 = 10_000;
 /// The room that deletes have made on one store's disk, once it is compacted.
 pub(super) struct Reclaim {
     store: Arc<dyn Store>,
-    state: Arc<State>,
+    state: Arc<ReclaimState>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct State {
-    progress: Mutex<Progress>,
+struct ReclaimState {
+    progress: Mutex<ReclaimProgress>,
     /// The writer ends, and lets go of the store.
     ends: AtomicBool,
 }
 
-struct Progress {
+struct ReclaimProgress {
     /// Bytes that compactions would free.
     hidden: u64,
     runs: bool,
@@ -41,7 +41,7 @@ struct Progress {
     again_ms: u64,
 }
 
-impl Missing {
+impl Shortfall {
     /// Whether so many bytes are worth a look at the whole store.
     fn is_met_by(self, hidden: u64) -> bool {
         hidden
@@ -58,8 +58,8 @@ impl Missing {
 
 impl Reclaim {
     pub(super) fn new(store: Arc<dyn Store>) -> Self {
-        let state = State {
-            progress: Mutex::new(Progress {
+        let state = ReclaimState {
+            progress: Mutex::new(ReclaimProgress {
                 // Nobody knows what was deleted before this start.
                 hidden: u64::MAX,
                 runs: false,
@@ -81,7 +81,7 @@ impl Reclaim {
     }
 
     /// The disk is full: begins if that helps, and nothing runs yet.
-    pub(super) fn consider(&mut self, missing: Missing) {
+    pub(super) fn consider(&mut self, missing: Shortfall) {
         let mut progress = self.state.progress.lock();
         if progress.runs
             || clock::monotonic_ms() < progress.again_ms
@@ -112,8 +112,8 @@ impl Drop for Reclaim {
     }
 }
 
-impl State {
-    fn run(&self, store: &dyn Store, missing: Missing) {
+impl ReclaimState {
+    fn run(&self, store: &dyn Store, missing: Shortfall) {
         let free_bytes = || Some(store.health().ok()?.disk?.free_bytes);
         let goes_on = || !self.ends.load(Relaxed) && free_bytes().is_some_and(|free| free < missing.goal());
         loop {

@@ -36,7 +36,7 @@ pub(crate) fn has_room(store: &dyn Store, least: Option<u64>, bytes: u64) -> boo
 
 /// What becomes of the room on the disk with a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum SpaceNeed {
     /// It brings data.
     Data,
     /// It brings the word that values are deleted which are not here.
@@ -45,7 +45,7 @@ pub(super) enum Need {
     Removal,
 }
 
-impl Need {
+impl SpaceNeed {
     /// What must be free for it.
     fn least(self, free_bytes_min: u64) -> u64 {
         match self {
@@ -57,7 +57,7 @@ impl Need {
 }
 
 /// Watches the disk of one store.
-pub(super) struct Room {
+pub(super) struct DiskSpace {
     free_bytes_min: Option<u64>,
     checked_ms: Option<u64>,
     written_since: u64,
@@ -65,7 +65,7 @@ pub(super) struct Room {
     full: Option<Disk>,
 }
 
-impl Room {
+impl DiskSpace {
     pub(super) fn new(free_bytes_min: Option<u64>) -> Self {
         Self {
             free_bytes_min,
@@ -93,11 +93,11 @@ impl Room {
         // A store that cannot say fails its writes if they cannot be made.
         let disk = store.health().ok().and_then(|health| health.disk);
         self.full = disk.filter(|disk| disk.free_bytes < self.least(*disk));
-        self.admit(Need::Data)
+        self.admit(SpaceNeed::Data)
     }
 
     /// The same for a write of another kind, right after a [`check`](Self::check).
-    pub(super) fn admit(&self, need: Need) -> Result<(), WriteError> {
+    pub(super) fn admit(&self, need: SpaceNeed) -> Result<(), WriteError> {
         let Some(disk) = self.full else { return Ok(()) };
         let (free_bytes, free_bytes_min) = (disk.free_bytes, need.least(self.least(disk)));
         if free_bytes >= free_bytes_min {
@@ -110,8 +110,8 @@ impl Room {
     }
 
     /// What is missing until data are taken again; none if they are.
-    pub(super) fn missing(&self) -> Option<Missing> {
-        self.full.map(|disk| Missing {
+    pub(super) fn missing(&self) -> Option<Shortfall> {
+        self.full.map(|disk| Shortfall {
             bytes: self.least(disk).saturating_sub(disk.free_bytes),
             free_bytes_min: self.least(disk),
         })
@@ -125,7 +125,7 @@ impl Room {
 
 /// How far a disk is from taking data again.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Missing {
+pub(super) struct Shortfall {
     pub(super) bytes: u64,
     pub(super) free_bytes_min: u64,
 }

@@ -14,21 +14,21 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
-    Shared,
+    WriterShared,
     committer::{AtOnce, Committer, DueSync},
-    queue::Taken,
+    queue::ThreadWork,
 };
 use crate::storage::StoreError;
 
 /// The committer, for whoever's turn it is.
-pub(super) struct Seat {
+pub(super) struct CommitterSlot {
     /// None: the writer has ended, or failed.
     committer: Mutex<Option<Committer>>,
-    shared: Arc<Shared>,
+    shared: Arc<WriterShared>,
 }
 
-impl Seat {
-    pub(super) fn new(committer: Committer, shared: Arc<Shared>) -> Self {
+impl CommitterSlot {
+    pub(super) fn new(committer: Committer, shared: Arc<WriterShared>) -> Self {
         Self {
             committer: Mutex::new(Some(committer)),
             shared,
@@ -37,7 +37,7 @@ impl Seat {
 
     /// Works with the committer. None: there is none, or it has failed at this work, and the writer with it.
     fn with<T>(&self, work: impl FnOnce(&mut Committer) -> Result<T, StoreError>) -> Option<T> {
-        let _unwinding = Unwinding(self);
+        let _unwinding = PanicGuard(self);
         let mut committer = self.committer.lock();
         match work(committer.as_mut()?) {
             Ok(value) => Some(value),
@@ -52,7 +52,7 @@ impl Seat {
 
     /// Makes a sync while others may write.
     fn sync(&self, due: DueSync) -> Option<()> {
-        let _unwinding = Unwinding(self);
+        let _unwinding = PanicGuard(self);
         let DueSync { store, covers } = due;
         let made = store.sync();
         drop(store);
@@ -67,9 +67,9 @@ impl Seat {
 }
 
 /// A panic counts as a failure.
-struct Unwinding<'a>(&'a Seat);
+struct PanicGuard<'a>(&'a CommitterSlot);
 
-impl Drop for Unwinding<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             *self.0.committer.lock() = None;
@@ -80,20 +80,20 @@ impl Drop for Unwinding<'_> {
 }
 
 /// Runs until the queue is closed and empty, or the store fails.
-pub(super) fn thread(seat: &Seat, ended: oneshot::Sender<()>) {
+pub(super) fn thread(seat: &CommitterSlot, ended: oneshot::Sender<()>) {
     if serve_on_thread(seat).is_some() {
         seat.end(ended);
     }
 }
 
-fn serve_on_thread(seat: &Seat) -> Option<()> {
+fn serve_on_thread(seat: &CommitterSlot) -> Option<()> {
     loop {
         let wait = seat.with(|committer| Ok(committer.wait()))?;
         let taken = seat.shared.queue.take(wait);
-        let closed = matches!(taken, Taken::Closed);
+        let closed = matches!(taken, ThreadWork::Closed);
         let due = seat.with(|committer| {
             committer.complete_left()?;
-            if let Taken::Group(operations) = taken {
+            if let ThreadWork::Group(operations) = taken {
                 committer.commit(operations)?;
             }
             Ok(committer.due_sync(closed))
@@ -108,9 +108,9 @@ fn serve_on_thread(seat: &Seat) -> Option<()> {
 }
 
 /// A task's place; when it is dropped, the thread is alone, also if the task has never run, or its runtime has ended.
-pub(super) struct Task(pub(super) Arc<Seat>);
+pub(super) struct WriterTask(pub(super) Arc<CommitterSlot>);
 
-impl Task {
+impl WriterTask {
     /// Runs until the queue is closed, or the store fails.
     pub(super) async fn serve(self) {
         let Self(seat) = &self;
@@ -135,28 +135,28 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for WriterTask {
     fn drop(&mut self) {
         self.0.shared.queue.task_ended();
     }
 }
 
 /// A writer without a thread: whoever submits an operation carries it out.
-pub(super) struct Here {
-    pub(super) seat: Seat,
+pub(super) struct InlineWriter {
+    pub(super) seat: CommitterSlot,
     pub(super) ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-impl Here {
+impl InlineWriter {
     /// Carries out all that waits.
     pub(super) fn serve(&self) {
         let queue = &self.seat.shared.queue;
         let closed = self.seat.with(|committer| {
             loop {
                 match queue.take(Some(Duration::ZERO)) {
-                    Taken::Group(operations) => committer.commit(operations)?,
-                    Taken::Nothing => return committer.sync().map(|()| false),
-                    Taken::Closed => return committer.sync().map(|()| true),
+                    ThreadWork::Group(operations) => committer.commit(operations)?,
+                    ThreadWork::Nothing => return committer.sync().map(|()| false),
+                    ThreadWork::Closed => return committer.sync().map(|()| true),
                 }
             }
         });

@@ -19,7 +19,7 @@ use crate::{
     durable,
     storage::{
         Cached, DataKey, Disk, Estimate, Health, KeyRange, Page, ScanLimit,
-        conformance::{Rocks, Subject as _},
+        conformance::{RocksSubject, Subject as _},
         memory::MemoryStore,
         records,
     },
@@ -245,7 +245,7 @@ fn options(durability: Durability) -> WriterOptions {
     }
 }
 
-fn start(store: &TestStore, durability: Durability) -> (Writer, Failure) {
+fn start(store: &TestStore, durability: Durability) -> (Writer, FailureSignal) {
     Writer::start(Arc::new(store.clone()), minter(1), options(durability)).unwrap()
 }
 

@@ -13,16 +13,16 @@ const WRONG_MS: u64 = 1_000;
 
 /// What peers have said.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Clocks(Arc<Mutex<Heard>>);
+pub(super) struct Clocks(Arc<Mutex<ClockReports>>);
 
 #[derive(Debug, Default)]
-struct Heard {
-    peers: BTreeMap<MemberId, Ahead>,
+struct ClockReports {
+    peers: BTreeMap<MemberId, ClockOffset>,
     wrong: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Ahead {
+struct ClockOffset {
     ms: i64,
     /// By the monotonic clock.
     heard_ms: u64,
@@ -48,7 +48,7 @@ impl Clocks {
     /// This node's clock was so far ahead of a peer's.
     pub(super) fn hear(&self, peer: MemberId, ahead_ms: i64, now_ms: u64) {
         let mut heard = self.0.lock();
-        let ahead = Ahead {
+        let ahead = ClockOffset {
             ms: ahead_ms,
             heard_ms: now_ms,
         };
@@ -67,7 +67,7 @@ impl Clocks {
     }
 }
 
-impl Heard {
+impl ClockReports {
     /// At least half of the peers differ by as much: a single peer whose clock is wrong says nothing about this node.
     fn ahead_ms(&self) -> Option<i64> {
         let mut ahead: Vec<i64> = self.peers.values().map(|ahead| ahead.ms).collect();

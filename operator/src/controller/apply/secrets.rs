@@ -25,7 +25,7 @@ use crate::controller::{
     build::{client_config_map, secret},
     certificates::{
         renewal::{Renewal, Stored, Vault, Write},
-        steps::Step,
+        steps::TlsStep,
     },
     names,
     validate::ValidatedCluster,
@@ -56,7 +56,7 @@ pub(super) async fn write_all(
     if renewal
         .policy
         .as_ref()
-        .is_some_and(|policy| policy.step >= Step::Dial)
+        .is_some_and(|policy| policy.step >= TlsStep::Dial)
     {
         outcome.note(write(client, cluster, client_config_map(cluster, &renewal.trusted)).await);
     }

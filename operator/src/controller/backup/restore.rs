@@ -132,7 +132,7 @@ pub fn founded(cluster: &DynamoCluster, observed: &Observed) -> Option<Value> {
 }
 
 /// Takes the next step, and says in the status how it stands.
-pub async fn see_to<A: Admin>(
+pub async fn advance<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
     cluster: &ValidatedCluster,

@@ -1,7 +1,7 @@
 //! Pure: what `spec.security` asks for. Protection ends by words alone: a field that is left out, as by an old
 //! manifest, stays as it was.
 
-use dynamo_tls::nodes::Step;
+use dynamo_tls::nodes::TlsStep;
 
 use super::renewal::{Vault, granted};
 use crate::{
@@ -51,9 +51,9 @@ fn before(cluster: &DynamoCluster, vault: Option<&Vault>) -> Option<Security> {
         let policy = vault?.policy(cluster.metadata.name.as_ref()?)?;
         let tls = match policy.step {
             // An earlier operator that takes a cluster back to plaintext comes by here last.
-            Step::Accept => Tls::Disabled,
-            Step::Dial | Step::Guard => Tls::Optional,
-            Step::Require => Tls::Required,
+            TlsStep::Accept => Tls::Disabled,
+            TlsStep::Dial | TlsStep::Guard => Tls::Optional,
+            TlsStep::Require => Tls::Required,
         };
         let grants = policy.grants.into_iter();
         let grants = grants.filter(|grant| grant.service_account.as_ref() != Some(&name));

@@ -8,7 +8,8 @@ use std::{
 use dynamo_tls::{
     files::Files,
     nodes::{
-        self, CERTIFICATE, CLIENTS_CA, KEY, PEER_NAME, PEERS_CA, PUBLIC_CERTIFICATE, PUBLIC_KEY, Policy, Step,
+        self, CERTIFICATE, CLIENTS_CA, KEY, PEER_NAME, PEERS_CA, PUBLIC_CERTIFICATE, PUBLIC_KEY, Policy,
+        TlsStep,
     },
 };
 
@@ -76,7 +77,7 @@ impl Vault {
         Some(Written {
             revision: nodes::revision(&stored.files),
             step: self.policy(cluster)?.step,
-            before: before.and_then(|name| Step::named(name)),
+            before: before.and_then(|name| TlsStep::named(name)),
         })
     }
 
@@ -147,7 +148,7 @@ fn all_guard(observed: &Observed) -> bool {
             .get(member)
             .and_then(|answer| answer.as_ref().ok());
         let security = report.and_then(|report| report.security.as_ref());
-        security.and_then(|told| Step::named(&told.step)) >= Some(Step::Guard)
+        security.and_then(|told| TlsStep::named(&told.step)) >= Some(TlsStep::Guard)
     };
     !observed.pods.is_empty() && observed.pods.keys().all(guards)
 }
@@ -427,7 +428,7 @@ impl Work<'_> {
         self.renewal.grants_hold = !pending;
         // An annotation that is left out stays as it is.
         let annotations = [
-            (names::STEP_BEFORE, self.way.before.map_or("", Step::name)),
+            (names::STEP_BEFORE, self.way.before.map_or("", TlsStep::name)),
             (names::GRANTS_CHANGED, if pending { "true" } else { "" }),
         ];
         let annotations = annotations.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -536,11 +537,11 @@ pub(super) fn granted(grant: nodes::Grant) -> Grant {
     }
 }
 
-fn meaning(step: Step) -> &'static str {
+fn meaning(step: TlsStep) -> &'static str {
     match step {
-        Step::Accept => "they take TLS and plaintext, and speak plaintext to each other",
-        Step::Dial => "they take TLS and plaintext, and speak TLS to each other",
-        Step::Guard => "they refuse other nodes without TLS, and take clients with it and without",
-        Step::Require => "they refuse plaintext",
+        TlsStep::Accept => "they take TLS and plaintext, and speak plaintext to each other",
+        TlsStep::Dial => "they take TLS and plaintext, and speak TLS to each other",
+        TlsStep::Guard => "they refuse other nodes without TLS, and take clients with it and without",
+        TlsStep::Require => "they refuse plaintext",
     }
 }

@@ -12,7 +12,7 @@
 //! Neighbours in this table understand each other, others need not. So members may be at two steps that are
 //! neighbours, and never at three.
 
-pub use dynamo_tls::nodes::Step;
+pub use dynamo_tls::nodes::TlsStep;
 
 use crate::{
     controller::{names, observe::Observed, validate::ValidatedCluster},
@@ -28,9 +28,9 @@ pub struct Written {
     /// Names the content. No two steps are written with the same one.
     pub revision: String,
     /// The step that all are to take.
-    pub step: Step,
+    pub step: TlsStep,
     /// The step that members may still be at which have not said that they know this one.
-    pub before: Option<Step>,
+    pub before: Option<TlsStep>,
 }
 
 /// What is known of a member.
@@ -39,16 +39,16 @@ pub struct Told {
     /// Its pod has the folder of certificates, and its node knows what that is. `None` while it has no pod.
     pub mounted: Option<bool>,
     /// Revision and step of what it has taken over.
-    pub taken: Option<(String, Step)>,
+    pub taken: Option<(String, TlsStep)>,
 }
 
 /// Where a cluster is on its way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
     /// The step that the nodes are to take.
-    pub step: Step,
+    pub step: TlsStep,
     /// See [`Written`].
-    pub before: Option<Step>,
+    pub before: Option<TlsStep>,
     /// New pods get the folder.
     pub mount: bool,
     /// Every member has taken over all that is written, or none runs.
@@ -69,7 +69,7 @@ pub struct Present {
     /// Clients come without TLS, or may not be back yet, and nobody has said that they may be shut out.
     pub plaintext: bool,
     /// The step that counts if the Secret is gone and no member says where it is, by the status.
-    pub last: Option<Step>,
+    pub last: Option<TlsStep>,
 }
 
 impl Present {
@@ -80,7 +80,7 @@ impl Present {
             let own = report.filter(|report| report.member_id == id || report.member_id.is_empty());
             let taken = own
                 .and_then(|report| report.security.as_ref())
-                .and_then(|security| Some((security.revision.clone(), Step::named(&security.step)?)));
+                .and_then(|security| Some((security.revision.clone(), TlsStep::named(&security.step)?)));
             // Who is too old for certificates speaks plaintext, whatever its pod has.
             let knows = !observed.too_old.contains(&id);
             Told {
@@ -100,10 +100,10 @@ impl Present {
         let away = begun.is_some_and(|begun| begun.as_secs() < AWAY_S);
         let status = source.status.as_ref();
         let status = status.and_then(|status| status.security.as_ref());
-        let last = status.and_then(|status| match Step::named(&status.step)? {
+        let last = status.and_then(|status| match TlsStep::named(&status.step)? {
             // Nobody speaks plaintext to other nodes any more. The status calls both steps `dial`.
-            Step::Dial if status.waits_for.is_empty() => Some(Step::Guard),
-            step => Some(step).filter(|step| *step == Step::Require),
+            TlsStep::Dial if status.waits_for.is_empty() => Some(TlsStep::Guard),
+            step => Some(step).filter(|step| *step == TlsStep::Require),
         });
         Self {
             written: observed
@@ -120,17 +120,17 @@ impl Present {
 }
 
 /// Where the spec wants the cluster to be; `None` for plaintext.
-pub fn goal(spec: &DynamoClusterSpec) -> Option<Step> {
+pub fn goal(spec: &DynamoClusterSpec) -> Option<TlsStep> {
     match spec.security.as_ref()?.tls? {
         Tls::Disabled => None,
-        Tls::Optional => Some(Step::Guard),
-        Tls::Required => Some(Step::Require),
+        Tls::Optional => Some(TlsStep::Guard),
+        Tls::Required => Some(TlsStep::Require),
     }
 }
 
 /// The next step towards `goal`, which is `None` for plaintext. `None` if the cluster has nothing to do with
 /// TLS, or no more.
-pub fn next(goal: Option<Step>, present: &Present) -> Option<Way> {
+pub fn next(goal: Option<TlsStep>, present: &Present) -> Option<Way> {
     let Present {
         written,
         members,
@@ -143,7 +143,7 @@ pub fn next(goal: Option<Step>, present: &Present) -> Option<Way> {
     if goal.is_none() && (*idle || !mounted) {
         return None;
     }
-    let target = goal.unwrap_or(Step::Accept);
+    let target = goal.unwrap_or(TlsStep::Accept);
     if *idle {
         return Some(Way {
             step: target,
@@ -165,8 +165,8 @@ pub fn next(goal: Option<Step>, present: &Present) -> Option<Way> {
         None => recovered(members, templates, *last),
         Some(written) => {
             // Who comes without TLS is not shut out.
-            let waits = *plaintext && target == Step::Require && written.step < target;
-            let towards = towards(written.step, if waits { Step::Guard } else { target });
+            let waits = *plaintext && target == TlsStep::Require && written.step < target;
+            let towards = towards(written.step, if waits { TlsStep::Guard } else { target });
             // Back to where some still are is always possible. So nobody is stuck half-way whose certificates
             // or clients turn out not to be ready.
             let back = towards < written.step && written.before == Some(towards);
@@ -181,8 +181,8 @@ pub fn next(goal: Option<Step>, present: &Present) -> Option<Way> {
     // Who reads nothing any more understands only those who speak plaintext.
     let all_speak_plaintext = written.as_ref().is_some_and(|written| {
         let mut others = members.iter().filter(|member| member.mounted != Some(false));
-        written.step == Step::Accept
-            && (written.before != Some(Step::Dial) || others.all(|member| knows(member, written)))
+        written.step == TlsStep::Accept
+            && (written.before != Some(TlsStep::Dial) || others.all(|member| knows(member, written)))
     });
     let mount = goal.is_some() || !(all_speak_plaintext || templates.contains(&false));
     Some(Way {
@@ -193,14 +193,14 @@ pub fn next(goal: Option<Step>, present: &Present) -> Option<Way> {
     })
 }
 
-fn towards(step: Step, target: Step) -> Step {
+fn towards(step: TlsStep, target: TlsStep) -> TlsStep {
     match step {
         _ if step == target => step,
-        Step::Accept => Step::Dial,
-        Step::Dial if target < step => Step::Accept,
-        Step::Dial | Step::Require => Step::Guard,
-        Step::Guard if target < step => Step::Dial,
-        Step::Guard => Step::Require,
+        TlsStep::Accept => TlsStep::Dial,
+        TlsStep::Dial if target < step => TlsStep::Accept,
+        TlsStep::Dial | TlsStep::Require => TlsStep::Guard,
+        TlsStep::Guard if target < step => TlsStep::Dial,
+        TlsStep::Guard => TlsStep::Require,
     }
 }
 
@@ -208,12 +208,16 @@ fn towards(step: Step, target: Step) -> Step {
 /// they say. If nobody does, as without its other Secrets the operator cannot ask: the last one that keeps others
 /// out, so that nobody gets in meanwhile; else `dial`, for who is there understands its neighbours. `accept`, if
 /// some are still without certificates.
-fn recovered(members: &[Told], templates: &[bool], last: Option<Step>) -> (Step, Option<Step>) {
+fn recovered(members: &[Told], templates: &[bool], last: Option<TlsStep>) -> (TlsStep, Option<TlsStep>) {
     if templates.contains(&false) || members.iter().any(|member| member.mounted == Some(false)) {
-        return (Step::Accept, None);
+        return (TlsStep::Accept, None);
     }
     let taken = members.iter().filter_map(|member| member.taken.as_ref());
-    let step = taken.map(|(_, step)| *step).max().or(last).unwrap_or(Step::Dial);
+    let step = taken
+        .map(|(_, step)| *step)
+        .max()
+        .or(last)
+        .unwrap_or(TlsStep::Dial);
     // Who is silent may be one step further.
-    (step, (step == Step::Accept).then_some(Step::Dial))
+    (step, (step == TlsStep::Accept).then_some(TlsStep::Dial))
 }

@@ -9,7 +9,7 @@ use crate::{
         certificates::{
             asked::asked,
             renewal::Renewal,
-            steps::{Present, Step, Way, goal},
+            steps::{Present, TlsStep, Way, goal},
             tokens::{self, STALE_AFTER_S},
         },
         change::named,
@@ -95,8 +95,13 @@ fn told(
 }
 
 /// `guard` is the second half of `dial`, by which people and their scripts know it.
-fn shown(step: Step) -> &'static str {
-    if step == Step::Guard { Step::Dial } else { step }.name()
+fn shown(step: TlsStep) -> &'static str {
+    if step == TlsStep::Guard {
+        TlsStep::Dial
+    } else {
+        step
+    }
+    .name()
 }
 
 fn time(seconds: i64) -> String {
@@ -211,7 +216,7 @@ fn stepping(
         );
         return Some(no("TlsDisabled", message));
     };
-    if present.plaintext && goal == Step::Require && way.step == Step::Guard && way.before.is_none() {
+    if present.plaintext && goal == TlsStep::Require && way.step == TlsStep::Guard && way.before.is_none() {
         let message = format!(
             "the nodes stay at the step {} for clients without TLS, which `require` would refuse: {}. The operator goes on a minute after the last one. To refuse them now: kubectl annotate dync {} --namespace {} {}=true",
             status.step,
@@ -232,8 +237,8 @@ fn stepping(
     }
     let open = observed.answers.iter().filter(|(_, answer)| {
         let told = answer.as_ref().ok().and_then(|report| report.security.as_ref());
-        told.and_then(|told| Step::named(&told.step))
-            .is_some_and(|step| step < Step::Guard)
+        told.and_then(|told| TlsStep::named(&told.step))
+            .is_some_and(|step| step < TlsStep::Guard)
     });
     let open = named(open.map(|(member, _)| member.as_str()));
     if !open.is_empty() && status.waits_for.is_empty() {

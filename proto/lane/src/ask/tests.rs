@@ -7,7 +7,7 @@ use dynamo_proto::peer::{
 use futures::{StreamExt as _, task::noop_waker};
 
 use super::*;
-use crate::Peers;
+use crate::PeerProtocol;
 
 type Answered = oneshot::Receiver<Result<ReplicaResponse, Lost>>;
 
@@ -26,7 +26,7 @@ fn read(key_bytes: usize) -> (String, Asked) {
     (String::new(), Asked::Read(read))
 }
 
-fn push(state: &mut State<Peers>, ring_epoch: u64, key_bytes: usize) -> (u64, Answered) {
+fn push(state: &mut LaneState<PeerProtocol>, ring_epoch: u64, key_bytes: usize) -> (u64, Answered) {
     let (answer, answered) = oneshot::channel();
     let id = state.push(under(ring_epoch), read(key_bytes), answer).unwrap();
     (id, answered)
@@ -39,7 +39,7 @@ fn ids(message: Option<ReplicaRequests>) -> Vec<u64> {
 
 #[test]
 fn a_message_takes_what_waits_and_belongs_together_up_to_its_bounds() {
-    let mut state = State::new();
+    let mut state = LaneState::new();
     let _kept: Vec<_> = (0..100).map(|_| push(&mut state, 1, 10)).collect();
     let _large = push(&mut state, 1, MESSAGE_BYTES_MAX);
     let _newer = push(&mut state, 2, 10);
@@ -58,7 +58,7 @@ fn a_message_takes_what_waits_and_belongs_together_up_to_its_bounds() {
 
 #[test]
 fn answers_find_who_asked_in_any_order() {
-    let mut state = State::new();
+    let mut state = LaneState::new();
     let (first, mut first_answer) = push(&mut state, 1, 10);
     let (second, mut second_answer) = push(&mut state, 1, 10);
     state.message();
@@ -77,7 +77,7 @@ fn answers_find_who_asked_in_any_order() {
 
 #[test]
 fn what_was_given_up_before_it_was_sent_never_is() {
-    let mut state = State::new();
+    let mut state = LaneState::new();
     let (first, _first) = push(&mut state, 1, 10);
     let (second, _second) = push(&mut state, 1, 10);
     state.forget(first);
@@ -88,7 +88,7 @@ fn what_was_given_up_before_it_was_sent_never_is() {
 
 #[test]
 fn a_broken_stream_tells_what_was_sent_from_what_was_not() {
-    let mut state = State::new();
+    let mut state = LaneState::new();
     let (_, mut sent) = push(&mut state, 1, 10);
     state.message();
     let (_, mut waiting) = push(&mut state, 1, 10);
@@ -100,10 +100,10 @@ fn a_broken_stream_tells_what_was_sent_from_what_was_not() {
 
 #[test]
 fn what_is_left_of_a_broken_stream_takes_nothing_of_the_next_one() {
-    let lane = Lane::<Peers>::new(Arc::default());
-    let mut old = Leaving::new(Arc::clone(&lane.shared));
+    let lane = Lane::<PeerProtocol>::new(Arc::default());
+    let mut old = OutgoingRequests::new(Arc::clone(&lane.shared));
     lane.shared.state.lock().broke(0, &Status::unavailable("gone"));
-    let mut new = Leaving::new(Arc::clone(&lane.shared));
+    let mut new = OutgoingRequests::new(Arc::clone(&lane.shared));
     let (id, _answer) = push(&mut lane.shared.state.lock(), 1, 10);
     let waker = noop_waker();
     let mut context = Context::from_waker(&waker);
@@ -118,7 +118,7 @@ fn what_is_left_of_a_broken_stream_takes_nothing_of_the_next_one() {
 
 #[test]
 fn who_takes_nothing_is_asked_no_more_than_the_bound() {
-    let mut state = State::new();
+    let mut state = LaneState::new();
     let kept: Vec<_> = (0..WAITING_MAX).map(|_| push(&mut state, 1, 10)).collect();
     let (answer, _) = oneshot::channel();
     let refused = state.push(under(1), read(10), answer).unwrap_err();
@@ -128,8 +128,8 @@ fn who_takes_nothing_is_asked_no_more_than_the_bound() {
 
 #[test]
 fn a_lane_that_is_dropped_ends_its_stream() {
-    let lane = Lane::<Peers>::new(Arc::default());
-    let mut leaving = Leaving::new(Arc::clone(&lane.shared));
+    let lane = Lane::<PeerProtocol>::new(Arc::default());
+    let mut leaving = OutgoingRequests::new(Arc::clone(&lane.shared));
     let waker = noop_waker();
     let mut context = Context::from_waker(&waker);
     assert!(leaving.poll_next_unpin(&mut context).is_pending());

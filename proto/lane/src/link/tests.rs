@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{Begun, Lane, Lost, Peers};
+use crate::{Lane, Lost, PeerProtocol, StartedRequest};
 
 const TERMS: Terms = Terms {
     message_bytes_max: 1 << 20,
@@ -27,10 +27,10 @@ struct Echo;
 const SILENT: &[u8] = b"silent";
 
 impl Serves for Echo {
-    type Protocol = Peers;
+    type Protocol = PeerProtocol;
 
-    fn begin(&self, message: ReplicaRequests) -> Vec<Begun<ReplicaResponse>> {
-        let begin = |request: dynamo_proto::peer::ReplicaRequest| Begun {
+    fn begin(&self, message: ReplicaRequests) -> Vec<StartedRequest<ReplicaResponse>> {
+        let begin = |request: dynamo_proto::peer::ReplicaRequest| StartedRequest {
             bytes: request.encoded_len(),
             answer: Box::pin(async move {
                 let Some(Asked::Read(read)) = request.request else {
@@ -65,7 +65,11 @@ fn served() -> (DuplexStream, JoinHandle<()>) {
     (near, serving)
 }
 
-async fn ask(lane: &Lane<Peers>, key: impl Into<Vec<u8>>, connection: DuplexStream) -> Result<Vec<u8>, Lost> {
+async fn ask(
+    lane: &Lane<PeerProtocol>,
+    key: impl Into<Vec<u8>>,
+    connection: DuplexStream,
+) -> Result<Vec<u8>, Lost> {
     let read = ReadRequest {
         key: key.into().into(),
         ..ReadRequest::default()

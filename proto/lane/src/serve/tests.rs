@@ -37,7 +37,7 @@ impl Echo {
 impl Serves for Echo {
     type Protocol = Clients;
 
-    fn begin(&self, message: Requests) -> Vec<Begun<Response>> {
+    fn begin(&self, message: Requests) -> Vec<StartedRequest<Response>> {
         let begin = |request: Request| {
             self.begun.fetch_add(1, Ordering::Relaxed);
             let (bytes, permits) = (request.encoded_len(), Arc::clone(&self.permits));
@@ -48,7 +48,7 @@ impl Serves for Echo {
                     response: Some(response::Response::Get(GetResponse::default())),
                 })
             });
-            Begun { bytes, answer }
+            StartedRequest { bytes, answer }
         };
         message.requests.into_iter().map(begin).collect()
     }

@@ -13,7 +13,7 @@ use dynamo_backup::{Damage, Record, Slice, SliceReader};
 use dynamo_client::{Client, Context, Error, Found, PutEntry, ReadOptions, Typed, WriteOptions};
 use dynamo_core::{
     bucket::Conflict,
-    crdt::View,
+    crdt::ValueView,
     listing::Position,
     reading,
     version::{KeyState, Stamp},
@@ -445,13 +445,13 @@ async fn put_plain(
     Ok(())
 }
 
-fn value_of(view: View) -> Typed {
+fn value_of(view: ValueView) -> Typed {
     match view {
-        View::Counter(sum) => Typed::Counter(sum),
-        View::Set(members) => Typed::Set(members),
-        View::Flag(on) => Typed::Flag(on),
-        View::Register(value) => Typed::Register(value.unwrap_or_default()),
-        View::Map(fields) => {
+        ValueView::Counter(sum) => Typed::Counter(sum),
+        ValueView::Set(members) => Typed::Set(members),
+        ValueView::Flag(on) => Typed::Flag(on),
+        ValueView::Register(value) => Typed::Register(value.unwrap_or_default()),
+        ValueView::Map(fields) => {
             let fields = fields
                 .into_iter()
                 .map(|(field, view)| (field.name, value_of(view)));

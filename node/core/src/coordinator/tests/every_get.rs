@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::membership::Pace;
+use crate::membership::PeerLatency;
 
 /// What a node answers to a read.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -506,7 +506,7 @@ const ALL: [Says; 7] = [
 ];
 
 /// Of everybody.
-const PACE: Pace = Pace {
+const PACE: PeerLatency = PeerLatency {
     mean_us: 500,
     late_us: 2_000,
     is_late: false,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::membership::Pace;
+use crate::membership::PeerLatency;
 use crate::quorum::{QuorumOverrides, ReplicaCount};
 
 /// A get without repairs, with its events and the reply.
@@ -29,7 +29,7 @@ fn held_back(quorum: Quorum, nodes: &str, means_us: &[Option<u64>]) -> (Option<u
     let mut get = Get::new(quorum, ReadRepair::Async, nodes);
     let late_us = get.0.hold_back(Some(&member(0)), |who| {
         let index = (1..=means_us.len()).find(|index| member(*index) == *who)?;
-        means_us[index - 1].map(|mean_us| Pace {
+        means_us[index - 1].map(|mean_us| PeerLatency {
             mean_us,
             late_us: 4 * mean_us,
             is_late: mean_us == 499,
@@ -76,7 +76,7 @@ fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
 #[test]
 fn a_primary_that_was_held_back_comes_before_a_stand_in() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Async, "+++|+");
-    let pace = Pace {
+    let pace = PeerLatency {
         mean_us: 500,
         late_us: 2000,
         is_late: false,

@@ -3,12 +3,12 @@
 
 use super::View;
 use crate::membership::displaced::is_another_life;
-use crate::membership::{Delta, Digest, MemberEntry};
+use crate::membership::{Delta, MemberEntry, ViewDigest};
 use crate::types::{ClusterId, Incarnation, MemberId};
 
 impl View {
     /// Whether another node knows of another life of this member than its own, no earlier one.
-    pub(super) fn is_exposed_by(&self, digest: &Digest) -> bool {
+    pub(super) fn is_exposed_by(&self, digest: &ViewDigest) -> bool {
         let mine = self.me().incarnation;
         let mut members = digest.members.iter();
         members.any(|entry| entry.member == self.me && is_another_life(mine, entry.incarnation))

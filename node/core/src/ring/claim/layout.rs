@@ -44,12 +44,12 @@ pub(super) struct Layout {
     /// What the cost cannot be below.
     least_cost: i64,
     steps: u64,
-    outcome: Outcome,
+    outcome: MoveOutcome,
 }
 
 /// What the change last priced would bring; its buffers are reused.
 #[derive(Default)]
-struct Outcome {
+struct MoveOutcome {
     partitions: Vec<usize>,
     primaries: Vec<u16>,
     reach: Vec<usize>,
@@ -94,7 +94,7 @@ impl Layout {
             targets,
             owners,
             steps: 0,
-            outcome: Outcome::default(),
+            outcome: MoveOutcome::default(),
         };
         layout.least_cost = layout.find_least_cost();
         layout.walk_everywhere();

@@ -46,7 +46,7 @@ pub(super) fn give_first_tokens(layout: &mut Layout) {
 /// Gives tokens to members that lack some until none does: first those that are nobody's, then those of members
 /// that have too many. Prices as many candidates as the steps allow.
 pub(super) fn hand_over(layout: &mut Layout, steps_max: u64) {
-    let mut giver = Giver {
+    let mut giver = TokenAssigner {
         random: Random::new(),
         left: (0..layout.members())
             .map(|member| layout.lacking(member).max(0) as u64)
@@ -94,7 +94,7 @@ pub(super) fn improve(layout: &mut Layout, steps_max: u64) {
 /// Only what costs nothing is kept, until nothing more is found; then a few changes at any price lead out of what may
 /// be a dead end, and are taken back unless something as good is found from there (iterated local search).
 fn mend(layout: &mut Layout, steps_max: u64) {
-    let mut mender = Mender {
+    let mut mender = RingImprover {
         random: Random::new(),
         former_tokens: former_tokens(layout),
         moved: Vec::new(),
@@ -123,7 +123,7 @@ fn mend(layout: &mut Layout, steps_max: u64) {
 }
 
 /// What the improvement of a changed ring goes by.
-struct Mender {
+struct RingImprover {
     random: Random,
     /// The tokens that each member had when the claim began; last, those that were nobody's.
     former_tokens: Vec<Vec<usize>>,
@@ -131,7 +131,7 @@ struct Mender {
     steps_max: u64,
 }
 
-impl Mender {
+impl RingImprover {
     fn is_done(&self, layout: &Layout) -> bool {
         layout.is_optimal() || layout.steps() >= self.steps_max
     }
@@ -278,7 +278,7 @@ fn moved_tokens(layout: &Layout) -> Vec<usize> {
 }
 
 /// Gives one token after the other, sharing the steps evenly among those that are left.
-struct Giver {
+struct TokenAssigner {
     random: Random,
     left: u64,
     steps_max: u64,
@@ -286,7 +286,7 @@ struct Giver {
     hurried: bool,
 }
 
-impl Giver {
+impl TokenAssigner {
     /// Makes the cheapest of the changes among those that can be priced in time, or just the first.
     fn give_cheapest(&mut self, layout: &mut Layout, candidates: &[(usize, u16)]) {
         let steps_end = layout.steps() + self.steps_max.saturating_sub(layout.steps()) / self.left.max(1);

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamo_core::reap::{
-    Holdings, Opinion, Proposal, ReapCoordinator, ReapEffect, ReapEvent, Refusal, Removal, Replica, Round,
-    Standing, agree, clear, commit, prepare,
+    Holdings, NodeCondition, Opinion, ReapCoordinator, ReapEffect, ReapEvent, ReapProposal, ReapRefusal,
+    ReapReplica, Removal, Round, agree, clear, commit, prepare,
 };
 
 use super::{A, B, C, F, GRACE_MS, Mistake, Model, State, World, index, join, position};
@@ -47,14 +47,14 @@ impl Model {
         }
     }
 
-    fn view(self, world: &World, member: usize) -> (Standing, Replica) {
+    fn view(self, world: &World, member: usize) -> (NodeCondition, ReapReplica) {
         let node = &world.nodes[member];
-        let standing = Standing {
+        let standing = NodeCondition {
             epoch: 1,
             transition: false,
             suspect: node.suspect,
         };
-        let replica = Replica {
+        let replica = ReapReplica {
             digest: node.record.map(State::digest),
             reapable: node.record.is_some_and(|state| self.reapable(state)),
             mark: node.mark,
@@ -63,8 +63,8 @@ impl Model {
         (standing, replica)
     }
 
-    fn clears(self, world: &World, member: usize, round: Round) -> Result<(), Refusal> {
-        let standing = Standing {
+    fn clears(self, world: &World, member: usize, round: Round) -> Result<(), ReapRefusal> {
+        let standing = NodeCondition {
             epoch: 1,
             transition: false,
             suspect: member != F && world.nodes[member].suspect,
@@ -76,7 +76,7 @@ impl Model {
         clear(standing, round, holdings)
     }
 
-    fn prepares(self, world: &mut World, member: usize, round: Round, proposal: &Proposal) -> Opinion {
+    fn prepares(self, world: &mut World, member: usize, round: Round, proposal: &ReapProposal) -> Opinion {
         let (standing, mut replica) = self.view(world, member);
         if self.is(Mistake::OnePhase) {
             replica.digest = Some(proposal.digest);
@@ -180,7 +180,7 @@ pub(super) fn silence(ask: &ReapEffect) -> ReapEvent {
         },
         ReapEffect::Clear { member } => ReapEvent::Cleared {
             member,
-            result: Err(Refusal::Silent),
+            result: Err(ReapRefusal::Silent),
         },
         ReapEffect::Prepare { member, .. } => ReapEvent::Prepared {
             member,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dynamo_core::membership::RingVersion;
 use dynamo_core::ring::{Member, Ring, RingParts};
-use dynamo_core::transition::{Told, Transition, slots};
+use dynamo_core::transition::{Transition, TransitionState, slots};
 use dynamo_core::types::{ClusterId, Incarnation, MemberId, PartitionId, Zone};
 
 use super::{Mistake, Op, Value};
@@ -104,7 +104,12 @@ impl Running {
 }
 
 impl Node {
-    pub(crate) fn hear(&mut self, told: Told, lives: BTreeMap<MemberId, Incarnation>, mistake: Mistake) {
+    pub(crate) fn hear(
+        &mut self,
+        told: TransitionState,
+        lives: BTreeMap<MemberId, Incarnation>,
+        mistake: Mistake,
+    ) {
         for (member, life) in lives {
             let known = self.lives.entry(member).or_insert(life);
             *known = life.max(*known);

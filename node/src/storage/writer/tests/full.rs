@@ -14,7 +14,7 @@ fn set_free(store: &TestStore, free_bytes: u64) {
 }
 
 /// A writer whose disk has room for some records, and then for no more.
-async fn full(names: &[&str]) -> (TestStore, Writer, Failure) {
+async fn full(names: &[&str]) -> (TestStore, Writer, FailureSignal) {
     let store = TestStore::default();
     set_free(&store, LEAST);
     let options = WriterOptions {

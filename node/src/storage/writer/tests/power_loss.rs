@@ -8,7 +8,7 @@ use super::*;
 #[tokio::test]
 async fn a_kill_takes_nothing_that_was_acknowledged() {
     for durability in [Durability::Every, HOUR] {
-        let mut subject = Rocks::create();
+        let mut subject = RocksSubject::create();
         for life in 1..4u64 {
             let options = WriterOptions {
                 durability,

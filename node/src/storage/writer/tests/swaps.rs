@@ -24,7 +24,7 @@ impl Recorder {
     /// The changes since the last call: whether the record was there before and after.
     fn take(&self) -> Vec<(bool, bool)> {
         let taken = std::mem::take(&mut *self.changes.lock());
-        let there = |before: &Before| matches!(before, Before::Known(Some(_)));
+        let there = |before: &PreviousRecord| matches!(before, PreviousRecord::Known(Some(_)));
         taken
             .iter()
             .map(|change| (there(&change.before), change.after.is_some()))

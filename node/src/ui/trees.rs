@@ -11,7 +11,7 @@ use crate::{
     background::exchange::answers,
     clock,
     failure::Failure,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
 };
 
 /// Compares the roots of the hash trees of all primaries.
@@ -49,7 +49,12 @@ pub(super) async fn compare(node: &Arc<Node>, partition: u32) -> Result<String, 
 }
 
 /// None if the member does not answer, or makes its tree anew.
-async fn root(node: &Arc<Node>, in_use: &InUse, member: &MemberId, partition: PartitionId) -> Option<u64> {
+async fn root(
+    node: &Arc<Node>,
+    in_use: &RingsInUse,
+    member: &MemberId,
+    partition: PartitionId,
+) -> Option<u64> {
     let mut request = TreeHashesRequest {
         partition: partition.0,
         nodes: vec![0],

@@ -7,8 +7,8 @@ use std::{
 };
 
 use dynamo_core::{
-    recovery::{Fate, Recovery, Standing},
-    trust::Exposed,
+    recovery::{CopyCondition, OlderStoreFate, Recovery},
+    trust::DataLoss,
     types::{Incarnation, MemberId},
 };
 use dynamo_proto::peer::{Copy, TreeHashesRequest};
@@ -97,7 +97,7 @@ pub(crate) async fn removes(node: &Node) -> bool {
 /// way or is merged.
 pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
     match node.trust.exposed(node.membership.incarnation(), remembered) {
-        Exposed::Emptied => {
+        DataLoss::Emptied => {
             // First: once the next life has begun, nobody finds this out again.
             if !node.trust.is_suspect_anywhere() {
                 let (now_ms, delay_ms) = times(node);
@@ -106,7 +106,7 @@ pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
             }
             node.membership.supersede(&node.records.writer, remembered).await;
         }
-        Exposed::Old => {
+        DataLoss::Old => {
             let older = node.trust.recovery(|recovery| recovery.older());
             if older.flatten().is_some() {
                 // It is known already; this peer had not heard.
@@ -161,11 +161,11 @@ pub(crate) async fn decide(node: &Arc<Node>) {
         .trust
         .recovery(|recovery| recovery.fate(&standings, asked, grace_ms))
     {
-        Some(Fate::SetAside) => {
+        Some(OlderStoreFate::SetAside) => {
             hints::give_up_old(node).await;
             node.set_data_aside("peers remember more of this member than its disk does, and have all data");
         }
-        Some(Fate::Merge) => {
+        Some(OlderStoreFate::Merge) => {
             let older = node.trust.recovery(|recovery| {
                 recovery.merges();
                 recovery.older()
@@ -178,12 +178,12 @@ pub(crate) async fn decide(node: &Arc<Node>) {
                  after that moment may be missing"
             );
         }
-        Some(Fate::Open) | None => {}
+        Some(OlderStoreFate::Open) | None => {}
     }
 }
 
 /// How a member stands, by any partition that it shares with this one.
-async fn standing(node: &Node, member: &MemberId) -> Standing {
+async fn standing(node: &Node, member: &MemberId) -> CopyCondition {
     let shared = node.upkeep.with_schedule(|schedule| {
         let mut pairs = schedule.pairs();
         pairs
@@ -191,7 +191,7 @@ async fn standing(node: &Node, member: &MemberId) -> Standing {
             .map(|(_, partition, _)| partition)
     });
     let Some((partition, to)) = shared.zip(node.membership.to(member)) else {
-        return Standing::Silent;
+        return CopyCondition::Silent;
     };
     let root = TreeHashesRequest {
         header: Some(to.header()),
@@ -199,18 +199,18 @@ async fn standing(node: &Node, member: &MemberId) -> Standing {
         ..TreeHashesRequest::default()
     };
     let Ok(answer) = node.peers.tree_hashes(&to, root).await else {
-        return Standing::Silent;
+        return CopyCondition::Silent;
     };
-    let whole = |compared| Standing::Whole {
+    let whole = |compared| CopyCondition::Whole {
         compared,
         as_of_ms: answer.as_of_ms,
     };
     match answer.copy() {
         // An older release: it would have set its store aside at once.
-        Copy::Unspecified if answer.suspect => Standing::Emptied,
+        Copy::Unspecified if answer.suspect => CopyCondition::Emptied,
         Copy::Unspecified | Copy::Whole => whole(true),
         Copy::Uncompared => whole(false),
-        Copy::Older => Standing::Older,
-        Copy::Emptied => Standing::Emptied,
+        Copy::Older => CopyCondition::Older,
+        Copy::Emptied => CopyCondition::Emptied,
     }
 }

@@ -16,7 +16,7 @@ const AS_OF: &[u8] = b"as-of";
 
 /// Stores that a peer has compared the store, while others may remember more: how much of the life before was found stays.
 pub(super) fn compared() -> Batch {
-    one(meta::CONFIRMED, &[])
+    meta_batch(meta::CONFIRMED, &[])
 }
 
 /// Forgets how much of the life before was found, once it is known what it lacks.
@@ -30,7 +30,7 @@ pub(crate) fn no_past() -> Batch {
 pub(crate) fn as_of(now_ms: u64) -> Batch {
     let mut bytes = Vec::new();
     put_varint(&mut bytes, now_ms);
-    one(AS_OF, &bytes)
+    meta_batch(AS_OF, &bytes)
 }
 
 /// Of which moment the data in a store are, in milliseconds since 1970; 0: not known.
@@ -56,7 +56,7 @@ pub(crate) fn moment(ms: u64) -> String {
     prost_types::Timestamp { seconds, nanos: 0 }.to_string()
 }
 
-fn one(key: &'static [u8], payload: &[u8]) -> Batch {
+fn meta_batch(key: &'static [u8], payload: &[u8]) -> Batch {
     let mut batch = Batch::new();
     batch.put(
         Space::Meta,

@@ -1,11 +1,11 @@
 //! Keeps apart two nodes that run on copies of one volume. The node at home keeps the member's name, and a
-//! copy speaks for no member. The core has the rules ([`dynamo_core::membership::home`]); this module asks
+//! copy speaks for no member. The core has the rules ([`dynamo_core::membership::copy_check`]); this module asks
 //! which node is where. Paper: §4.8.1.
 
 use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{
-    membership::{Delta, Found, Move, Verdict, home::HOME_DELAY_MS},
+    membership::{Delta, Move, MoveVerdict, ProbeResult, copy_check::HOME_DELAY_MS},
     types::{ClusterId, Incarnation, MemberId},
 };
 use dynamo_proto::peer::Header;
@@ -14,10 +14,10 @@ use futures::future::join_all;
 use crate::{
     clock,
     failure::{Failure, Reason, not_ready},
-    lives::copies,
-    membership::Away,
+    membership::AwayStore,
     node::Node,
     policies,
+    rollback::copies,
 };
 
 /// Until a node that may have moved asks again.
@@ -43,15 +43,15 @@ pub(crate) async fn settle(node: &Arc<Node>) {
             Move::begin(&away.home, &away.here, away.alone, clock::monotonic_ms())
         });
         match asked(node, &away, question).await {
-            Verdict::Copy => found_copy(node, &away).await,
-            Verdict::Moved => match node.membership.arrive(&node.records.writer).await {
+            MoveVerdict::Copy => found_copy(node, &away).await,
+            MoveVerdict::Moved => match node.membership.arrive(&node.records.writer).await {
                 Ok(()) => {
                     tracing::info!(home = away.home, here = away.here, "the member has moved here");
                     node.arrived();
                 }
                 Err(error) => tracing::warn!(error = error.message, "cannot keep that the member has moved"),
             },
-            Verdict::Open => {}
+            MoveVerdict::Open => {}
         }
         tokio::time::sleep(ASK_INTERVAL).await;
     }
@@ -66,7 +66,7 @@ pub(crate) async fn watch(node: &Arc<Node>) {
             (membership.before(), membership.me(), membership.cluster_id())
         {
             let found = node.peers.find(&before, cluster, &me.member).await;
-            let other = matches!(found, Found::Namesake(life) if life != membership.incarnation());
+            let other = matches!(found, ProbeResult::Namesake(life) if life != membership.incarnation());
             node.trust.names.lives_twice(other.then(|| {
                 format!(
                     "{} answers at {before}, too, where it was before: one of the two has a copy of its data. They are kept apart; \
@@ -80,7 +80,7 @@ pub(crate) async fn watch(node: &Arc<Node>) {
 }
 
 /// Asks its home, the other members where they were, and the seeds, all at once.
-async fn asked(node: &Node, away: &Away, question: &mut Move) -> Verdict {
+async fn asked(node: &Node, away: &AwayStore, question: &mut Move) -> MoveVerdict {
     let find = |address: &String| {
         let address = address.clone();
         async move { node.peers.find(&address, away.cluster, &away.member).await }
@@ -92,7 +92,7 @@ async fn asked(node: &Node, away: &Away, question: &mut Move) -> Verdict {
     question.judge(away.life, home, (&known, &seeds), clock::monotonic_ms())
 }
 
-async fn found_copy(node: &Node, away: &Away) {
+async fn found_copy(node: &Node, away: &AwayStore) {
     tracing::error!(
         member = %away.member,
         cluster = %away.cluster,
@@ -113,7 +113,7 @@ pub(crate) async fn take_place(node: &Node) -> Result<bool, Failure> {
         return Ok(false);
     };
     let found = node.peers.find(&away.home, away.cluster, &away.member).await;
-    if matches!(found, Found::Namesake(life) if life != away.life) {
+    if matches!(found, ProbeResult::Namesake(life) if life != away.life) {
         let message = format!("{} answers at {}: stop that node first", away.member, away.home);
         return Err(Failure::new(Reason::Namesake, message));
     }
@@ -204,11 +204,11 @@ pub(crate) async fn admit(node: &Node, header: &Header) -> Result<(), Failure> {
     };
     let address = known.peer_address;
     match node.peers.find(&address, cluster, &member).await {
-        Found::Silent if node.peers.reachable(&member) => {
+        ProbeResult::Silent if node.peers.reachable(&member) => {
             let message = format!("{member} may still run at {address}, which is slow to answer; ask again");
             Err(not_ready(&message))
         }
-        Found::Namesake(other) if other != life => {
+        ProbeResult::Namesake(other) if other != life => {
             if node.trust.names.refuses_first(life) {
                 tracing::warn!(%member, %life, at = address, "refusing a copy: its member answers elsewhere");
             }
@@ -228,14 +228,16 @@ pub(crate) async fn is_for_another(node: &Node, cluster: ClusterId, delta: &Delt
         return false;
     };
     match node.peers.find(&address, cluster, &me.member).await {
-        Found::Namesake(life) if life != membership.incarnation() => {
+        ProbeResult::Namesake(life) if life != membership.incarnation() => {
             node.trust
                 .names
                 .meets_namesake(format!("another node runs as {} at {address}", me.member));
             true
         }
         // It may be slow: these news come again.
-        Found::Silent => node.trust.names.is_silent_for(&address) < Duration::from_millis(HOME_DELAY_MS),
+        ProbeResult::Silent => {
+            node.trust.names.is_silent_for(&address) < Duration::from_millis(HOME_DELAY_MS)
+        }
         _ => false,
     }
 }

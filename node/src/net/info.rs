@@ -11,18 +11,18 @@ use std::{
 use futures::task::AtomicWaker;
 use tonic::codegen::http::Extensions;
 
-use crate::security::Other;
+use crate::security::RemoteEnd;
 
 /// A connection, as its requests see it.
 #[derive(Clone, Default)]
-pub(crate) struct Line {
+pub(crate) struct ConnectionInfo {
     /// Who is at the other end; none where nobody asks.
-    pub(crate) other: Option<Arc<Other>>,
+    pub(crate) other: Option<Arc<RemoteEnd>>,
     cut: Arc<(AtomicBool, AtomicWaker)>,
 }
 
-impl Line {
-    pub(super) fn to(other: Arc<Other>) -> Self {
+impl ConnectionInfo {
+    pub(super) fn to(other: Arc<RemoteEnd>) -> Self {
         Self {
             other: Some(other),
             cut: Arc::default(),

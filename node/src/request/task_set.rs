@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 /// Not `FuturesUnordered`: that one wakes its task once more after every look at all it has, which for a handful is every look. A task
 /// that runs many requests takes this for their wish to let others run, and ends its turn after the second; what they had to say to
 /// other nodes then left in messages of two.
-pub(super) struct Few<T>(Vec<BoxFuture<'static, T>>);
+pub(super) struct SmallTaskSet<T>(Vec<BoxFuture<'static, T>>);
 
-impl<T> Few<T> {
+impl<T> SmallTaskSet<T> {
     pub(super) fn new() -> Self {
         Self(Vec::new())
     }
@@ -72,7 +72,7 @@ mod tests {
     fn looking_at_all_of_them_wakes_nobody() {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
-        let mut few = Few::new();
+        let mut few = SmallTaskSet::new();
         for _ in 0..3 {
             few.push(Box::pin(pending::<u8>()));
         }
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn each_is_given_once_and_then_none() {
         let mut context = Context::from_waker(Waker::noop());
-        let mut few = Few::new();
+        let mut few = SmallTaskSet::new();
         for value in 0..3 {
             few.push(Box::pin(ready(value)));
         }

@@ -28,7 +28,7 @@ pub const HOME_PATIENCE_MS: u64 = 60_000;
 
 /// Who answers at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ProbeResult {
     /// Nobody listens, or somebody of another cluster, or who has no part in one.
     Nobody,
     /// No answer in time: nobody, or somebody slow.
@@ -46,7 +46,7 @@ pub enum Found {
 
 /// What a start elsewhere comes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum MoveVerdict {
     /// To be asked again.
     Open,
     /// The member lives here now.
@@ -82,32 +82,36 @@ impl Move {
     pub fn judge(
         &mut self,
         me: Incarnation,
-        home: Found,
-        (known, seeds): (&[Found], &[Found]),
+        home: ProbeResult,
+        (known, seeds): (&[ProbeResult], &[ProbeResult]),
         now_ms: u64,
-    ) -> Verdict {
+    ) -> MoveVerdict {
         let all = || known.iter().chain(seeds);
-        let namesake = |found: &Found| matches!(found, Found::Namesake(life) if *life != me);
-        if namesake(&home) || all().any(|found| namesake(found) || *found == Found::Copy) {
-            return Verdict::Copy;
+        let namesake = |found: &ProbeResult| matches!(found, ProbeResult::Namesake(life) if *life != me);
+        if namesake(&home) || all().any(|found| namesake(found) || *found == ProbeResult::Copy) {
+            return MoveVerdict::Copy;
         }
         let waited_ms = now_ms.saturating_sub(self.began_ms);
-        self.met_ms = if all().any(|found| matches!(found, Found::Mate { .. })) {
+        self.met_ms = if all().any(|found| matches!(found, ProbeResult::Mate { .. })) {
             self.met_ms.or(Some(now_ms))
         } else {
             None
         };
         // Pods keep their names: where others are at home, one that has another name was restored somewhere
         // else.
-        let restored = self.renamed && known.contains(&Found::Mate { moving: false });
+        let restored = self.renamed && known.contains(&ProbeResult::Mate { moving: false });
         let has_moved = match self.met_ms {
             _ if waited_ms >= HOME_PATIENCE_MS => true,
-            _ if home == Found::Silent && waited_ms < HOME_DELAY_MS => false,
+            _ if home == ProbeResult::Silent && waited_ms < HOME_DELAY_MS => false,
             None => self.alone,
             Some(_) if restored => false,
             Some(met_ms) => met_ms - self.began_ms < HOME_DELAY_MS || now_ms - met_ms >= HOME_DELAY_MS,
         };
-        if has_moved { Verdict::Moved } else { Verdict::Open }
+        if has_moved {
+            MoveVerdict::Moved
+        } else {
+            MoveVerdict::Open
+        }
     }
 }
 

@@ -49,7 +49,7 @@ fn a_copy_has_a_version_or_has_replaced_it_or_lacks_it() {
         holder("is-down", Err("unreachable".into())),
     ];
     let copies = shown(&holders, |_| "a".to_owned(), NOW_MS, false);
-    let names = |copy: &Replica| -> Option<Vec<String>> {
+    let names = |copy: &ReplicaJson| -> Option<Vec<String>> {
         let versions = copy.versions.as_ref()?.iter();
         Some(versions.map(|version| version.dot.clone()).collect())
     };
@@ -84,7 +84,7 @@ fn what_people_wrote_stays_text() {
     for text in odd {
         let holders = [holder("node-1", Ok(Some(written(1, text, &KeyState::new()))))];
         let copies = shown(&holders, |_| text.to_owned(), NOW_MS, true);
-        let json = serde_json::to_string(&Key { partition: 0, copies }).unwrap();
+        let json = serde_json::to_string(&KeyJson { partition: 0, copies }).unwrap();
         let read: serde_json::Value = serde_json::from_str(&json).unwrap();
         let copy = &read["copies"][0];
         assert_eq!(copy["zone"], text);

@@ -33,8 +33,8 @@ use axum::{
 };
 use serde::Serialize;
 
-pub(crate) use self::members::{Answer, ask};
-use self::{host::Sender, shared::Shared};
+pub(crate) use self::members::{MemberAnswer, ask};
+use self::{host::BrowserHeaders, shared::AnswerCache};
 use crate::{
     config::UiMode,
     failure::{Failure, Reason},
@@ -65,7 +65,7 @@ pub(crate) fn routes(node: &Arc<Node>) -> Router<Arc<Node>> {
     if node.config.ui.mode == UiMode::Off {
         return Router::new();
     }
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(AnswerCache::default());
     let look = move |State(node): State<Arc<Node>>| {
         let shared = Arc::clone(&shared);
         async move { json(&*shared.get(cluster::look(&node)).await) }
@@ -154,7 +154,7 @@ async fn guard(State(node): State<Arc<Node>>, request: Request, next: Next) -> R
 
 fn check(node: &Node, headers: &HeaderMap) -> Result<(), String> {
     let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let sender = Sender {
+    let sender = BrowserHeaders {
         host: said("host"),
         origin: said("origin"),
         fetch_site: said("sec-fetch-site"),

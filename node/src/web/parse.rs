@@ -10,7 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encod
 use ring::digest::{SHA256, digest};
 use tonic::codegen::http::{HeaderMap, StatusCode, request::Parts};
 
-use super::answer::Refusal;
+use super::answer::HttpError;
 use crate::{failure::Failure, messages::convert};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -29,7 +29,7 @@ const UNITS: [(&str, u64); 6] = [
     ("d", 86_400_000),
 ];
 
-pub(super) struct Asked {
+pub(super) struct ParsedRequest {
     pub(super) bucket: String,
     /// None: the request is about the bucket.
     pub(super) key: Option<Bytes>,
@@ -44,15 +44,15 @@ pub(super) enum Tag {
     Context(Bytes),
 }
 
-impl Asked {
-    pub(super) fn of(head: &Parts) -> Result<Self, Refusal> {
+impl ParsedRequest {
+    pub(super) fn of(head: &Parts) -> Result<Self, HttpError> {
         let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
         let (bucket, key) = path
             .split_once('/')
             .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
         if bucket.is_empty() {
             let message = "this is the port for clients of a Dynamo node; keys are at /v1/BUCKET/KEY";
-            return Err(Refusal::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", message));
+            return Err(HttpError::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", message));
         }
         let decode = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
         let key = key.map(decode);
@@ -238,7 +238,7 @@ mod tests {
             let resolved = format!("/{escaped}/").contains("/../");
             prop_assert!(!resolved || key == b"..");
             let request = Request::get(format!("/v1/carts/{escaped}?add={escaped}&add=a+b")).body(());
-            let mut asked = Asked::of(&request.unwrap().into_parts().0).unwrap();
+            let mut asked = ParsedRequest::of(&request.unwrap().into_parts().0).unwrap();
             prop_assert!(asked.finish().is_err());
             prop_assert_eq!(asked.all("add"), [&key[..], b"a b"]);
             prop_assert_eq!(asked.key.unwrap(), key);

@@ -9,13 +9,13 @@ use dynamo_core::{
 use dynamo_proto::v1::located_copy::Role;
 use futures::future::join_all;
 
-use super::json::{Key, Number, Question, Replica, Version};
+use super::json::{KeyJson, KeyQuery, Number, ReplicaJson, VersionJson};
 use crate::{
     admin::copies,
     clock,
     failure::Failure,
     messages::convert,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
     request::locate,
     storage::DataKey,
 };
@@ -35,8 +35,8 @@ struct Holder {
 ///
 /// # Errors
 /// INVALID_ARGUMENT for a question that cannot be understood; UNAVAILABLE while this node does not serve.
-pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<Key, Failure> {
-    let question: Question = serde_json::from_slice(question)
+pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<KeyJson, Failure> {
+    let question: KeyQuery = serde_json::from_slice(question)
         .map_err(|error| Failure::invalid(format!("the question cannot be read: {error}")))?;
     let key = key_of(&question)?;
     let in_use = node.serving()?;
@@ -70,14 +70,14 @@ pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<Key, Failu
         entry.map(|entry| entry.zone.to_string()).unwrap_or_default()
     };
     let with_values = super::mode(node).shows_values();
-    Ok(Key {
+    Ok(KeyJson {
         partition: in_use.partition_of(&key).0,
         copies: shown(&holders, zone, clock::wall_ms(), with_values),
     })
 }
 
 /// The key as text or in hexadecimal digits.
-fn key_of(question: &Question) -> Result<DataKey, Failure> {
+fn key_of(question: &KeyQuery) -> Result<DataKey, Failure> {
     let key = match (&question.key, &question.key_hex) {
         (Some(text), None) => text.as_bytes().to_vec(),
         (None, Some(digits)) => bytes_of(digits).ok_or_else(|| {
@@ -100,7 +100,7 @@ fn bytes_of(digits: &str) -> Option<Vec<u8>> {
 
 async fn hold(
     node: &Arc<Node>,
-    in_use: &InUse,
+    in_use: &RingsInUse,
     key: &DataKey,
     member: MemberId,
     role: Role,
@@ -120,7 +120,7 @@ fn shown(
     zone: impl Fn(&MemberId) -> String,
     wall_ms: u64,
     with_values: bool,
-) -> Vec<Replica> {
+) -> Vec<ReplicaJson> {
     let states = holders
         .iter()
         .filter_map(|holder| holder.held.as_ref().ok()?.as_ref());
@@ -136,7 +136,7 @@ fn shown(
         let replaced = |dot: &&Dot| {
             state.is_some_and(|state| state.seen().contains(dot) && !state.siblings().contains_key(*dot))
         };
-        Replica {
+        ReplicaJson {
             member: holder.member.to_string(),
             zone: zone(&holder.member),
             role: match holder.role {
@@ -160,11 +160,11 @@ fn name_of(dot: &Dot) -> String {
     )
 }
 
-fn version(dot: &Dot, sibling: &Sibling, wall_ms: u64, with_values: bool) -> Version {
+fn version(dot: &Dot, sibling: &Sibling, wall_ms: u64, with_values: bool) -> VersionJson {
     let live = sibling.is_live(wall_ms);
     let value = sibling.value().filter(|_| live && with_values);
     let (text, hex) = value.map(|value| readable(value)).unwrap_or_default();
-    Version {
+    VersionJson {
         dot: name_of(dot),
         bytes: Number(sibling.value().map_or(0, |value| value.len() as u64)),
         age_ms: wall_ms.saturating_sub(sibling.stamp.ms()),

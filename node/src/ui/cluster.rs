@@ -9,21 +9,24 @@ use dynamo_core::{
 use dynamo_proto::admin::{StatusResponse, status_response::State};
 
 use super::{
-    json::{Answer, Availability, Cluster, Exchanges, Member, Number, Ring, RingChange, Transition},
+    json::{
+        AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RingChange,
+        RingJson, TransitionJson,
+    },
     members,
 };
 use crate::{
     admin::change,
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
 };
 
 /// How long a member may take to answer.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Places in the list of members, by name.
-struct Places(BTreeMap<String, usize>);
+struct MemberIndexes(BTreeMap<String, usize>);
 
-impl Places {
+impl MemberIndexes {
     fn of(&self, member: &str) -> Option<usize> {
         self.0.get(member).copied()
     }
@@ -34,7 +37,7 @@ impl Places {
 }
 
 /// Asks everybody, and tells what they say.
-pub(super) async fn look(node: &Arc<Node>) -> Cluster {
+pub(super) async fn look(node: &Arc<Node>) -> ClusterJson {
     let in_use = node.rings.in_use();
     let mut members = known(node, in_use.as_deref());
     let mut said = members::ask(node, members.keys().cloned(), PATIENCE).await;
@@ -50,20 +53,20 @@ pub(super) async fn look(node: &Arc<Node>) -> Cluster {
     }
     let availability = in_use.as_ref().map(|in_use| node.availability(in_use, &said));
     // Gossip remembers for ever who has left.
-    let layouts = in_use.as_deref().map(InUse::layouts);
+    let layouts = in_use.as_deref().map(RingsInUse::layouts);
     let listed = |member: &MemberId| layouts.is_some_and(|layouts| layouts.lists(member));
     members.retain(|id, member| listed(id) || member.error.is_none());
     said.retain(|member, _| members.contains_key(member));
 
-    let places = Places(members.keys().map(ToString::to_string).zip(0..).collect());
+    let places = MemberIndexes(members.keys().map(ToString::to_string).zip(0..).collect());
     let me = node.membership.me();
     let answers = said.into_values().enumerate();
-    Cluster {
+    ClusterJson {
         mode: super::mode(node),
         cluster: node.membership.cluster_id().map(|id| id.to_string()),
         seen_by: me.and_then(|me| places.of(me.member.as_str())),
         waits_for: in_use.is_none().then(|| node.not_ready_reason()).flatten(),
-        availability: availability.map(|known| Availability {
+        availability: availability.map(|known| AvailabilityJson {
             unreadable: known.unreadable,
             unwritable: known.unwritable,
             sentence: known.sentence,
@@ -81,8 +84,8 @@ pub(super) async fn look(node: &Arc<Node>) -> Cluster {
 }
 
 /// The members of all rings, and everybody else whom gossip knows.
-fn known(node: &Node, in_use: Option<&InUse>) -> BTreeMap<MemberId, Member> {
-    let member = |id: &MemberId, zone: &str, release: String| Member {
+fn known(node: &Node, in_use: Option<&RingsInUse>) -> BTreeMap<MemberId, MemberJson> {
+    let member = |id: &MemberId, zone: &str, release: String| MemberJson {
         id: id.to_string(),
         zone: zone.to_owned(),
         release,
@@ -94,7 +97,7 @@ fn known(node: &Node, in_use: Option<&InUse>) -> BTreeMap<MemberId, Member> {
         let told = member(&entry.member, entry.zone.as_str(), entry.release);
         members.insert(entry.member, told);
     }
-    let layouts = in_use.map(InUse::layouts);
+    let layouts = in_use.map(RingsInUse::layouts);
     let rings = layouts
         .into_iter()
         .flat_map(|layouts| [Some(layouts.base()), layouts.next()]);
@@ -107,10 +110,10 @@ fn known(node: &Node, in_use: Option<&InUse>) -> BTreeMap<MemberId, Member> {
 }
 
 /// The ring that serves until all read from the next one.
-fn serving(node: &Node, in_use: &InUse, places: &Places) -> Option<Ring> {
+fn serving(node: &Node, in_use: &RingsInUse, places: &MemberIndexes) -> Option<RingJson> {
     let placement = in_use.placement();
     let quorum = in_use.quorum_of(&node.bucket("")).ok()?;
-    Some(Ring {
+    Some(RingJson {
         epoch: placement.ring().epoch(),
         factor: placement.ring().factor(),
         read: quorum.r,
@@ -120,7 +123,7 @@ fn serving(node: &Node, in_use: &InUse, places: &Places) -> Option<Ring> {
 }
 
 /// The change of the ring, if there is one.
-fn under_way(node: &Node, in_use: &InUse, places: &Places) -> Option<RingChange> {
+fn under_way(node: &Node, in_use: &RingsInUse, places: &MemberIndexes) -> Option<RingChange> {
     let next = in_use.layouts().next()?;
     let told = change::transition(node).ok()?;
     let missing_in = |others: &[String], members: &[String]| {
@@ -138,7 +141,7 @@ fn under_way(node: &Node, in_use: &InUse, places: &Places) -> Option<RingChange>
 }
 
 /// N members for each partition.
-fn primaries(placement: &Placement, places: &Places) -> Vec<usize> {
+fn primaries(placement: &Placement, places: &MemberIndexes) -> Vec<usize> {
     let members = placement.ring().members().iter();
     let members: Vec<usize> = members
         .map(|member| places.of(member.id.as_str()).unwrap_or_default())
@@ -149,7 +152,7 @@ fn primaries(placement: &Placement, places: &Places) -> Vec<usize> {
         .collect()
 }
 
-fn answer(place: usize, status: StatusResponse, places: &Places) -> Answer {
+fn answer(place: usize, status: StatusResponse, places: &MemberIndexes) -> MemberStatusJson {
     let state = match status.state() {
         State::Valid => "valid",
         State::Joining => "joining",
@@ -158,7 +161,7 @@ fn answer(place: usize, status: StatusResponse, places: &Places) -> Answer {
     };
     let unreached = status.unreached.iter();
     let hints = status.hint_owners.iter();
-    Answer {
+    MemberStatusJson {
         seen_by: place,
         state,
         ring_epoch: status.ring_epoch,
@@ -179,11 +182,11 @@ fn answer(place: usize, status: StatusResponse, places: &Places) -> Answer {
         disk_bytes: status.disk_bytes.map(Number),
         get_p99_us: status.get_p99_us,
         put_p99_us: status.put_p99_us,
-        exchanges: status.exchanges.map(|exchanges| Exchanges {
+        exchanges: status.exchanges.map(|exchanges| ExchangesJson {
             overdue: exchanges.overdue,
             oldest_ms: exchanges.oldest_ms,
         }),
-        transition: status.transition.map(|part| Transition {
+        transition: status.transition.map(|part| TransitionJson {
             pulls: part.pulls,
             pulled: part.pulled,
             remaining_ms: part.remaining_ms,

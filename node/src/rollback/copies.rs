@@ -28,9 +28,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The other members, each with the moment of its data once it has told that. Empty unless this process has begun the cluster.
 #[derive(Default)]
-pub(crate) struct Copies(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
+pub(crate) struct CopiedVolumes(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
 
-impl Copies {
+impl CopiedVolumes {
     /// This node has begun a cluster with these.
     pub(crate) fn begin(&self, others: BTreeSet<MemberId>) {
         self.0

@@ -11,7 +11,7 @@ const RESERVED: [&str; 3] = [".localhost", ".svc", ".svc.cluster.local"];
 
 /// What a browser says of a request, in its headers.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Sender<'a> {
+pub(crate) struct BrowserHeaders<'a> {
     /// `Host`: which name was asked for.
     pub(crate) host: Option<&'a str>,
     /// `Origin`: whose page asks. Browsers leave it out where a page reads from its own origin.
@@ -24,7 +24,10 @@ pub(crate) struct Sender<'a> {
 ///
 /// # Errors
 /// Why the request is refused, and what to do, in words for people.
-pub(super) fn check<'a>(sender: Sender<'_>, hosts: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+pub(super) fn check<'a>(
+    sender: BrowserHeaders<'_>,
+    hosts: impl IntoIterator<Item = &'a str>,
+) -> Result<(), String> {
     let name = name_of(sender.host.unwrap_or_default());
     if !is_known(&name, hosts) {
         return Err(format!(
@@ -38,7 +41,7 @@ pub(super) fn check<'a>(sender: Sender<'_>, hosts: impl IntoIterator<Item = &'a 
     Err("Only the page of this node may ask this.".to_owned())
 }
 
-impl Sender<'_> {
+impl BrowserHeaders<'_> {
     /// False if the request names the page of another site.
     pub(crate) fn is_own_page(&self) -> bool {
         let Some(origin) = self.origin else {
@@ -73,9 +76,9 @@ mod tests {
     use super::*;
 
     fn served(host: &str) -> bool {
-        let sender = Sender {
+        let sender = BrowserHeaders {
             host: Some(host),
-            ..Sender::default()
+            ..BrowserHeaders::default()
         };
         check(sender, ["Dynamo.Example.net"]).is_ok()
     }
@@ -110,14 +113,14 @@ mod tests {
         ] {
             assert!(!served(host), "{host}");
         }
-        let refused = check(Sender::default(), []).unwrap_err();
+        let refused = check(BrowserHeaders::default(), []).unwrap_err();
         assert!(refused.contains("`ui.hosts`"), "{refused}");
     }
 
     #[test]
     fn pages_of_others_are_refused() {
         let ask = |origin: Option<&'static str>, fetch_site: Option<&'static str>| {
-            let sender = Sender {
+            let sender = BrowserHeaders {
                 host: Some("localhost:9700"),
                 origin,
                 fetch_site,

@@ -3,8 +3,8 @@
 use std::{net::IpAddr, sync::Arc};
 
 use arc_swap::ArcSwapOption;
-use dynamo_core::access::{Answer, Caller, Wish, denial};
-use dynamo_tls::{Signer, nodes::Step, rustls::pki_types::CertificateDer};
+use dynamo_core::access::{AccessDecision, Action, Caller, denial};
+use dynamo_tls::{Signer, nodes::TlsStep, rustls::pki_types::CertificateDer};
 use prometheus::IntGauge;
 use tonic::{
     Request,
@@ -12,34 +12,34 @@ use tonic::{
 };
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::{Revision, Security, now, now_s, plaintext::Visit};
+use super::{Revision, Security, now, now_s, plaintext::PlaintextConnection};
 use crate::{
     failure::{Failure, Reason},
-    net::Line,
+    net::ConnectionInfo,
 };
 
 /// The other end of a connection.
-pub(crate) struct Other {
+pub(crate) struct RemoteEnd {
     tls: bool,
     /// The certificate that it has shown, and those between it and its signer.
     chain: Vec<CertificateDer<'static>>,
     /// Who asked last, so that not each request costs a check of signatures.
-    last: ArcSwapOption<Known>,
+    last: ArcSwapOption<CachedPrincipal>,
     /// Counts it while the connection lives.
     open: IntGauge,
     /// Says who comes without TLS.
-    _visit: Option<Visit>,
+    _visit: Option<PlaintextConnection>,
 }
 
 /// Who asks, as long as it holds.
-struct Known {
+struct CachedPrincipal {
     revision: u64,
     authorization: Option<HeaderValue>,
     until_s: u64,
-    who: Who,
+    who: Principal,
 }
 
-enum Who {
+enum Principal {
     /// A node, or the operator.
     Peer,
     Caller(Caller),
@@ -48,13 +48,13 @@ enum Who {
 
 /// Who sends a call, or all that comes on a stream.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct Requester {
     /// None without a security folder.
-    other: Option<Arc<Other>>,
+    other: Option<Arc<RemoteEnd>>,
     authorization: Option<HeaderValue>,
 }
 
-impl Other {
+impl RemoteEnd {
     pub(crate) fn is_tls(&self) -> bool {
         self.tls
     }
@@ -63,7 +63,7 @@ impl Other {
         tls: bool,
         chain: Vec<CertificateDer<'static>>,
         open: &IntGauge,
-        visit: Option<Visit>,
+        visit: Option<PlaintextConnection>,
     ) -> Arc<Self> {
         open.inc();
         Arc::new(Self {
@@ -76,13 +76,13 @@ impl Other {
     }
 }
 
-impl Drop for Other {
+impl Drop for RemoteEnd {
     fn drop(&mut self) {
         self.open.dec();
     }
 }
 
-impl Asker {
+impl Requester {
     /// Of a call.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         Self::new(request.extensions(), request.metadata().as_ref())
@@ -94,7 +94,7 @@ impl Asker {
     }
 
     /// Of a connection that carries no calls.
-    pub(crate) fn on(other: Option<Arc<Other>>) -> Self {
+    pub(crate) fn on(other: Option<Arc<RemoteEnd>>) -> Self {
         Self {
             other,
             authorization: None,
@@ -102,7 +102,9 @@ impl Asker {
     }
 
     fn new(extensions: &Extensions, headers: &HeaderMap) -> Self {
-        let other = extensions.get::<Line>().and_then(|line| line.other.clone());
+        let other = extensions
+            .get::<ConnectionInfo>()
+            .and_then(|line| line.other.clone());
         let authorization = other.as_ref().and_then(|_| headers.get(AUTHORIZATION).cloned());
         Self { other, authorization }
     }
@@ -111,7 +113,7 @@ impl Asker {
     ///
     /// # Errors
     /// If what was shown does not hold, or plaintext is refused.
-    fn known(&self, revision: &Revision) -> Result<Arc<Known>, Failure> {
+    fn known(&self, revision: &Revision) -> Result<Arc<CachedPrincipal>, Failure> {
         let last = self.other.as_ref().and_then(|other| other.last.load_full());
         if let Some(last) = last
             && last.revision == revision.number
@@ -121,7 +123,7 @@ impl Asker {
             return Ok(last);
         }
         let (who, until_s) = self.identify(revision)?;
-        let known = Arc::new(Known {
+        let known = Arc::new(CachedPrincipal {
             revision: revision.number,
             authorization: self.authorization.clone(),
             until_s,
@@ -134,12 +136,12 @@ impl Asker {
     }
 
     /// Who it is, and until when that holds.
-    fn identify(&self, revision: &Revision) -> Result<(Who, u64), Failure> {
+    fn identify(&self, revision: &Revision) -> Result<(Principal, u64), Failure> {
         let (tls, chain) = match &self.other {
             Some(other) => (other.tls, other.chain.as_slice()),
             None => (false, &[][..]),
         };
-        if !tls && revision.loaded.policy.step == Step::Require {
+        if !tls && revision.loaded.policy.step == TlsStep::Require {
             let message = "this cluster takes no requests in plaintext; use https:// with the cluster's ca.crt (dynamoctl: \
                            --credentials FOLDER)";
             return Err(Failure::new(Reason::TlsRequired, message));
@@ -153,10 +155,10 @@ impl Asker {
                 .tokens
                 .check(authorization.as_bytes(), now_s())
                 .map_err(|why| Failure::new(Reason::InvalidToken, format!("the token is refused: {why}")))?;
-            return Ok((Who::Caller(caller), until_s));
+            return Ok((Principal::Caller(caller), until_s));
         }
         let Some(shown) = chain.first() else {
-            return Ok((Who::Nobody, u64::MAX));
+            return Ok((Principal::Nobody, u64::MAX));
         };
         let stale = || {
             let message = "the certificate of this connection has expired, or its signer is trusted no more; connect \
@@ -167,11 +169,11 @@ impl Asker {
         let (_, shown) = X509Certificate::from_der(shown).map_err(|_| stale())?;
         let until_s = u64::try_from(shown.validity().not_after.timestamp()).unwrap_or_default();
         let who = match signer {
-            Signer::OfPeers => Who::Peer,
+            Signer::OfPeers => Principal::Peer,
             Signer::OfClients => {
                 let name = shown.subject().iter_common_name().next();
                 let name = name.and_then(|name| name.as_str().ok()).ok_or_else(stale)?;
-                Who::Caller(Caller::Certificate(name.to_owned()))
+                Principal::Caller(Caller::Certificate(name.to_owned()))
             }
         };
         Ok((who, until_s))
@@ -180,49 +182,49 @@ impl Asker {
 
 impl Security {
     /// Takes note of who is at the other end of a connection with TLS, by the certificates that it has shown.
-    pub(crate) fn meets(&self, chain: Vec<CertificateDer<'static>>) -> Arc<Other> {
-        Other::new(true, chain, &self.metrics.tls, None)
+    pub(crate) fn meets(&self, chain: Vec<CertificateDer<'static>>) -> Arc<RemoteEnd> {
+        RemoteEnd::new(true, chain, &self.metrics.tls, None)
     }
 
     /// The same of one without TLS. `client`: its address, unless it should be a node.
-    pub(crate) fn meets_in_plaintext(&self, client: Option<IpAddr>) -> Arc<Other> {
+    pub(crate) fn meets_in_plaintext(&self, client: Option<IpAddr>) -> Arc<RemoteEnd> {
         let visit = client.and_then(|from| self.plaintext_clients.visit(from));
-        Other::new(false, Vec::new(), &self.metrics.plaintext, visit)
+        RemoteEnd::new(false, Vec::new(), &self.metrics.plaintext, visit)
     }
 
     /// Whether somebody may do something.
     ///
     /// # Errors
     /// Who may not do what, and how to allow it.
-    pub(crate) fn check(&self, asker: &Asker, wish: Wish<'_>) -> Result<(), Failure> {
-        let judged = self.judge(asker, wish);
+    pub(crate) fn check(&self, requester: &Requester, wish: Action<'_>) -> Result<(), Failure> {
+        let judged = self.judge(requester, wish);
         judged.inspect_err(|failure| self.metrics.denied(failure.reason.name()))
     }
 
     /// The same where a no refuses nothing.
-    pub(crate) fn allows(&self, asker: &Asker, wish: Wish<'_>) -> bool {
-        self.judge(asker, wish).is_ok()
+    pub(crate) fn allows(&self, requester: &Requester, wish: Action<'_>) -> bool {
+        self.judge(requester, wish).is_ok()
     }
 
-    fn judge(&self, asker: &Asker, wish: Wish<'_>) -> Result<(), Failure> {
+    fn judge(&self, requester: &Requester, wish: Action<'_>) -> Result<(), Failure> {
         let revision = self.in_use.load();
         let Some(revision) = revision.as_ref() else {
             return Ok(());
         };
-        asker.known(revision).and_then(|known| {
+        requester.known(revision).and_then(|known| {
             let caller = match &known.who {
-                Who::Peer => return Ok(()),
-                Who::Caller(caller) => Some(caller),
-                Who::Nobody => None,
+                Principal::Peer => return Ok(()),
+                Principal::Caller(caller) => Some(caller),
+                Principal::Nobody => None,
             };
             let reason = match revision.access.answer(caller, wish) {
-                Answer::Granted => return Ok(()),
-                Answer::GrantedToEveryone => {
+                AccessDecision::Granted => return Ok(()),
+                AccessDecision::GrantedToEveryone => {
                     self.metrics.to_everyone.inc();
                     return Ok(());
                 }
-                Answer::Denied if caller.is_some() => Reason::NotGranted,
-                Answer::Denied => Reason::NoIdentity,
+                AccessDecision::Denied if caller.is_some() => Reason::NotGranted,
+                AccessDecision::Denied => Reason::NoIdentity,
             };
             Err(Failure::new(reason, denial(caller, wish)))
         })
@@ -232,20 +234,20 @@ impl Security {
     ///
     /// # Errors
     /// If not.
-    pub(crate) fn check_peer(&self, asker: &Asker) -> Result<(), Failure> {
+    pub(crate) fn check_peer(&self, requester: &Requester) -> Result<(), Failure> {
         let revision = self.in_use.load();
         let Some(revision) = revision.as_ref() else {
             return Ok(());
         };
-        let plaintext = asker.other.as_ref().is_none_or(|other| !other.tls);
-        let guarded = plaintext && revision.loaded.policy.step >= Step::Guard;
-        let answer = asker.known(revision).and_then(|known| match known.who {
-            Who::Peer => Ok(()),
-            Who::Nobody if guarded => Err(Failure::new(
+        let plaintext = requester.other.as_ref().is_none_or(|other| !other.tls);
+        let guarded = plaintext && revision.loaded.policy.step >= TlsStep::Guard;
+        let answer = requester.known(revision).and_then(|known| match known.who {
+            Principal::Peer => Ok(()),
+            Principal::Nobody if guarded => Err(Failure::new(
                 Reason::TlsRequired,
                 "this port is for nodes of this cluster, which speak TLS to each other",
             )),
-            Who::Nobody if plaintext => Ok(()),
+            Principal::Nobody if plaintext => Ok(()),
             _ => Err(Failure::new(
                 Reason::NoIdentity,
                 "this port is for nodes of this cluster",

@@ -12,7 +12,7 @@ use dynamo_proto::peer::{Header, RingVersion, Standing};
 use crate::{
     failure::{Failure, Reason, not_ready},
     messages::gossip::{incarnation_to_proto, ring_version_from_proto},
-    node::{InUse, Node},
+    node::{Node, RingsInUse},
 };
 
 /// Whether messages about data are served that have this header: a node that stops or waits for its ring serves none, and
@@ -94,7 +94,7 @@ pub(crate) fn understand(one: &Header, other: &Header) -> bool {
 }
 
 /// Whether a message about data is taken from its sender.
-fn admit(node: &Node, in_use: &InUse, header: &Header) -> Result<(), Failure> {
+fn admit(node: &Node, in_use: &RingsInUse, header: &Header) -> Result<(), Failure> {
     let member = MemberId::new(&header.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
     let (base, reads) = (header.ring_epoch, header.reads_epoch);
     let life = header.incarnation.map(|life| Incarnation {

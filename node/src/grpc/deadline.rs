@@ -25,19 +25,19 @@ const SOONER: Duration = Duration::from_millis(2);
 
 /// A service of which each call is answered in the time that its client names.
 #[derive(Clone)]
-pub(crate) struct Timely<S>(pub(crate) S);
+pub(crate) struct DeadlineLayer<S>(pub(crate) S);
 
-impl<S: NamedService> NamedService for Timely<S> {
+impl<S: NamedService> NamedService for DeadlineLayer<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Timely<S>
+impl<S> Service<http::Request<Body>> for DeadlineLayer<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Answered<S::Future>;
+    type Future = DeadlineFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(context)
@@ -46,7 +46,7 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let named = request.headers().get("grpc-timeout");
         let time = named.and_then(|text| timeout(text.to_str().ok()?));
-        Answered {
+        DeadlineFuture {
             answer: self.0.call(request),
             late: time.map(|time| sleep(time.saturating_sub(SOONER))),
         }
@@ -54,7 +54,7 @@ where
 }
 
 pin_project! {
-    pub(crate) struct Answered<F> {
+    pub(crate) struct DeadlineFuture<F> {
         #[pin]
         answer: F,
         #[pin]
@@ -62,7 +62,7 @@ pin_project! {
     }
 }
 
-impl<F, E> Future for Answered<F>
+impl<F, E> Future for DeadlineFuture<F>
 where
     F: Future<Output = Result<http::Response<Body>, E>>,
 {
@@ -139,7 +139,7 @@ mod tests {
         let request = http::Request::builder().header("grpc-timeout", "100m");
         let request = request.body(Body::empty()).unwrap();
         let began = tokio::time::Instant::now();
-        let answer = Timely(Silent).call(request).await.unwrap();
+        let answer = DeadlineLayer(Silent).call(request).await.unwrap();
         assert!(began.elapsed() < Duration::from_millis(100));
         assert_eq!(answer.headers()["grpc-status"], "4");
         assert_eq!(answer.headers()["dynamo-reason"], "DEADLINE_EXCEEDED");

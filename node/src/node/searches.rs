@@ -9,11 +9,11 @@ const ASKED_MAX: usize = 4096;
 
 /// The questions that this node has answered.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct AnsweredSearches {
     ids: Mutex<VecDeque<[u8; 16]>>,
 }
 
-impl Asked {
+impl AnsweredSearches {
     /// True the first time.
     pub(crate) fn first(&self, id: [u8; 16]) -> bool {
         let mut ids = self.ids.lock();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dynamo_proto::{admin::StatusResponse, peer::SeeRequest};
 use tonic::Code;
 
-use super::{Peers, To, classify};
+use super::{Destination, Peers, classify};
 
 impl Peers {
     /// What a peer says of itself; nothing if its release does not know the question. The failure detector
@@ -13,7 +13,11 @@ impl Peers {
     ///
     /// # Errors
     /// Why there is no answer.
-    pub(crate) async fn see(&self, to: &To, timeout: Duration) -> Result<Option<StatusResponse>, String> {
+    pub(crate) async fn see(
+        &self,
+        to: &Destination,
+        timeout: Duration,
+    ) -> Result<Option<StatusResponse>, String> {
         let peer = self.peer(to).map_err(|status| status.message().to_owned())?;
         let request = SeeRequest {
             header: Some(to.header()),

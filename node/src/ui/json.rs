@@ -23,8 +23,7 @@ impl Serialize for Number {
 
 /// The answer to `ui/v1/cluster`. Members are named by their place in `members`.
 #[derive(Debug, Serialize)]
-#[expect(clippy::struct_field_names, reason = "the names of the page's contract")]
-pub(super) struct Cluster {
+pub(super) struct ClusterJson {
     pub(super) mode: UiMode,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cluster: Option<String>,
@@ -33,17 +32,17 @@ pub(super) struct Cluster {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) waits_for: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) availability: Option<Availability>,
+    pub(super) availability: Option<AvailabilityJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ring: Option<Ring>,
+    pub(super) ring: Option<RingJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) change: Option<RingChange>,
-    pub(super) members: Vec<Member>,
-    pub(super) answers: Vec<Answer>,
+    pub(super) members: Vec<MemberJson>,
+    pub(super) answers: Vec<MemberStatusJson>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Ring {
+pub(super) struct RingJson {
     pub(super) epoch: u64,
     pub(super) factor: u32,
     pub(super) read: u32,
@@ -62,7 +61,7 @@ pub(super) struct RingChange {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Member {
+pub(super) struct MemberJson {
     pub(super) id: String,
     pub(super) zone: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -75,7 +74,7 @@ pub(super) struct Member {
 
 /// What a member says of itself.
 #[derive(Debug, Serialize)]
-pub(super) struct Answer {
+pub(super) struct MemberStatusJson {
     pub(super) seen_by: usize,
     pub(super) state: &'static str,
     pub(super) ring_epoch: u64,
@@ -100,13 +99,13 @@ pub(super) struct Answer {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) put_p99_us: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) exchanges: Option<Exchanges>,
+    pub(super) exchanges: Option<ExchangesJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) transition: Option<Transition>,
+    pub(super) transition: Option<TransitionJson>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Exchanges {
+pub(super) struct ExchangesJson {
     pub(super) overdue: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) oldest_ms: Option<u64>,
@@ -114,7 +113,7 @@ pub(super) struct Exchanges {
 
 /// What all members together say about the keys.
 #[derive(Debug, Serialize)]
-pub(super) struct Availability {
+pub(super) struct AvailabilityJson {
     pub(super) unreadable: u32,
     pub(super) unwritable: u32,
     pub(super) sentence: String,
@@ -123,7 +122,7 @@ pub(super) struct Availability {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Transition {
+pub(super) struct TransitionJson {
     pub(super) pulls: u32,
     pub(super) pulled: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,7 +131,7 @@ pub(super) struct Transition {
 
 /// The question `ui/v1/key`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Question {
+pub(super) struct KeyQuery {
     #[serde(default)]
     pub(super) bucket: String,
     pub(super) key: Option<String>,
@@ -143,14 +142,14 @@ pub(super) struct Question {
 
 /// The answer to it.
 #[derive(Debug, Serialize)]
-pub(super) struct Key {
+pub(super) struct KeyJson {
     pub(super) partition: u32,
-    pub(super) copies: Vec<Replica>,
+    pub(super) copies: Vec<ReplicaJson>,
 }
 
 /// What a member holds, or why it does not say.
 #[derive(Debug, Serialize)]
-pub(super) struct Replica {
+pub(super) struct ReplicaJson {
     pub(super) member: String,
     pub(super) zone: String,
     pub(super) role: &'static str,
@@ -158,14 +157,14 @@ pub(super) struct Replica {
     pub(super) hint_for: String,
     /// Left out only with `error`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) versions: Option<Vec<Version>>,
+    pub(super) versions: Option<Vec<VersionJson>>,
     pub(super) replaced: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Version {
+pub(super) struct VersionJson {
     pub(super) dot: String,
     pub(super) bytes: Number,
     pub(super) age_ms: u64,

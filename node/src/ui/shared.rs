@@ -8,25 +8,25 @@ use tokio::{sync::Mutex, time::Instant};
 const HOLDS: Duration = Duration::from_secs(1);
 
 /// The last answer.
-pub(super) struct Shared<T>(Mutex<Last<T>>);
+pub(super) struct AnswerCache<T>(Mutex<CachedAnswer<T>>);
 
-struct Last<T> {
+struct CachedAnswer<T> {
     /// When the members were asked, or had answered if they have.
     at: Option<Instant>,
     /// None while they are asked, and if nobody waited for the end of it.
     answer: Option<Arc<T>>,
 }
 
-impl<T> Default for Shared<T> {
+impl<T> Default for AnswerCache<T> {
     fn default() -> Self {
-        Self(Mutex::new(Last {
+        Self(Mutex::new(CachedAnswer {
             at: None,
             answer: None,
         }))
     }
 }
 
-impl<T> Shared<T> {
+impl<T> AnswerCache<T> {
     /// The last answer if it still holds, or a new one.
     pub(super) async fn get(&self, ask: impl Future<Output = T>) -> Arc<T> {
         // Who comes while the members are asked waits here for the same answer.
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_members_are_asked_once_a_second_at_most() {
-        let (shared, asked) = (Shared::default(), AtomicU32::new(0));
+        let (shared, asked) = (AnswerCache::default(), AtomicU32::new(0));
         let ask = || async {
             let number = asked.fetch_add(1, Relaxed);
             tokio::time::sleep(HOLDS / 2).await;

@@ -9,14 +9,14 @@ use futures::future::join_all;
 use crate::{admin::status, node::Node};
 
 /// What a member says of itself, or why it says nothing. Its release may not know the question.
-pub(crate) type Answer = Result<Option<StatusResponse>, String>;
+pub(crate) type MemberAnswer = Result<Option<StatusResponse>, String>;
 
 /// Asks all of them at the same time. Whoever takes longer than `patience` gives no answer.
 pub(crate) async fn ask(
     node: &Arc<Node>,
     members: impl IntoIterator<Item = MemberId>,
     patience: Duration,
-) -> BTreeMap<MemberId, Answer> {
+) -> BTreeMap<MemberId, MemberAnswer> {
     let asked = members.into_iter().map(|member| async move {
         let answer = ask_one(node, &member, patience).await;
         (member, answer)
@@ -25,7 +25,7 @@ pub(crate) async fn ask(
 }
 
 /// Who cannot be reached is not asked: the failure detector looks after those.
-async fn ask_one(node: &Arc<Node>, member: &MemberId, patience: Duration) -> Answer {
+async fn ask_one(node: &Arc<Node>, member: &MemberId, patience: Duration) -> MemberAnswer {
     if node.membership.me().is_some_and(|me| me.member == *member) {
         return Ok(Some(status::of(node)));
     }

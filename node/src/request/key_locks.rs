@@ -12,15 +12,15 @@ use dynamo_core::{
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::{clock, messages::write::Written, storage::DataKey};
+use crate::{clock, messages::write::WriteReply, storage::DataKey};
 
 /// Writes that are remembered, so that a retry is told of its success also when somebody else has replaced the value since.
 const REMEMBERED_MAX: usize = 4096;
 
 /// The conditional writes of one node.
-pub(crate) struct Turns {
+pub(crate) struct ConditionalWrites {
     keys: Mutex<HashMap<DataKey, Arc<tokio::sync::Mutex<()>>>>,
-    remembered: Mutex<Remembered>,
+    remembered: Mutex<RecentWrites>,
     /// Names updates of data types, which are worked out before the writer gets them.
     pub(super) minter: Mutex<Minter>,
     /// The last of these names for each key. The next one counts on from it: records keep every actor that they have seen.
@@ -29,23 +29,23 @@ pub(crate) struct Turns {
 }
 
 /// A client's name for a write, and the digest of what it writes.
-pub(super) type Name = (DataKey, OpId, u64);
+pub(super) type WriteId = (DataKey, OpId, u64);
 
 #[derive(Default)]
-struct Remembered {
-    written: HashMap<Name, Written>,
+struct RecentWrites {
+    written: HashMap<WriteId, WriteReply>,
     /// Oldest first.
-    order: VecDeque<Name>,
+    order: VecDeque<WriteId>,
 }
 
 /// Nobody else decides about the key while this lives.
-pub(super) struct Turn {
-    turns: Arc<Turns>,
+pub(super) struct KeyLock {
+    turns: Arc<ConditionalWrites>,
     key: DataKey,
     held: Option<OwnedMutexGuard<()>>,
 }
 
-impl Default for Turns {
+impl Default for ConditionalWrites {
     fn default() -> Self {
         let incarnation = Incarnation::first(clock::random_u64());
         Self {
@@ -57,12 +57,12 @@ impl Default for Turns {
     }
 }
 
-impl Turns {
+impl ConditionalWrites {
     /// Waits until nobody else decides about the key; in the order of asking.
-    pub(super) async fn take(self: &Arc<Self>, key: &DataKey) -> Turn {
+    pub(super) async fn take(self: &Arc<Self>, key: &DataKey) -> KeyLock {
         let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
         // Also if it is given up while it waits: then whoever is last forgets the key.
-        let mut turn = Turn {
+        let mut turn = KeyLock {
             turns: Arc::clone(self),
             key: key.clone(),
             held: None,
@@ -83,9 +83,9 @@ impl Turns {
         named.insert(key.clone(), last);
     }
 
-    pub(super) fn remember(&self, name: Name, written: &Written) {
+    pub(super) fn remember(&self, name: WriteId, written: &WriteReply) {
         // Values may be large, and a retry is better told what is there by then.
-        let written = Written {
+        let written = WriteReply {
             typed: None,
             ..written.clone()
         };
@@ -101,12 +101,12 @@ impl Turns {
         }
     }
 
-    pub(super) fn remembered(&self, name: &Name) -> Option<Written> {
+    pub(super) fn remembered(&self, name: &WriteId) -> Option<WriteReply> {
         self.remembered.lock().written.get(name).cloned()
     }
 }
 
-impl Drop for Turn {
+impl Drop for KeyLock {
     fn drop(&mut self) {
         let mut keys = self.turns.keys.lock();
         drop(self.held.take());
