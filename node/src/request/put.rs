@@ -76,8 +76,8 @@ pub(crate) async fn coordinate(
 ) -> Result<QuorumWrite, Failure> {
     let (operation, in_use) = &node.rings.begin(in_use);
     let candidates = node.put_candidates(in_use, &command.key);
-    let mut unfinished = FinishOnDrop(None);
-    let write = unfinished.0.insert(RunningPut {
+    let mut guard = FinishOnDrop(None);
+    let write = guard.0.insert(RunningPut {
         machine: PutCoordinator::new(command.quorum, in_use.me().clone(), candidates),
         node: Arc::clone(node),
         _operation: Arc::clone(operation),
@@ -101,7 +101,8 @@ pub(crate) async fn coordinate(
     finish(&write.command, context, outcome, served, value)
 }
 
-/// A write whose request may go, with its answer or without: the write goes on.
+/// Moves the write to a task of its own when the request ends, whether it was answered or cancelled. The
+/// `Option` exists only so that `drop` can take the write.
 struct FinishOnDrop(Option<RunningPut>);
 
 impl Drop for FinishOnDrop {

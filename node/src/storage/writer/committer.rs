@@ -42,14 +42,13 @@ pub(super) struct Committer {
     unsynced_since_ms: Option<u64>,
     /// Batches written without a sync.
     unsynced_batches: u64,
-    /// Prepared by who must not wait for a disk, and not written.
+    /// A batch that the task has prepared but could not write without waiting. The thread writes it.
     left: Option<ReadyGroup>,
 }
 
-/// What is to become of a group that was to be carried out without the disk.
-pub(super) enum AtOnce {
+pub(super) enum TaskOutcome {
     Done,
-    /// These remain, and perhaps a batch that is ready to be written: for who may wait.
+    /// The thread must carry out these operations, and write [`Committer::left`] if there is one.
     HandOver(Vec<WriterOperation>),
 }
 
@@ -67,10 +66,10 @@ pub(super) struct SyncCoverage {
     at_ms: u64,
 }
 
-/// What is looked for is not in memory, or is damaged: who may wait for the disk finds out.
-struct NotAtHand;
+/// A record is not cached, or is damaged. Only the thread can read it.
+struct NeedsDisk;
 
-impl From<StoreError> for NotAtHand {
+impl From<StoreError> for NeedsDisk {
     fn from(_: StoreError) -> Self {
         Self
     }
@@ -241,20 +240,23 @@ impl Committer {
         Ok(())
     }
 
-    /// Carries out a group where nobody may wait for a disk. Whether anything is unsynced for the first time is in
-    /// [`Committer::wait`].
-    pub(super) fn commit_at_once(&mut self, operations: Vec<WriterOperation>) -> Result<AtOnce, StoreError> {
+    /// Commits a group without waiting for the disk. Afterwards [`Committer::wait`] says whether a sync must
+    /// be scheduled.
+    pub(super) fn commit_in_task(
+        &mut self,
+        operations: Vec<WriterOperation>,
+    ) -> Result<TaskOutcome, StoreError> {
         let mut group = Group::default();
         if !operations
             .iter()
-            .all(|operation| self.at_hand(operation, &mut group))
+            .all(|operation| self.needs_no_disk(operation, &mut group))
         {
-            return Ok(AtOnce::HandOver(operations));
+            return Ok(TaskOutcome::HandOver(operations));
         }
         self.prepare_all(operations, &mut group)?;
         let ready = group.ready();
         if ready.batch.is_empty() {
-            return self.conclude(ready, Ok(())).map(|()| AtOnce::Done);
+            return self.conclude(ready, Ok(())).map(|()| TaskOutcome::Done);
         }
         let result = match self.store.write_at_once(&ready.batch) {
             Ok(true) => {
@@ -263,15 +265,15 @@ impl Committer {
             }
             Ok(false) => {
                 self.left = Some(ready);
-                return Ok(AtOnce::HandOver(Vec::new()));
+                return Ok(TaskOutcome::HandOver(Vec::new()));
             }
             Err(error) => Err(error),
         };
-        self.conclude(ready, result).map(|()| AtOnce::Done)
+        self.conclude(ready, result).map(|()| TaskOutcome::Done)
     }
 
     /// Whether an operation needs no disk: nothing of it is synced, and all that it reads is in memory, and now in the group.
-    fn at_hand(&self, operation: &WriterOperation, group: &mut Group) -> bool {
+    fn needs_no_disk(&self, operation: &WriterOperation, group: &mut Group) -> bool {
         let (place, coordinated) = match operation {
             WriterOperation::Coordinate {
                 place, sync: false, ..
@@ -283,13 +285,13 @@ impl Committer {
         };
         let look = |space| match self.store.get_cached(space, place.as_bytes()) {
             Ok(Cached::Known(value)) => Ok(value),
-            Ok(Cached::OnDisk) | Err(_) => Err(NotAtHand),
+            Ok(Cached::OnDisk) | Err(_) => Err(NeedsDisk),
         };
         let record = match group.records.entry(place.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(vacant) => match self.read(place, look) {
                 Ok(record) => vacant.insert(record),
-                Err(NotAtHand) => return false,
+                Err(NeedsDisk) => return false,
             },
         };
         !coordinated || read_epoch(place, record, look).is_ok()

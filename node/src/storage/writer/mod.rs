@@ -16,7 +16,7 @@
 //! that began later than that.
 //!
 //! An error of a write or a sync ends the writer for good: see rule 6 of [`Store`]. An error while *reading*
-//! a record fails only the operation that needed it. `serve.rs` decides whether a thread or a task writes.
+//! a record fails only the operation that needed it. `serve.rs` describes the three ways to run the writer.
 
 use std::{
     io,
@@ -189,26 +189,26 @@ impl Writer {
             failed: Mutex::new(Some(failed_in)),
         });
         let committer = Committer::new(store, mint.clone(), options, follower, Arc::clone(&shared));
-        let seat = CommitterSlot::new(committer, Arc::clone(&shared));
-        let runs = if blocks {
-            let seat = Arc::new(seat);
-            let for_thread = Arc::clone(&seat);
+        let slot = CommitterSlot::new(committer, Arc::clone(&shared));
+        let executor = if blocks {
+            let slot = Arc::new(slot);
+            let for_thread = Arc::clone(&slot);
             let joined = std::thread::Builder::new()
                 .name("dynamo-writer".to_owned())
-                .spawn(move || serve::thread(&for_thread, ended_in))?;
+                .spawn(move || serve::run_thread(&for_thread, ended_in))?;
             if let Some(runtime) = runtime {
-                runtime.spawn(WriterTask(seat).serve());
+                runtime.spawn(WriterTask(slot).run());
             }
-            Executor::Apart(Mutex::new(Some(joined)))
+            Executor::Thread(Mutex::new(Some(joined)))
         } else {
             let ended = Mutex::new(Some(ended_in));
-            Executor::Here(Box::new(InlineWriter { seat, ended }))
+            Executor::Inline(Box::new(InlineWriter { slot, ended }))
         };
         let handle = Arc::new(WriterInner {
             shared,
             mint,
             ended: Mutex::new(Some(ended)),
-            runs,
+            executor,
         });
         Ok((Self { handle }, FailureSignal { failed }))
     }
@@ -369,7 +369,7 @@ impl Writer {
     pub async fn close(&self) -> Result<(), WriteError> {
         let queue = &self.handle.shared.queue;
         queue.close();
-        self.handle.serve();
+        self.handle.run_if_inline();
         let ended = self.handle.ended.lock().take();
         match ended {
             Some(ended) => ended.await.map_err(|_| queue.why_closed()),
@@ -421,7 +421,7 @@ impl Writer {
 
     fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
         self.handle.shared.queue.push(operation)?;
-        self.handle.serve();
+        self.handle.run_if_inline();
         Ok(())
     }
 
@@ -465,21 +465,20 @@ struct WriterInner {
     shared: Arc<WriterShared>,
     mint: Mint,
     ended: Mutex<Option<oneshot::Receiver<()>>>,
-    runs: Executor,
+    executor: Executor,
 }
 
-/// Who carries out what waits.
+/// Where operations are carried out; see `serve.rs`.
 enum Executor {
-    /// A thread.
-    Apart(Mutex<Option<JoinHandle<()>>>),
-    /// Whoever submits it.
-    Here(Box<InlineWriter>),
+    /// With or without a task beside it.
+    Thread(Mutex<Option<JoinHandle<()>>>),
+    Inline(Box<InlineWriter>),
 }
 
 impl WriterInner {
-    fn serve(&self) {
-        if let Executor::Here(here) = &self.runs {
-            here.serve();
+    fn run_if_inline(&self) {
+        if let Executor::Inline(inline) = &self.executor {
+            inline.run();
         }
     }
 }
@@ -488,8 +487,8 @@ impl Drop for WriterInner {
     /// Waits for the thread, and so for its last sync: a process must not end while the store closes.
     fn drop(&mut self) {
         self.shared.queue.close();
-        self.serve();
-        if let Executor::Apart(thread) = &self.runs
+        self.run_if_inline();
+        if let Executor::Thread(thread) = &self.executor
             && let Some(thread) = thread.lock().take()
         {
             // It has told of its panic by the failure.

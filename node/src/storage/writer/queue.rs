@@ -22,9 +22,9 @@ pub const GROUP_OPERATIONS_MAX: usize = 1024;
 pub const GROUP_BYTES_MAX: usize = 4 << 20;
 
 /// Operations of a group that the task carries out, after which others have their turn.
-const AT_ONCE_OPERATIONS_MAX: usize = 64;
+const TASK_GROUP_OPERATIONS_MAX: usize = 64;
 /// Bytes after which such a group takes no further operation.
-const AT_ONCE_BYTES_MAX: usize = 256 << 10;
+const TASK_GROUP_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct WriterQueue {
     state: Mutex<QueueState>,
@@ -37,31 +37,29 @@ pub(super) struct WriterQueue {
 struct QueueState {
     operations: VecDeque<WriterOperation>,
     bytes: usize,
-    /// Whose turn it is.
-    turn: ActiveRunner,
-    /// The thread is to look at what is not in the queue.
-    called: bool,
+    runner: ActiveRunner,
+    /// The thread has work that is not in the queue: a sync to schedule, or a batch that the task has left.
+    wake_thread: bool,
     closed: bool,
     failed: Option<StoreError>,
 }
 
-/// Who carries out what waits.
+/// Which of the two may take operations from the queue now; `serve.rs` shows how they alternate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActiveRunner {
-    /// The thread, or whoever submits, for good: there is no task.
-    ThreadForGood,
-    /// The thread, until nothing waits.
+    /// There is no task, or it has ended. An inline writer counts as the thread.
+    ThreadOnly,
+    /// The task has handed a group over. The thread continues until the queue is empty.
     Thread,
-    /// The task.
     Task,
-    /// The task, which has taken a group.
-    TaskWithGroup,
+    /// The task has taken a group and has not finished it yet.
+    TaskCommitting,
 }
 
 /// What the writer's thread is to do next.
 pub(super) enum ThreadWork {
     Group(Vec<WriterOperation>),
-    /// Nothing waits; it was called, or has waited long enough.
+    /// Nothing waits; the task woke it, or it has waited long enough.
     Nothing,
     Closed,
 }
@@ -73,12 +71,12 @@ impl WriterQueue {
             state: Mutex::new(QueueState {
                 operations: VecDeque::new(),
                 bytes: 0,
-                turn: if with_task {
+                runner: if with_task {
                     ActiveRunner::Task
                 } else {
-                    ActiveRunner::ThreadForGood
+                    ActiveRunner::ThreadOnly
                 },
-                called: false,
+                wake_thread: false,
                 closed: false,
                 failed: None,
             }),
@@ -101,12 +99,12 @@ impl WriterQueue {
         }
         state.bytes += bytes;
         state.operations.push_back(operation);
-        let turn = state.turn;
+        let runner = state.runner;
         drop(state);
-        match turn {
-            ActiveRunner::Thread | ActiveRunner::ThreadForGood => drop(self.arrived.notify_one()),
-            ActiveRunner::Task | ActiveRunner::TaskWithGroup if first => self.submitted.notify_one(),
-            ActiveRunner::Task | ActiveRunner::TaskWithGroup => {}
+        match runner {
+            ActiveRunner::Thread | ActiveRunner::ThreadOnly => drop(self.arrived.notify_one()),
+            ActiveRunner::Task | ActiveRunner::TaskCommitting if first => self.submitted.notify_one(),
+            ActiveRunner::Task | ActiveRunner::TaskCommitting => {}
         }
         Ok(())
     }
@@ -116,23 +114,23 @@ impl WriterQueue {
         self.submitted.notified().await;
     }
 
-    /// What the task is to carry out. None: nothing waits, or it is the thread's turn. Else it calls [`WriterQueue::done`] or
+    /// What the task is to carry out. None: nothing waits, or it is the thread's turn. Else it calls [`WriterQueue::task_done`] or
     /// [`WriterQueue::hand_over`].
-    pub(super) fn take_at_once(&self) -> Option<Vec<WriterOperation>> {
+    pub(super) fn take_for_task(&self) -> Option<Vec<WriterOperation>> {
         let mut state = self.state.lock();
-        if state.turn != ActiveRunner::Task || state.closed || state.operations.is_empty() {
+        if state.runner != ActiveRunner::Task || state.closed || state.operations.is_empty() {
             return None;
         }
-        state.turn = ActiveRunner::TaskWithGroup;
-        Some(state.take_group(AT_ONCE_OPERATIONS_MAX, AT_ONCE_BYTES_MAX))
+        state.runner = ActiveRunner::TaskCommitting;
+        Some(state.take_group(TASK_GROUP_OPERATIONS_MAX, TASK_GROUP_BYTES_MAX))
     }
 
-    /// The task has carried out its group. `call`: the thread has something to do from now on.
-    pub(super) fn done(&self, call: bool) {
+    /// The task has carried out its group. `wake`: the thread must schedule a sync.
+    pub(super) fn task_done(&self, wake: bool) {
         let mut state = self.state.lock();
-        state.turn = ActiveRunner::Task;
-        state.called |= call;
-        if call || state.closed {
+        state.runner = ActiveRunner::Task;
+        state.wake_thread |= wake;
+        if wake || state.closed {
             self.arrived.notify_one();
         }
     }
@@ -140,8 +138,8 @@ impl WriterQueue {
     /// The thread is to carry out the task's group, and what comes meanwhile.
     pub(super) fn hand_over(&self, group: Vec<WriterOperation>) {
         let mut state = self.state.lock();
-        state.turn = ActiveRunner::Thread;
-        state.called = true;
+        state.runner = ActiveRunner::Thread;
+        state.wake_thread = true;
         state.bytes += group.iter().map(WriterOperation::bytes).sum::<usize>();
         for operation in group.into_iter().rev() {
             state.operations.push_front(operation);
@@ -151,7 +149,7 @@ impl WriterQueue {
 
     /// There is no task any more.
     pub(super) fn task_ended(&self) {
-        self.state.lock().turn = ActiveRunner::ThreadForGood;
+        self.state.lock().runner = ActiveRunner::ThreadOnly;
         self.arrived.notify_one();
     }
 
@@ -162,21 +160,21 @@ impl WriterQueue {
         let mut state = self.state.lock();
         let (mut slept, mut waited) = (false, false);
         loop {
-            if state.closed && state.turn == ActiveRunner::Task {
-                state.turn = ActiveRunner::ThreadForGood;
+            if state.closed && state.runner == ActiveRunner::Task {
+                state.runner = ActiveRunner::ThreadOnly;
             }
-            let mine = matches!(state.turn, ActiveRunner::Thread | ActiveRunner::ThreadForGood);
+            let mine = matches!(state.runner, ActiveRunner::Thread | ActiveRunner::ThreadOnly);
             if mine && !state.operations.is_empty() {
                 break;
             }
             if mine && state.closed {
                 return ThreadWork::Closed;
             }
-            if std::mem::take(&mut state.called) || waited {
+            if std::mem::take(&mut state.wake_thread) || waited {
                 return ThreadWork::Nothing;
             }
-            if state.turn == ActiveRunner::Thread {
-                state.turn = ActiveRunner::Task;
+            if state.runner == ActiveRunner::Thread {
+                state.runner = ActiveRunner::Task;
             }
             slept = true;
             match until {

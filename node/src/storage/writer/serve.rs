@@ -1,12 +1,16 @@
-//! Decides where waiting operations are carried out:
+//! The three ways to run the writer. All of them take groups from one queue and pass them to one
+//! [`Committer`], which only one of them holds at a time. `Writer::start_with` chooses:
 //!
-//! - on a thread, which may wait for the disk;
-//! - in a task of the runtime that serves requests, as long as nothing has to wait for the disk;
-//! - where they are submitted, if the store is in memory.
+//! | store | durability | operations are carried out by |
+//! |---|---|---|
+//! | may block | any but `Interval` | [`run_thread`], on a thread that may wait for the disk |
+//! | may block | `Interval` | a [`WriterTask`] of the tokio runtime, with the same thread beside it |
+//! | never blocks | any | an [`InlineWriter`], in the call that submits them, so that simulations need no thread |
 //!
-//! Handing a write to another thread costs about as much as the write itself. The task avoids that in both
-//! directions. It commits everything that was submitted since its last turn at once: the content of one
-//! message from another node, or the writes of many clients. See `docs/adr/0016-who-writes.md`.
+//! The task exists because handing a write to another thread costs about as much as the write itself
+//! (`docs/adr/0016-who-writes.md`). It commits a group only if that needs no disk: all records are cached,
+//! nothing must be synced, and the store does not stall. Otherwise it hands the group to the thread, which
+//! continues until the queue is empty. Then it is the task's turn again. The thread makes all syncs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +19,12 @@ use tokio::sync::oneshot;
 
 use super::{
     WriterShared,
-    committer::{AtOnce, Committer, DueSync},
+    committer::{Committer, DueSync, TaskOutcome},
     queue::ThreadWork,
 };
 use crate::storage::StoreError;
 
-/// The committer, for whoever's turn it is.
+/// Holds the committer, which the thread and the task use in turns.
 pub(super) struct CommitterSlot {
     /// None: the writer has ended, or failed.
     committer: Mutex<Option<Committer>>,
@@ -80,18 +84,18 @@ impl Drop for PanicGuard<'_> {
 }
 
 /// Runs until the queue is closed and empty, or the store fails.
-pub(super) fn thread(seat: &CommitterSlot, ended: oneshot::Sender<()>) {
-    if serve_on_thread(seat).is_some() {
-        seat.end(ended);
+pub(super) fn run_thread(slot: &CommitterSlot, ended: oneshot::Sender<()>) {
+    if commit_until_closed(slot).is_some() {
+        slot.end(ended);
     }
 }
 
-fn serve_on_thread(seat: &CommitterSlot) -> Option<()> {
+fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
     loop {
-        let wait = seat.with(|committer| Ok(committer.wait()))?;
-        let taken = seat.shared.queue.take(wait);
+        let wait = slot.with(|committer| Ok(committer.wait()))?;
+        let taken = slot.shared.queue.take(wait);
         let closed = matches!(taken, ThreadWork::Closed);
-        let due = seat.with(|committer| {
+        let due = slot.with(|committer| {
             committer.complete_left()?;
             if let ThreadWork::Group(operations) = taken {
                 committer.commit(operations)?;
@@ -99,7 +103,7 @@ fn serve_on_thread(seat: &CommitterSlot) -> Option<()> {
             Ok(committer.due_sync(closed))
         })?;
         if let Some(due) = due {
-            seat.sync(due)?;
+            slot.sync(due)?;
         }
         if closed {
             return Some(());
@@ -107,26 +111,26 @@ fn serve_on_thread(seat: &CommitterSlot) -> Option<()> {
     }
 }
 
-/// A task's place; when it is dropped, the thread is alone, also if the task has never run, or its runtime has ended.
+/// Commits groups that need no disk. Dropping it leaves all work to the thread, even if the task never ran.
 pub(super) struct WriterTask(pub(super) Arc<CommitterSlot>);
 
 impl WriterTask {
     /// Runs until the queue is closed, or the store fails.
-    pub(super) async fn serve(self) {
-        let Self(seat) = &self;
-        let queue = &seat.shared.queue;
+    pub(super) async fn run(self) {
+        let Self(slot) = &self;
+        let queue = &slot.shared.queue;
         while !queue.is_closed() {
             queue.submitted().await;
-            while let Some(operations) = queue.take_at_once() {
-                let result = seat.with(|committer| {
+            while let Some(operations) = queue.take_for_task() {
+                let result = slot.with(|committer| {
                     let synced = committer.wait().is_none();
-                    let result = committer.commit_at_once(operations)?;
+                    let result = committer.commit_in_task(operations)?;
                     Ok((result, synced && committer.wait().is_some()))
                 });
                 match result {
                     // The thread is to sync in time what is unsynced for the first time.
-                    Some((AtOnce::Done, first)) => queue.done(first),
-                    Some((AtOnce::HandOver(operations), _)) => queue.hand_over(operations),
+                    Some((TaskOutcome::Done, first)) => queue.task_done(first),
+                    Some((TaskOutcome::HandOver(operations), _)) => queue.hand_over(operations),
                     None => return,
                 }
                 tokio::task::yield_now().await;
@@ -141,17 +145,17 @@ impl Drop for WriterTask {
     }
 }
 
-/// A writer without a thread: whoever submits an operation carries it out.
+/// A writer without a thread: the caller that submits an operation carries it out.
 pub(super) struct InlineWriter {
-    pub(super) seat: CommitterSlot,
+    pub(super) slot: CommitterSlot,
     pub(super) ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 impl InlineWriter {
     /// Carries out all that waits.
-    pub(super) fn serve(&self) {
-        let queue = &self.seat.shared.queue;
-        let closed = self.seat.with(|committer| {
+    pub(super) fn run(&self) {
+        let queue = &self.slot.shared.queue;
+        let closed = self.slot.with(|committer| {
             loop {
                 match queue.take(Some(Duration::ZERO)) {
                     ThreadWork::Group(operations) => committer.commit(operations)?,
@@ -163,7 +167,7 @@ impl InlineWriter {
         if closed == Some(true)
             && let Some(ended) = self.ended.lock().take()
         {
-            self.seat.end(ended);
+            self.slot.end(ended);
         }
     }
 }
