@@ -1,4 +1,4 @@
-//! Who may do what with which bucket. Grants only add: who has several may do all that they allow.
+//! Who may do what with which bucket. Grants only add: a caller with several may do all that they allow.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,12 +9,7 @@ use std::{
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     /// A service account of Kubernetes.
-    ServiceAccount {
-        /// Where it is.
-        namespace: String,
-        /// Its name there.
-        name: String,
-    },
+    ServiceAccount { namespace: String, name: String },
     /// The common name of a client's certificate.
     Certificate(String),
 }
@@ -33,7 +28,6 @@ pub enum Right {
 /// What somebody wants to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
-    /// Something with a bucket.
     Bucket(Right, &'a str),
     /// To know the ring: everybody may who has any grant.
     Ring,
@@ -52,7 +46,6 @@ pub enum AccessDecision {
     Denied,
 }
 
-/// All grants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
     everyone: Rights,

@@ -56,9 +56,9 @@ pub struct MemberReport {
 /// Of how many partitions some keys cannot be read or written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnavailablePartitions {
-    /// Read.
+    /// Partitions of which some keys cannot be read.
     pub reads: u32,
-    /// Written.
+    /// Partitions of which some keys cannot be written.
     pub writes: u32,
 }
 
@@ -78,7 +78,7 @@ pub struct Availability {
     pub partitions: u32,
     /// Those in which some requests would be refused for want of replicas, in some bucket.
     pub refuses: UnavailablePartitions,
-    /// Who is missing there, and why: a member and a word.
+    /// The members that are missing there, and why: a member and a word.
     pub failed: Vec<String>,
     /// Partitions that have fewer whole copies than replicas.
     pub degraded: u32,
@@ -312,7 +312,6 @@ impl<'a> WrittenRings<'a> {
             .collect()
     }
 
-    /// Whom a get asks.
     fn read_by(&self, n: u32, partition: PartitionId, hash: KeyHash) -> Candidates {
         let reading = self.layouts.reading().unwrap_or_else(|| self.layouts.base());
         let primaries = self.first(reading, n, partition, hash);
@@ -337,7 +336,7 @@ impl<'a> WrittenRings<'a> {
                 partners.extend(known.map(|(member, _)| (slot, self.candidate(member, partition))));
             }
         }
-        // Who leaves gets no hints any more.
+        // A leaving member gets no hints any more.
         let next = self.layouts.next();
         let stays = |member: &&Member| next.is_none_or(|next| next.ring().index_of(&member.id).is_some());
         let others = self.members.iter().map(|(member, _)| *member).filter(stays);
@@ -507,7 +506,7 @@ impl PartitionSet {
         &self.0
     }
 
-    /// Every partition of a ring that has so many.
+    /// Every partition of a ring with the given number of partitions.
     pub fn all(partitions: u32) -> Self {
         (0..partitions).map(PartitionId).collect()
     }
@@ -518,7 +517,6 @@ impl PartitionSet {
         byte.is_some_and(|byte| byte >> (partition.0 % 8) & 1 == 1)
     }
 
-    /// Whether it contains none.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|byte| *byte == 0)
     }

@@ -44,7 +44,7 @@ pub struct BucketPolicy {
     /// What becomes of concurrent writes. What is stored already keeps its kind when this changes, and stays
     /// [readable](crate::reading).
     pub conflict: Conflict,
-    /// Values expire so many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
+    /// Values expire this many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
     pub ttl_ms: Option<u64>,
     /// When replicas that a read finds behind are repaired.
     pub read_repair: ReadRepair,
@@ -106,7 +106,6 @@ pub enum PolicyError {
     /// Somebody changed the policy meanwhile.
     #[error("the bucket {name} is at version {found}, so its next is {next}; read it and try again", next = found + 1)]
     Outdated {
-        /// The bucket.
         name: String,
         /// Its version here.
         found: u64,
@@ -235,7 +234,6 @@ impl BucketPolicy {
 }
 
 impl Buckets {
-    /// No policies.
     pub fn new() -> Self {
         Self::default()
     }

@@ -45,8 +45,8 @@ pub enum ConditionVerdict {
     Refuse,
 }
 
-/// Who coordinates the conditional writes of a key: the first primary that can be reached. Never a fallback, which cannot know
-/// what is there.
+/// The node that coordinates the conditional writes of a key: the first primary that can be reached. Never a
+/// fallback, which cannot know what is there.
 pub fn coordinator(candidates: &Candidates) -> Option<&MemberId> {
     let first = candidates.primaries.iter().find(|primary| primary.reachable);
     first.map(|first| &first.member)
@@ -83,8 +83,8 @@ pub fn stamp(conflict: Conflict, before: Stamp) -> Stamp {
 
 /// Judges by what the primaries hold that were looked at, merged.
 ///
-/// A deletion that the context does not cover refuses the write, too, unless the context is empty: whoever replaces what he has
-/// seen must not bring back what was deleted since.
+/// A deletion that the context does not cover refuses the write, too, unless the context is empty: a client
+/// that replaces what it has seen must not bring back what was deleted since.
 pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u64) -> ConditionVerdict {
     let Some(found) = found else {
         return ConditionVerdict::Write(asked.context.clone());

@@ -6,7 +6,7 @@
 //! [`Formats::may_write`], and use the old format if the answer is no. See
 //! `docs/adr/0021-formats-wait-for-the-users-word.md`.
 
-/// The generation of the first release. Who does not say what it reads, reads this one.
+/// The generation of the first release. A node that does not say which formats it supports reads this one.
 pub const FORMATS_FIRST: u32 = 1;
 /// The newest generation that this release reads. One more with each release that changes a format.
 pub const FORMATS: u32 = 2;

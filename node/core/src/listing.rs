@@ -43,10 +43,8 @@ pub struct ScanPage {
     pub done: bool,
 }
 
-/// A page to fetch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PageRequest {
-    /// From whom.
     pub member: MemberId,
     /// The page begins beyond this position; `None`: at the start of the range.
     pub after: Option<Position>,
@@ -65,7 +63,6 @@ pub enum ListingStep {
         needed: u32,
         /// Replicas that can.
         got: u32,
-        /// Who failed, and why.
         failed: Vec<FailedReplica>,
     },
 }
@@ -149,12 +146,10 @@ impl Position {
         KeyHash(self.0.first_chunk().map_or(0, |hash| u64::from_be_bytes(*hash)))
     }
 
-    /// The key's bucket.
     pub fn bucket(&self) -> &str {
         str::from_utf8(&self.0[BUCKET_START..self.key_start()]).unwrap_or_default()
     }
 
-    /// The key.
     pub fn key(&self) -> Bytes {
         self.0.slice(self.key_start()..)
     }

@@ -11,7 +11,7 @@
 
 /// Never fewer at a time: a slow disk commits them together.
 const LEAST: u64 = 64;
-/// The bound is looked at once in so long.
+/// The interval at which the bound is adjusted.
 const SLOT_MS: u64 = 100;
 
 /// The gate of the client requests of one node. Times are milliseconds of one monotonic clock.
@@ -90,7 +90,7 @@ impl Overload {
         self.in_flight
     }
 
-    /// So many may be at present.
+    /// How many requests may be in flight at present.
     pub fn bound(&self) -> u64 {
         self.bound
     }

@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 /// What a request asks for in place of a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaCount {
-    /// So many.
     Count(u32),
-    /// One.
     One,
     /// More than half of N.
     Quorum,
@@ -252,8 +250,9 @@ mod tests {
         }
     }
 
-    /// The numbers of a bucket change. Each primary that counts for a read has first heard from so many others that together
-    /// they cover the earlier numbers, or need not: whichever nodes had taken a write, were asked and answered, the read finds it.
+    /// The numbers of a bucket change. Each primary that counts for a read has first heard from enough others
+    /// to cover the earlier numbers, or need not: whichever nodes had taken a write, were asked and answered,
+    /// the read finds it.
     #[test]
     fn a_read_by_new_numbers_finds_what_was_written_by_earlier_ones() {
         const PRIMARIES: u32 = 4;

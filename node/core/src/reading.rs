@@ -89,7 +89,7 @@ pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Visibl
     })
 }
 
-/// Whether a live value is of a data type. Who reads plain values alone must not read such a record.
+/// Whether a live value is of a data type. A reader of plain values only must not read such a record.
 pub fn has_typed(state: &KeyState) -> bool {
     state
         .siblings()

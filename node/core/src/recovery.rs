@@ -13,7 +13,8 @@
 //!            may still be under way       suspect themselves
 //! ```
 //!
-//! Where too few other primaries are whole, suspect stores would wait for each other for ever. Two things end that:
+//! Where too few other primaries are whole, suspect stores would wait for each other forever. Two things end
+//! that:
 //!
 //! - All copies are *older* ones: volumes that were put back, each from another moment, and nothing was emptied. Then
 //!   nothing better exists. Each store merges what all others have, and is whole after that.
@@ -47,19 +48,20 @@ const PARTITION_BYTES_MIN: usize = 3;
 const SOURCE_BYTES_MIN: usize = 2;
 /// In place of the word whether a restore has finished: there is none.
 const NO_RESTORE: u8 = 2;
-/// So many exchanges of a partition with one member may fail before a store whose loss is accepted goes on without what that one has.
+/// This many exchanges of a partition with one member may fail before a store whose loss is accepted goes on
+/// without what that one has.
 const FAILURES_MAX: u32 = 100 * FAILURE;
 /// What one counts. One that came too early counts 1, so that it is tried again for ten minutes at least.
 const FAILURE: u32 = 24;
-/// For so long such a store waits for a member that has answered before, and may only be starting again.
+/// Such a store waits this long for a member that has answered before, and may only be starting again.
 const SILENCE_MS_MAX: u64 = 600_000;
 
 /// What a suspect store has pulled and what it needs before it is believed. Times are monotonic, in milliseconds.
 ///
-/// Exists from the moment that a store is found suspect until it [is whole](Self::is_whole) and
-/// [may be trusted](crate::transition::Transition::may_be_trusted). It is persisted whenever [`ended`](Self::ended) returns
-/// true, after the store is synced, and belongs to this one suspicion: a store that is found to have lost writes *again*
-/// begins anew and does not read what it has persisted.
+/// Exists from the moment that a store is found suspect until it [is whole](Self::is_whole) and [may be
+/// trusted](crate::transition::Transition::may_be_trusted). It is persisted whenever [`ended`](Self::ended)
+/// returns true, after the store is synced, and belongs to this one suspicion: a store that is found to have
+/// lost writes *again* starts over and does not read what it has persisted.
 #[derive(Debug)]
 pub struct Recovery {
     earliest_ms: u64,
@@ -84,7 +86,6 @@ pub struct Recovery {
 /// A restore from a backup, which fills the stores of a whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Restore {
-    /// Names it.
     pub id: u64,
     /// All members have everything.
     pub finished: bool,
@@ -118,8 +119,8 @@ pub struct RecoveryProgress {
     pub whole: usize,
     /// Exchanges that the others still need.
     pub exchanges_left: usize,
-    /// Partitions that no exchange makes whole: whoever could give what is missing is suspect, too. Only an
-    /// administrator can go on.
+    /// Partitions that no exchange makes whole: every member that could give what is missing is suspect, too.
+    /// Only an administrator can go on.
     pub stuck: usize,
 }
 
@@ -170,10 +171,11 @@ impl Recovery {
         self.partitions.values_mut().for_each(PartitionRecovery::settle);
     }
 
-    /// Takes over a ring: the partitions that `me` is a primary of, and who else is. `lowest_w` is the lowest W that
-    /// any bucket or request may ask for. What is whole stays whole; of what was pulled, only what came from
-    /// members that are still primaries counts. Nobody waits for the `dead`: what only they held is lost. Where the ring has
-    /// another number of partitions, they are others, and all begins anew.
+    /// Takes over a ring: the partitions that `me` is a primary of, and their other primaries. `lowest_w` is
+    /// the lowest W that any bucket or request may ask for. What is whole stays whole; of what was pulled,
+    /// only what came from members that are still primaries counts. Nobody waits for the `dead`: what only
+    /// they held is lost. Where the ring has another number of partitions, they are others, and recovery
+    /// starts over.
     pub fn place(
         &mut self,
         placement: &Placement,
@@ -233,7 +235,7 @@ impl Recovery {
             // What a restore fills cannot come from other members, however few there are.
             if self.restore.is_none() && !self.is_undecided() {
                 kept.settle();
-                // Whoever was still waited for may be dead now.
+                // A member that was still waited for may be dead now.
                 let older = self.older.is_some_and(|older| !older.partial);
                 kept.whole |= older && kept.has_all_copies();
             }
@@ -258,8 +260,8 @@ impl Recovery {
     /// The pull-only exchange to begin now: of a random partition that is not whole, with a random one of its
     /// primaries that has not been pulled from and is a `source`: reachable, and not suspect as far as is known.
     ///
-    /// Whoever takes it says by [`ended`](Self::ended) what became of it; until then its partition is not given out
-    /// again. Each exchange must begin, and copy this replica's tree, no sooner than this call.
+    /// The caller reports by [`ended`](Self::ended) what became of it; until then its partition is not given
+    /// out again. Each exchange must begin, and copy this replica's tree, no sooner than this call.
     pub fn next(
         &mut self,
         now_ms: u64,
@@ -269,7 +271,7 @@ impl Recovery {
         if now_ms < self.earliest_ms || self.restore.is_some() || self.is_undecided() {
             return None;
         }
-        // Who was suspect when last asked is asked again only when nobody else is left.
+        // A member that was suspect when last asked is asked again only when nobody else is left.
         let (id, member) = [false, true]
             .into_iter()
             .find_map(|suspect| self.pick(source, suspect, random))?;
@@ -382,8 +384,9 @@ impl Recovery {
         accepted
     }
 
-    /// The same word, given to all members: a partition is whole once it has all that the others have who answer. So nothing is lost
-    /// that any copy has, in whatever order they hear it. Who is silent by then is not waited for. True if the partition is not whole.
+    /// The same word, given to all members: a partition is whole once it has all that the others have who
+    /// answer. So nothing is lost that any copy has, in whatever order they hear it. A member that is silent
+    /// by then is not waited for. True if the partition is not whole.
     pub fn accept(&mut self, partition: PartitionId) -> bool {
         let Some(partition) = self.partitions.get_mut(&partition).filter(|known| !known.whole) else {
             return false;
@@ -477,7 +480,7 @@ impl Recovery {
     /// varint   number of partitions whose loss is accepted, then their ids, ascending
     /// ```
     /// What comes last is left out where there is nothing to tell.
-    /// A release that does not know one of the last numbers begins anew, which is safe.
+    /// A release that does not know one of the last numbers starts over, which is safe.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         seal_frame(&mut out, FORMAT_VERSION, |out| {

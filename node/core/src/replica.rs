@@ -114,7 +114,6 @@ pub enum UpdateRefused {
     TooManySiblings {
         /// Siblings of the record.
         siblings: usize,
-        /// The limit in effect.
         siblings_max: usize,
     },
     /// The write would add a sibling to a key whose siblings have as many bytes as are allowed.
@@ -124,7 +123,6 @@ pub enum UpdateRefused {
     SiblingsTooLarge {
         /// Of the values of the record.
         bytes: usize,
-        /// The limit in effect.
         bytes_max: usize,
     },
 }
@@ -247,7 +245,7 @@ fn passing(stored: &KeyState, mut stamp: Stamp) -> Stamp {
         let near = known.filter(|known| known.is_plausible(stamp.ms()));
         near.map(Stamp::next).max().filter(|next| *next > stamp)
     };
-    // Who passes one may find the next one near.
+    // A write that passes one may find the next one near.
     while let Some(next) = next_beyond(stamp) {
         stamp = next;
     }

@@ -16,9 +16,9 @@ use crate::types::{Incarnation, MemberId, PartitionId};
 
 /// The first epoch of an incarnation.
 pub const EPOCH_FIRST: u64 = 1;
-/// A start waits at most so long for a peer's word before it answers reads,
+/// A start waits at most this long for a peer's word before it answers reads,
 const WAIT_MS_MAX: u64 = 3000;
-/// once it has asked so often: a process that stood still has not waited.
+/// once it has asked this often: a process that stood still has not waited.
 const ROUNDS_MIN: u64 = 3;
 
 /// What the last process left on a store.
@@ -58,8 +58,9 @@ pub enum LifeOrigin {
 }
 
 impl Start {
-    /// Decides on the life of a store. `random_id` names it if it is to be another one. A write's name that left before its
-    /// own sync, and was lost with the power, is never given again: whoever lost it is another incarnation.
+    /// Decides on the life of a store. `random_id` names it if it is to be another one. A write's name that
+    /// left before its own sync, and was lost with the power, is never given again: the node that lost it is
+    /// another incarnation.
     pub fn after(last: Option<LastRun>, at_home: bool, random_id: u64) -> Self {
         let Some(last) = last else {
             return Self {
@@ -93,7 +94,7 @@ pub struct Trust {
     /// No peer had ever compared the store before this start.
     fresh: bool,
     life: LifeOrigin,
-    /// A peer has since.
+    /// A peer has compared the store since the start.
     compared: bool,
     /// It waits for nobody any more.
     open: bool,
@@ -148,18 +149,18 @@ impl Trust {
         !self.heard_from.contains(peer) && self.heard_from.insert(peer.clone())
     }
 
-    /// Who of these has not. Until all have, the store may still be found to be older than what one of them remembers, whoever
-    /// has spoken first.
+    /// Those of the given members that have not compared the store. Until all have, the store may still be
+    /// found to be older than what one of them remembers, no matter which spoke first.
     pub fn not_heard_from<'a>(&self, mut others: impl Iterator<Item = &'a MemberId>) -> Option<&'a MemberId> {
         others.find(|other| !self.heard_from.contains(*other))
     }
 
-    /// Whether a peer has.
+    /// Whether a peer has compared the store since the start.
     pub fn is_compared(&self) -> bool {
         self.compared
     }
 
-    /// The ring lists nobody else, who could say a word.
+    /// The ring lists no other member that could compare the store.
     pub fn is_alone(&mut self) {
         self.open = true;
     }
@@ -199,9 +200,9 @@ impl Trust {
         !self.compared && (!peer_is_forgetful || self.has_waited(now_ms))
     }
 
-    /// Whether this node's own answer compares nobody's store. `vouches`: its view remembers what earlier lives were told.
-    /// Who asks without a ring begins with nothing: a node that still waits itself would know it only by its own word, and
-    /// vouch for it afterwards.
+    /// Whether this node's own answer compares nobody's store. `vouches`: its view remembers what earlier
+    /// lives were told. A peer that asks without a ring begins with nothing: a node that still waits itself
+    /// would know it only by its own word, and vouch for it afterwards.
     pub fn is_forgetful(&self, vouches: bool, waits: bool, asker_has_ring: bool) -> bool {
         self.is_fresh() || !vouches || (waits && !asker_has_ring)
     }

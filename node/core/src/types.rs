@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use sha2::{Digest as _, Sha256};
 
-/// A cluster's name for ever: 16 bytes chosen at bootstrap.
+/// A cluster's permanent id: 16 bytes chosen at bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -63,7 +63,7 @@ pub struct PartitionId(pub u32);
 pub type OpId = [u8; 16];
 
 impl ClusterId {
-    /// The name of the cluster that copies of this one's data make: the same for all of them, whoever is
+    /// The name of the cluster that copies of this one's data make: the same for all of them, whichever is
     /// asked first.
     #[must_use]
     pub fn of_copies(&self) -> Self {
@@ -119,7 +119,6 @@ impl MemberId {
         }
     }
 
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -144,7 +143,6 @@ impl Zone {
         }
     }
 
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -9,8 +9,8 @@ use crate::version::KeyState;
 
 /// What a node holds of a watched key after it has read `read`. Never an older value than before.
 ///
-/// Replicas also forget: they remove deleted keys and shorten histories. A plain merge would keep that for
-/// ever, and show an old delete beside the value of a key that was written anew.
+/// Replicas also forget: they remove deleted keys and shorten histories. A plain merge would keep that
+/// forever, and show an old delete beside the value of a key that was written again.
 pub fn advance(held: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
     let written_anew = held.is_deleted(wall_ms)
         && !read.is_deleted(wall_ms)

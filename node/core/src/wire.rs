@@ -26,7 +26,6 @@ pub enum DecodeError {
     Invalid(&'static str),
 }
 
-/// Appends a varint.
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -58,7 +57,6 @@ impl Reader {
         self.input.len()
     }
 
-    /// One byte.
     pub fn byte(&mut self) -> Result<u8, DecodeError> {
         let byte = *self.input.first().ok_or(DecodeError::Truncated)?;
         self.input.advance(1);
@@ -109,7 +107,6 @@ impl Reader {
         self.take(length)
     }
 
-    /// A fixed array.
     pub fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], DecodeError> {
         let array = *self.input.first_chunk().ok_or(DecodeError::Truncated)?;
         self.input.advance(LENGTH);

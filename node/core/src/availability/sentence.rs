@@ -46,7 +46,6 @@ impl<'a> RefusedRequests<'a> {
         }
     }
 
-    /// One more partition.
     pub(super) fn add(&mut self, outcome: PartitionOutcome) {
         self.refuses.reads += u32::from(outcome.refuses_reads);
         self.refuses.writes += u32::from(outcome.refuses_writes);
@@ -254,7 +253,6 @@ impl CopyProblem {
     }
 }
 
-/// Of which buckets.
 fn of(needs: &QuorumNeeds) -> String {
     if needs.buckets.is_empty() {
         return String::new();

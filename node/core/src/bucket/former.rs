@@ -42,7 +42,6 @@ impl FormerPolicy {
 }
 
 impl FormerPolicies {
-    /// There is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -6,9 +6,7 @@ use crate::types::{MemberId, Zone};
 /// A node of a key's preference list, as the coordinator sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Who.
     pub member: MemberId,
-    /// Its failure domain.
     pub zone: Zone,
     /// False while the local failure detector holds it unreachable (§4.8.3): it is not asked, and counts as failed.
     pub reachable: bool,
@@ -35,8 +33,8 @@ impl Candidates {
             .collect()
     }
 
-    /// Whether a member coordinates a write that was forwarded to it. Who forwards it may know only one of two rings: the new holders
-    /// by the next one do as well.
+    /// Whether a member coordinates a write that was forwarded to it. The forwarding node may know only one
+    /// of two rings: the new holders by the next one do as well.
     pub fn takes_forwarded(&self, me: &MemberId) -> bool {
         let partners = self.partners.iter().map(|(_, partner)| partner);
         let mut may = self.top_reachable().into_iter().chain(partners);

@@ -35,7 +35,7 @@ pub(super) struct WriteTargets {
     places: Vec<MemberId>,
     /// Slots with their places, as pairs of indexes: rings that supersede each other may pair one node with several primaries.
     slots: Vec<(usize, usize)>,
-    /// So many places are of the base ring's primaries; they come first.
+    /// The number of places that belong to the base ring's primaries. They come first.
     base: usize,
     stand_ins: StandIns,
     /// Stand-ins are looked for in zones that the write does not reach yet.
@@ -155,7 +155,7 @@ impl WriteTargets {
         (primary != member).then(|| primary.clone())
     }
 
-    /// Who is to be asked, in preference order.
+    /// The nodes still to be asked, in preference order.
     pub(super) fn idle(&self) -> Vec<MemberId> {
         let mut idle: Vec<_> = self
             .nodes
@@ -183,7 +183,6 @@ impl WriteTargets {
         })
     }
 
-    /// Who failed, and why.
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {

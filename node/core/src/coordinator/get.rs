@@ -15,18 +15,14 @@ pub enum GetEvent {
     /// A replica has answered. Repetitions and members that were not asked are ignored. An error is never an absent
     /// record.
     ReplicaDone {
-        /// Who.
         member: MemberId,
-        /// What it holds.
         result: Result<ReplicaRead, ReplicaFailure>,
     },
     /// The time that [`GetCoordinator::hold_back`] gave is over: asks those that were held back.
     Late,
     /// A repair has ended.
     RepairDone {
-        /// Whose.
         member: MemberId,
-        /// How.
         result: Result<(), ReplicaFailure>,
     },
     /// The client waits no longer. After the reply: repair on the grounds of the answers that have come.
@@ -47,14 +43,12 @@ pub struct ReplicaRead {
 pub enum GetEffect {
     /// Read a replica's record: the local one, or a peer's.
     Read {
-        /// Whose.
         member: MemberId,
         /// It stands in for a primary: read its hints, too.
         fallback: bool,
     },
     /// Merge this into a primary's record: the local one, or a peer's.
     Repair {
-        /// Whose.
         member: MemberId,
         /// All that the replicas know of the key.
         state: KeyState,
@@ -62,13 +56,9 @@ pub enum GetEffect {
     /// Answer the client. Comes exactly once.
     Reply(GetOutcome),
     /// The reply did not take this primary, which was held back: compare what it holds, so that it is brought up to date as well.
-    LeftOut {
-        /// Who.
-        member: MemberId,
-    },
+    LeftOut { member: MemberId },
 }
 
-/// A get's answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetOutcome {
     /// Nodes that had answered, as far as they count towards R.
@@ -77,7 +67,6 @@ pub struct GetOutcome {
     pub result: GetResult,
 }
 
-/// What was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetResult {
     /// The merged record; at least one value is live.
@@ -92,7 +81,6 @@ pub enum GetResult {
         got: u32,
         /// The deadline came while answers were outstanding.
         timed_out: bool,
-        /// Who failed, and why.
         failed: Vec<FailedReplica>,
     },
 }
@@ -232,7 +220,7 @@ impl GetCoordinator {
         }
     }
 
-    /// Asks whoever is to be asked and has not been.
+    /// Asks the nodes that are still to be asked.
     fn ask(&mut self, effects: &mut Vec<GetEffect>) {
         if self.phase == GetPhase::Reading {
             let asked = self.reads.ask().into_iter();

@@ -44,7 +44,6 @@ use crate::types::MemberId;
 pub struct ReplicaFailure {
     /// The request left, so the replica may have carried it out all the same.
     pub sent: bool,
-    /// What went wrong.
     pub kind: FailureKind,
 }
 
@@ -70,9 +69,7 @@ pub enum FailureKind {
 /// A replica that did not count, for error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedReplica {
-    /// Who.
     pub member: MemberId,
-    /// Why.
     pub kind: FailureKind,
 }
 

@@ -17,9 +17,7 @@ pub enum PutEvent {
     LocalDone(Result<Ack, ReplicaFailure>),
     /// A peer's write has ended. Repetitions and members that were not asked are ignored.
     PeerDone {
-        /// Who.
         member: MemberId,
-        /// How.
         result: Result<Ack, ReplicaFailure>,
     },
     /// The client waits no longer. After the reply: no more stand-ins are looked for.
@@ -36,7 +34,6 @@ pub enum PutEffect {
     },
     /// Send the delta to a peer. Comes also after the reply.
     Send {
-        /// To whom.
         member: MemberId,
         /// The peer is a fallback: it shall keep the write as a hint for that primary.
         hint_for: Option<MemberId>,
@@ -55,7 +52,6 @@ pub struct Ack {
 /// The truth about a write at the moment of the reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteOutcome {
-    /// What it came to.
     pub state: WriteState,
     /// Nodes that have accepted it: primaries, and fallbacks each for another primary; at most N.
     pub acks: u32,
@@ -94,7 +90,6 @@ pub enum WriteFailure {
         needed: u32,
         /// What can be met at most.
         possible: u32,
-        /// Who failed, and why.
         failed: Vec<FailedReplica>,
     },
     /// The deadline came first.
@@ -106,7 +101,7 @@ pub enum WriteFailure {
         needed: u32,
         /// What was met.
         got: u32,
-        /// Who failed before, and why.
+        /// The replicas that failed before, and why.
         failed: Vec<FailedReplica>,
     },
     /// The local replica failed before it gave the write its dot, so that there is nothing to send.
@@ -195,7 +190,7 @@ impl PutCoordinator {
         }
     }
 
-    /// Asks whoever is to be asked and has not been.
+    /// Asks the nodes that are still to be asked.
     fn send(&mut self, effects: &mut Vec<PutEffect>) {
         if self.phase != PutPhase::Sent {
             return;

@@ -220,7 +220,8 @@ impl Reads {
         }
     }
 
-    /// Leaves out whoever has not been asked yet: nobody is asked any more. Returns the primaries that were held back.
+    /// Leaves out the nodes that have not been asked yet: nobody is asked any more. Returns the primaries
+    /// that were held back.
     pub(super) fn ask_no_more(&mut self) -> Vec<MemberId> {
         let mut held_back = Vec::new();
         self.nodes.retain(|member, node| {
@@ -261,7 +262,7 @@ impl Reads {
         answers
     }
 
-    /// Who gave no answer that counts, and why.
+    /// The replicas that gave no answer that counts, and why.
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {

@@ -21,7 +21,7 @@ pub(super) enum Leaf {
     Register(DotMap<RegisterValue>),
 }
 
-/// Who writes, and what is remembered of it.
+/// The actor that writes, and what is remembered of it.
 pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,

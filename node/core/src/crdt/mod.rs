@@ -36,7 +36,7 @@
 //! # Counting once
 //! * Only the node that owns an actor changes the actor's total, and only while the record holds the actor's
 //!   last write. If the record was lost, or restored from a copy, a new epoch begins. The old total then
-//!   stays for ever as the other nodes know it. So a lost store never reduces a total.
+//!   stays forever as the other nodes know it. So a lost store never reduces a total.
 //! * An increment with an op id is kept apart from the totals as long as the op id is remembered. A
 //!   coordinator that remembers the op id answers a retry with the first write and applies nothing. A
 //!   coordinator that has not heard of the first attempt applies the retry under a second dot. Where the two

@@ -16,7 +16,6 @@ pub const OPERATION_PARTS_MAX: usize = 1_000;
 /// What the values of a bucket are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DataType {
-    /// One value.
     Leaf(LeafType),
     /// Named values.
     Map,
@@ -38,13 +37,11 @@ pub enum LeafType {
 /// A field of a map: fields of one name and different types are different fields.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Field {
-    /// What it holds.
     pub leaf_type: LeafType,
     /// 1..=[`FIELD_BYTES_MAX`] bytes.
     pub name: Bytes,
 }
 
-/// One typed write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TypedOperation {
     /// Of a bucket of counters, sets, flags or registers.
@@ -77,7 +74,6 @@ pub enum FieldOperation {
     Update {
         /// See [`Field::name`].
         name: Bytes,
-        /// The change.
         operation: LeafOperation,
     },
     /// Removes a field, as far as the context has seen what it holds.

@@ -38,7 +38,6 @@ pub(super) trait DotStore: Sized + Clone {
     fn is_empty(&self) -> bool;
     /// Adds the dots of all marks.
     fn add_dots(&self, dots: &mut Seen);
-    /// Appends the encoding.
     fn put(&self, out: &mut Vec<u8>, places: &DotIndex);
 }
 

@@ -95,7 +95,6 @@ impl Value {
         Self::decode(value.clone()).ok()
     }
 
-    /// What it is.
     pub fn data_type(&self) -> DataType {
         match &self.contents {
             ValueContents::Leaf(leaf) => DataType::Leaf(leaf.leaf_type()),
@@ -108,8 +107,9 @@ impl Value {
         &self.seen
     }
 
-    /// The writes that made what the value holds now. Who has seen one of them and has no value of this type takes what it
-    /// made for removed: so whoever leaves the value where it is must not name them.
+    /// The writes that made what the value holds now. A replica that has seen one of them and has no value of
+    /// this type takes what it made for removed: so a write that leaves the value where it is must not name
+    /// them.
     pub(crate) fn held(&self) -> Seen {
         let mut dots = Seen::new();
         self.op_ids.add_dots(&mut dots);

@@ -15,7 +15,6 @@ const REMOVAL_BYTES: usize = 1 << 10;
 /// A client's operation, as the coordinator carries it out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TypedUpdate {
-    /// What to do.
     pub operation: TypedOperation,
     /// What the client has seen: all that a removal removes. `None`: the client sent no context.
     pub context: Option<Seen>,
@@ -51,7 +50,6 @@ pub enum TypedRefused {
     TooLong {
         /// Bytes that the value would have.
         bytes: usize,
-        /// The limit in effect.
         bytes_max: usize,
     },
 }
@@ -91,7 +89,7 @@ pub fn coordinate(
     let mut context = update.context.unwrap_or_default();
     let mut kept = Seen::new();
     for (dot, held) in others {
-        // Who removes something of a value has not said that another value may go.
+        // A client that removes part of a value has not said that another value may go.
         if update.operation.removes() || !context.contains(&dot) {
             kept.insert(dot);
             kept.union(&held);

@@ -110,7 +110,7 @@ pub enum ExchangeEvent {
     PeerKeys {
         /// What the peer has now.
         page: KeyPage,
-        /// As above.
+        /// Whether the peer's store is suspect.
         suspect: bool,
     },
     /// The answer to `LocalKeys`.
@@ -126,7 +126,7 @@ pub enum ExchangeEvent {
     Pushed(Vec<PushResult>),
     /// The answer to whatever was asked of the peer: its tree is being rebuilt, or it keeps none.
     PeerNotReady {
-        /// As above.
+        /// Whether the peer's store is suspect.
         suspect: bool,
     },
     /// The effect could not be performed: the peer failed, or the local store.
@@ -184,9 +184,9 @@ pub struct ExchangeReport {
     pub keys_compared: u64,
     /// Everything that differed was dealt with as far as the mode and the peer's standing allow; nothing failed.
     pub finished: bool,
-    /// Everything that the peer had when the exchange began is merged here; and `finished`. Never true with a peer that
-    /// is suspect. What was pulled is durable; records that were equal may have come by a write that is not synced
-    /// yet, so whoever relies on this syncs the store first.
+    /// Everything that the peer had when the exchange began is merged here; and `finished`. Never true with a
+    /// peer that is suspect. What was pulled is durable; records that were equal may have come by a write
+    /// that is not synced yet, so a caller that relies on this syncs the store first.
     pub complete: bool,
     /// The peer's store is suspect in this partition, whatever else became of the exchange.
     pub peer_suspect: bool,

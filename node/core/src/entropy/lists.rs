@@ -9,7 +9,6 @@ use crate::listing::Position;
 /// Record hashes by key.
 pub(super) type RecordHashes = BTreeMap<Position, u64>;
 
-/// Whose list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListSide {
     Peer,

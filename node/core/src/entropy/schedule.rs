@@ -16,11 +16,11 @@ const PARTS: u64 = 16;
 /// A pair is due again between `DUE_FIRST` and `DUE_LAST` parts after its exchange began.
 const DUE_FIRST: u64 = 9;
 const DUE_LAST: u64 = 13;
-/// A new pair is due within so many parts, so that a node that starts does not do everything at once.
+/// A new pair is due within this many parts, so that a node that starts does not do everything at once.
 const SPREAD: u64 = 8;
 
-/// Whoever was let into a partition keeps others out for so long at most: a store that gets back what it lost cannot wait for a long
-/// period.
+/// A peer that was admitted to a partition keeps others out for this long at most: a store that gets back
+/// what it lost cannot wait for a long period.
 const HOLD_MS_MAX: u64 = 10_000;
 
 /// When this node exchanges what with whom. All times are monotonic, in milliseconds.
@@ -40,12 +40,9 @@ pub struct Schedule {
 /// comes back would be sent the same records by all others at once.
 pub const MODE: Mode = Mode::PullOnly;
 
-/// An exchange to begin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueExchange {
-    /// Of what.
     pub partition: PartitionId,
-    /// With whom.
     pub peer: MemberId,
 }
 
@@ -123,7 +120,7 @@ impl Schedule {
         }
     }
 
-    /// The exchange to begin now, if one is due with a peer that is `reachable`. Whoever takes it says by
+    /// The exchange to begin now, if one is due with a peer that is `reachable`. The caller reports by
     /// [`ended`](Self::ended) what became of it; until then its partition is not given out again.
     pub fn next(&mut self, now_ms: u64, reachable: &dyn Fn(&MemberId) -> bool) -> Option<DueExchange> {
         if self.paused {
@@ -211,9 +208,9 @@ impl Schedule {
         peer.put(due.partition, pair);
     }
 
-    /// Whether a peer whose exchange of a partition found that something differs may go on with it. One at a time: two would
-    /// compare the same keys. Whoever is let in keeps others out for a sixteenth of the period from its last question, and
-    /// for ten seconds at most; whoever is not tries again soon.
+    /// Whether a peer whose exchange of a partition found that something differs may go on with it. One at a
+    /// time: two would compare the same keys. An admitted peer keeps others out for a sixteenth of the period
+    /// from its last question, and for ten seconds at most; a refused one tries again soon.
     pub fn lets_in(&mut self, partition: PartitionId, peer: &MemberId, now_ms: u64) -> bool {
         let held = self.held.get(&partition);
         let by_another = held.is_some_and(|(holder, until_ms)| holder != peer && now_ms < *until_ms);
@@ -235,7 +232,6 @@ impl Schedule {
         self.paused = false;
     }
 
-    /// Whether it is paused.
     pub fn is_paused(&self) -> bool {
         self.paused
     }

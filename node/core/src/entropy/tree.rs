@@ -64,7 +64,6 @@ impl TreeShape {
         }
     }
 
-    /// Leaves of a tree.
     pub fn leaves(self) -> u32 {
         1 << self.leaf_bits
     }
@@ -119,7 +118,6 @@ impl Tree {
         }
     }
 
-    /// How it looks.
     pub fn shape(&self) -> TreeShape {
         self.shape
     }

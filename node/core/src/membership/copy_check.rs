@@ -18,15 +18,15 @@ use std::net::SocketAddr;
 
 use crate::types::Incarnation;
 
-/// Who starts with the cluster goes on as soon as that answers. Who was there long before it gives its home
-/// so long to answer, too: whoever is started later may be the original. So does who hears nothing from
-/// there: it may be slow.
+/// A node that starts with the cluster goes on as soon as that answers. One that was there long before it
+/// gives its home this long to answer, too: a node that is started later may be the original. So does who
+/// hears nothing from there: it may be slow.
 pub const HOME_DELAY_MS: u64 = 3000;
-/// Who finds nobody at all, or has another name while others are where they always were, goes on after so
-/// long.
+/// A node that finds nobody at all, or has another name while others are where they always were, goes on
+/// after this long.
 pub const HOME_PATIENCE_MS: u64 = 60_000;
 
-/// Who answers at an address.
+/// Which node answers at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
     /// Nobody listens, or somebody of another cluster, or who has no part in one.

@@ -18,7 +18,7 @@ use crate::types::MemberId;
 
 /// An unreachable peer is probed this often.
 pub const PROBE_INTERVAL_MS: u64 = 1000;
-/// So many time-outs one after the other make a silent peer unreachable.
+/// This many consecutive time-outs make a silent peer unreachable.
 pub const TIMEOUTS_MAX: u32 = 3;
 /// The shortest time-out is this part of the longest.
 pub const TIMEOUT_PARTS: u64 = 2;
@@ -122,7 +122,8 @@ impl Detector {
         peer.timeouts = 0;
     }
 
-    /// A read of one record at a peer took so long from its sending to its answer, which came at `now_ms`.
+    /// Records how long a read of one record at a peer took, from its sending to its answer, which came at
+    /// `now_ms`.
     pub fn round_trip(&mut self, member: &MemberId, trip_us: u64, now_ms: u64) {
         let peer = self.peer(member);
         peer.trips = Some(RoundTrips::with(peer.trips, trip_us, now_ms));

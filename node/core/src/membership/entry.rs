@@ -43,11 +43,8 @@ pub enum EntryError {
     /// A text is too long.
     #[error("the {field} of member {member} has {bytes} bytes, at most {bytes_max} are allowed")]
     TooLong {
-        /// Whose.
         member: MemberId,
-        /// Which.
         field: &'static str,
-        /// How long it is.
         bytes: usize,
         /// How long it may be.
         bytes_max: usize,
@@ -55,11 +52,8 @@ pub enum EntryError {
     /// A number is too large.
     #[error("the {field} of member {member} is {value}, which no node reaches")]
     TooLarge {
-        /// Whose.
         member: MemberId,
-        /// Which.
         field: &'static str,
-        /// How large it is.
         value: u64,
     },
 }

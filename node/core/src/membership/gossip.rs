@@ -4,7 +4,7 @@
 use super::{Detector, View};
 use crate::types::MemberId;
 
-/// One round in so many goes to a seed, so that groups which do not know each other meet.
+/// One round in this many goes to a seed, so that groups which do not know each other meet.
 pub const SEED_ROUND_EVERY: u64 = 10;
 
 /// The choice of partners, for a node with some configured seeds.
@@ -18,7 +18,7 @@ pub struct Gossip {
 pub enum GossipPartner {
     /// A member, at the peer address of its entry.
     Member(MemberId),
-    /// An address of the configuration, by its index; who answers there may be anybody, this node too.
+    /// An address of the configuration, by its index; any node may answer there, including this one.
     Seed(usize),
 }
 

@@ -9,7 +9,7 @@
 use super::view::View;
 use crate::types::{Incarnation, MemberId};
 
-/// At most so often does a node announce how far its storage is synced.
+/// The shortest interval at which a node announces how far its storage is synced.
 pub const ANNOUNCE_INTERVAL_MS: u64 = 10_000;
 
 /// Lives after the previous one that a member remembers at most.
@@ -73,7 +73,6 @@ impl SelfHistory {
 /// One life of a member and how far its storage has come in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LifeEntry {
-    /// Which life.
     pub incarnation: Incarnation,
     /// The largest storage sequence number that the member can account for.
     pub synced: u64,
@@ -99,7 +98,7 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Announces at most so often. Nothing has been announced in this process.
+    /// Announces at most once per interval. Nothing has been announced in this process.
     pub fn every(interval_ms: u64) -> Self {
         Self {
             interval_ms,

@@ -16,9 +16,7 @@ pub const DELTA_LOG_MEMBERS_MAX: usize = 16 << 10;
 /// A ring that some node has accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its epoch.
     pub epoch: u64,
-    /// Its hash.
     pub hash: u64,
     /// Its members, ascending.
     pub members: Vec<MemberId>,

@@ -15,9 +15,7 @@ pub const DELTA_ENTRIES_MAX: usize = 1024;
 /// How new a member's statement is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberDigest {
-    /// Whose.
     pub member: MemberId,
-    /// Which life.
     pub incarnation: Incarnation,
     /// Which statement of that life.
     pub version: u64,
@@ -26,9 +24,7 @@ pub struct MemberDigest {
 /// Which ring; the larger wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RingVersion {
-    /// Its epoch.
     pub epoch: u64,
-    /// Its hash.
     pub hash: u64,
 }
 

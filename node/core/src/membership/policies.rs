@@ -36,7 +36,6 @@ pub struct PolicyEntry {
 /// Whether two nodes hold the same policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoliciesDigest {
-    /// How many.
     pub count: u64,
     /// The first 8 bytes of the SHA-256 of all of them.
     pub hash: u64,
@@ -50,12 +49,7 @@ pub enum PolicyEntryError {
     Name(usize),
     /// The contents are too long.
     #[error("policy {name:?} has {bytes} bytes, at most {POLICY_BYTES_MAX} are allowed")]
-    TooLong {
-        /// Whose.
-        name: String,
-        /// How long they are.
-        bytes: usize,
-    },
+    TooLong { name: String, bytes: usize },
     /// There is no room for another.
     #[error("policy {0:?} was not kept: at most {POLICIES_MAX} are")]
     Full(String),

@@ -43,7 +43,7 @@ pub struct View {
     transition: Option<Transition>,
     log: MembershipLog,
     policies: Policies,
-    /// Not persisted: every start finds out anew.
+    /// Not persisted: every start finds out again.
     history: Option<SelfHistory>,
 }
 
@@ -137,7 +137,6 @@ impl View {
         self
     }
 
-    /// The cluster.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster
     }
@@ -288,7 +287,7 @@ impl View {
                 return false;
             }
         } else {
-            // Whoever hears of its first ring may have had a part in others, and lost its memory of that.
+            // A node that hears of its first ring may have had a part in others, and lost its memory of that.
             let me = self.me();
             let mut transition = Transition::new(me.member.clone(), me.incarnation, told.base, true);
             for entry in self.entries.values() {
@@ -344,10 +343,10 @@ impl View {
 
     /// Compares another node's knowledge with this one's. A foreign digest is answered with nothing.
     ///
-    /// What is known of two lives that began from the same one is told even if the other's is the larger: one of them
-    /// is that of a volume which was emptied or copied, and its node has to hear of it. Who knows of another
-    /// life of this member is asked for that first, and told nothing of this one, which would make it forget
-    /// the other.
+    /// What is known of two lives that began from the same one is told even if the other's is the larger: one
+    /// of them is that of a volume which was emptied or copied, and its node has to hear of it. A peer that
+    /// knows of another life of this member is asked for that first, and told nothing of this one, which
+    /// would make it forget the other.
     pub fn answer(&self, digest: &ViewDigest) -> DigestReply {
         let mut delta = self.empty_delta();
         let mut wanted = DeltaRequest::default();
@@ -564,9 +563,9 @@ impl View {
             .map_or(0, |transition| transition.followers().hash())
     }
 
-    /// Adds the base ring and what follows it, and before all entries the lives that rival a present one: whoever gets
-    /// a ring begins to serve, and so does whoever gets it from there. Had one of them another life, it must hear of
-    /// that first.
+    /// Adds the base ring and what follows it, and before all entries the lives that rival a present one: a
+    /// node that gets a ring begins to serve, and so does any node that gets it from there. Had one of them
+    /// another life, it must hear of that first.
     fn add_ring(&self, delta: &mut Delta) {
         delta.ring = self.ring().map(|ring| ring.encode());
         let followers = self.transition.as_ref().map(Transition::followers);

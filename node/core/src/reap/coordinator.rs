@@ -8,7 +8,7 @@ use super::{Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, Round};
 use crate::transition::Layouts;
 use crate::types::{MemberId, PartitionId};
 
-/// Who is asked.
+/// The members that a round asks.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapParties {
     /// The member that runs the round: one of the primaries. It is asked like the others, locally.
@@ -45,33 +45,29 @@ pub enum ReapEvent {
     Start,
     /// A primary's answer to `Agree`, by position.
     Agreed {
-        /// Who.
         member: MemberId,
         /// What it says of each key.
         opinions: BTreeMap<Bytes, Opinion>,
     },
     /// A member's answer to `Clear`.
     Cleared {
-        /// Who.
         member: MemberId,
         /// `Err(Silent)` if there was none.
         result: Result<(), ReapRefusal>,
     },
     /// A primary's answer to `Prepare`, by position; its marks are synced.
     Prepared {
-        /// Who.
         member: MemberId,
         /// What it says of each key.
         opinions: BTreeMap<Bytes, Opinion>,
     },
     /// A primary has committed.
     Committed {
-        /// Who.
         member: MemberId,
         /// The keys that it has brought to their target.
         positions: BTreeSet<Bytes>,
     },
-    /// The round has taken too long: who has not answered will not.
+    /// The round has taken too long: members that have not answered will not.
     DeadlineReached,
 }
 
@@ -80,35 +76,25 @@ pub enum ReapEvent {
 pub enum ReapEffect {
     /// Ask a primary for its opinion: [`agree`](super::agree).
     Agree {
-        /// Whom.
         member: MemberId,
-        /// About what.
         proposals: Vec<ReapProposal>,
     },
     /// Ask a member whether it is clear: [`clear`](super::clear).
-    Clear {
-        /// Whom.
-        member: MemberId,
-    },
+    Clear { member: MemberId },
     /// Ask a primary to mark: [`prepare`](super::prepare).
     Prepare {
-        /// Whom.
         member: MemberId,
-        /// What.
         proposals: Vec<ReapProposal>,
     },
     /// Ask a primary to remove what it has marked: [`commit`](super::commit). For truncation the caller adds the states.
     Commit {
-        /// Whom.
         member: MemberId,
-        /// What.
         proposals: Vec<ReapProposal>,
     },
     /// The round is over. Comes exactly once.
     Done(ReapReport),
 }
 
-/// How a round ended.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReapReport {
     /// Keys that are at their target on all N primaries.
@@ -131,7 +117,7 @@ pub struct ReapCoordinator {
     parties: ReapParties,
     keys: BTreeMap<Bytes, ReapingKey>,
     phase: ReapPhase,
-    /// Who has been asked and has not answered.
+    /// The members that were asked and have not answered.
     waiting: BTreeSet<MemberId>,
     report: ReapReport,
 }

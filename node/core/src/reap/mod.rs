@@ -48,7 +48,7 @@
 //!   accept a hint with v before the holder answers `Clear`. Then `Prepare` finds another digest, or a
 //!   suspect store. This is why S is compared again after `Clear`.
 //! - *A member that is down with a hint or a copy*: it does not answer, so nothing is removed, however long
-//!   it takes. If it is declared dead, its requests are refused for ever. An old volume is a suspect store.
+//!   it takes. If it is declared dead, its requests are refused forever. An old volume is a suspect store.
 //! - *A ring change*: all answers are given under the round's epoch, with no transition. A later owner gets
 //!   its data from primaries and hints of this epoch, and none of these is a danger.
 //!
@@ -67,7 +67,7 @@
 //!
 //! Any merge that arrives for a record clears its mark. A late `Commit` then finds no mark, or another
 //! round's. Marks of other epochs and old marks are dropped ([`ReapMark::is_stale`]). That is always safe: S
-//! takes part in exchanges again and spreads, and a later round begins anew.
+//! takes part in exchanges again and spreads, and a later round starts over.
 //!
 //! A member reports a new ring as `known` only when none of its records is marked
 //! ([`LocalProgress::unmarked`](crate::transition::LocalProgress::unmarked)). Otherwise a new holder would not get the marked
@@ -96,7 +96,8 @@ pub use replica::{
 
 const MARK_FORMAT_VERSION: u8 = 1;
 
-/// A mark whose record has been quiet for so many graces was left behind: its round has ended long ago.
+/// A mark whose record has been quiet for this many grace periods was left behind: its round has ended long
+/// ago.
 const MARK_GRACES: u64 = 4;
 
 /// Most keys of one round, so that its messages and its locks stay short.
@@ -151,11 +152,10 @@ pub struct ReapProposal {
 /// spoken of, and removed in the same batch as any merge that arrives for the record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapMark {
-    /// Who may commit it.
+    /// The only round that may commit it.
     pub round: Round,
     /// The state that was marked.
     pub digest: u64,
-    /// What it becomes.
     pub target: ReapTarget,
 }
 

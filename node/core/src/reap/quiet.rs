@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// A process that has not said for so long that it runs stood still, as one that is stopped or starved does.
+/// A process that has not reported for this long has stood still, as one that is stopped or starved does.
 const STANDSTILL_MS: u64 = 5000;
 
 /// Remembers when something last arrived for each record, within a bound.
@@ -76,7 +76,6 @@ impl QuietTable {
         now_ms.saturating_sub(touched)
     }
 
-    /// Records in the table.
     pub fn len(&self) -> usize {
         self.touched.len()
     }

@@ -17,7 +17,7 @@ pub struct NodeCondition {
 /// What a member keeps of a partition on behalf of others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Holdings {
-    /// Hints for one of its keys, whoever they are for.
+    /// Hints for one of its keys, for any owner.
     pub hints: bool,
     /// Records of it, while not one of its primaries.
     pub strays: bool,

@@ -40,7 +40,8 @@ pub enum CopyCondition {
 /// What becomes of an older store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OlderStoreFate {
-    /// All others are whole and can give everything back, or this node has no part in the ring: it begins anew with an empty store.
+    /// All others are whole and can give everything back, or this node has no part in the ring: it restarts
+    /// with an empty store.
     SetAside,
     /// Others are older copies as well, so together they are all that there is; or no deleted key can come back with this one.
     Merge,

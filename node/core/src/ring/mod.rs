@@ -86,7 +86,6 @@ pub enum RingError {
     PartitionsChanged {
         /// Of the previous ring.
         previous: u32,
-        /// Asked for.
         partitions: u32,
     },
     /// No members, or too many.
@@ -97,7 +96,6 @@ pub enum RingError {
         "{members} members cannot share {partitions} partitions: each needs at least one, use more partitions"
     )]
     TooFewPartitions {
-        /// How many members.
         members: usize,
         /// Q.
         partitions: u32,
@@ -118,12 +116,7 @@ pub enum RingError {
     Unordered(MemberId),
     /// A weight is out of range.
     #[error("member {member} cannot have weight {weight}: use 1 to {WEIGHT_MAX}")]
-    Weight {
-        /// Whose.
-        member: MemberId,
-        /// What it was.
-        weight: u32,
-    },
+    Weight { member: MemberId, weight: u32 },
     /// A partition's owner is not a member.
     #[error("partition {0} has an owner that is not a member")]
     Owner(u32),

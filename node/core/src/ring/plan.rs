@@ -20,7 +20,6 @@ pub struct DesiredRing {
     pub partitions: u32,
 }
 
-/// A change, worked out.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The ring that it ends in.
@@ -72,17 +71,15 @@ pub enum PlanError {
         "{new} cannot take the tokens of {old}: {old} must be a member now and not afterwards, and {new} the reverse"
     )]
     Replaces {
-        /// Who is to take them.
+        /// The member that is to take them.
         new: MemberId,
-        /// Whose.
         old: MemberId,
     },
     /// Tokens pass only between equals.
     #[error("{new} cannot take the tokens of {old}: both must be in one zone and have one weight")]
     Unequal {
-        /// Who is to take them.
+        /// The member that is to take them.
         new: MemberId,
-        /// Whose.
         old: MemberId,
     },
 }

@@ -138,9 +138,9 @@ impl Layouts {
         self.listed.iter()
     }
 
-    /// Whether a member has to give up what it holds and begin anew, now that its rings are these and were `before`: no ring
-    /// gives it a part any more. What it holds may be removed by the others from now on. `None` before: the node starts, and
-    /// has left, or its joining was called off, while it was down.
+    /// Whether a member has to give up what it holds and restart empty, now that its rings are these and were
+    /// `before`: no ring gives it a part any more. What it holds may be removed by the others from now on.
+    /// `None` before: the node starts, and has left, or its joining was called off, while it was down.
     pub fn has_left(&self, before: Option<&Self>, member: &MemberId, transition: &Transition) -> bool {
         let Some(before) = before else {
             return !self.lists(member);
@@ -190,8 +190,9 @@ impl Layouts {
         slots(&lists)
     }
 
-    /// Who must have a hint before it may be deleted: the owner and whom it is paired with, as long as it is a primary of
-    /// the key; else all primaries. By every ring that is written to, and without the dead.
+    /// The members that must have a hint before it may be deleted: the owner and whom it is paired with, as
+    /// long as it is a primary of the key; else all primaries. By every ring that is written to, and without
+    /// the dead.
     pub fn hint_targets(&self, owner: &MemberId, hash: KeyHash) -> Vec<MemberId> {
         let mut slots = self.slots(hash, self.base.ring().factor());
         if let Some(own) = slots.iter().find(|slot| slot.members.contains(owner)) {

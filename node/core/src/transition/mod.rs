@@ -60,7 +60,6 @@ pub const SUPERSEDED_MAX: usize = 2;
 /// A ring that is to follow another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingProposal {
-    /// The ring.
     pub ring: Arc<Ring>,
     /// The ring that it follows.
     pub base: RingVersion,
@@ -88,13 +87,10 @@ impl Step {
 /// A member's word that it has taken a step.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StepMark {
-    /// Of which ring.
     pub ring: RingVersion,
-    /// Who.
     pub member: MemberId,
     /// In which of its lives.
     pub incarnation: Incarnation,
-    /// Which.
     pub step: Step,
 }
 
@@ -372,8 +368,8 @@ impl Transition {
         known.chain(dead).cloned().collect()
     }
 
-    /// Whether somebody is declared dead whom the newest ring still waits for: were that refused, the rings before it would be
-    /// written to for ever.
+    /// Whether the newest ring still waits for a member that is declared dead: were that refused, the rings
+    /// before it would be written to forever.
     fn names_more_dead(&self, dead: &BTreeSet<MemberId>) -> bool {
         let everybody = self.everybody();
         let more = dead.iter().any(|member| everybody.contains(member));
@@ -482,7 +478,7 @@ impl Transition {
         })
     }
 
-    /// All other members that are concerned by the rings, ascending: who has to hear of the newest one.
+    /// All other members that are concerned by the rings, ascending: they have to hear of the newest one.
     pub fn told_to(&self) -> BTreeSet<MemberId> {
         let others = self.everybody().into_iter().filter(|member| **member != self.me);
         others.cloned().collect()
@@ -498,7 +494,7 @@ impl Transition {
         self.kept_members().contains(member)
     }
 
-    /// Whom the base ring lists no more, and who are [not let go](Self::keeps).
+    /// The members that the base ring no longer lists, and that are [not let go](Self::keeps).
     pub fn kept_members(&self) -> BTreeSet<&MemberId> {
         let listed = self.kept().flat_map(|kept| kept.ring.members());
         let gone = listed.map(|member| &member.id);
@@ -639,7 +635,6 @@ impl Transition {
 }
 
 impl RingProposal {
-    /// Which ring.
     pub fn version(&self) -> RingVersion {
         RingVersion::from(self.ring.as_ref())
     }

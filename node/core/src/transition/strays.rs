@@ -44,8 +44,8 @@ impl Strays {
         self.left.has(partition) || self.safe.contains(&partition)
     }
 
-    /// The exchange to begin now, with one of the partition's primaries that is `reachable`, and not declared dead. Whoever takes it
-    /// says by [`ended`](Self::ended) what became of it.
+    /// The exchange to begin now, with one of the partition's primaries that is `reachable`, and not declared
+    /// dead. The caller reports by [`ended`](Self::ended) what became of it.
     pub fn next(
         &mut self,
         layouts: &Layouts,

@@ -68,7 +68,6 @@ impl RingSync {
         })
     }
 
-    /// For which ring.
     pub fn ring(&self) -> RingVersion {
         self.ring
     }
@@ -76,7 +75,8 @@ impl RingSync {
     /// The pull-only exchange to begin now: of a random partition that is not here, with a random one of those that it is to be
     /// pulled from and that are a `source`: reachable, as far as is known.
     ///
-    /// Whoever takes it says by [`ended`](Self::ended) what became of it; until then its partition is not given out again.
+    /// The caller reports by [`ended`](Self::ended) what became of it; until then its partition is not given
+    /// out again.
     pub fn next(
         &mut self,
         source: &dyn Fn(&MemberId) -> bool,
@@ -98,7 +98,6 @@ impl RingSync {
         self.left.open()
     }
 
-    /// Everything is here.
     pub fn is_done(&self) -> bool {
         self.left.open().next().is_none()
     }

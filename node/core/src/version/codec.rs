@@ -99,13 +99,11 @@ fn checksum(format_version: u8, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[format_version]), body)
 }
 
-/// Appends an actor.
 pub(crate) fn put_actor(out: &mut Vec<u8>, actor: Actor) {
     out.extend_from_slice(&actor.incarnation.to_be_bytes());
     put_varint(out, actor.epoch);
 }
 
-/// Reads an actor.
 pub(crate) fn read_actor(reader: &mut Reader) -> Result<Actor, DecodeError> {
     Ok(Actor {
         incarnation: reader.fixed_u64()?,

@@ -6,11 +6,11 @@ use std::fmt;
 /// sends.
 pub const COUNTER_MAX: u64 = (1 << 48) - 1;
 
-/// Who writes: one epoch of one record on one node.
+/// The source of dots: one epoch of one record on one node.
 ///
-/// Unique for ever: the incarnation is random and new with every life of a node's data, the epoch is never given
-/// twice within an incarnation. Differs from the paper, whose clocks name nodes (§4.4): a node that lost its disk
-/// would count from 1 again and its new writes would look like old ones.
+/// Never reused: the incarnation is random and new with every life of a node's data, the epoch is never given
+/// twice within an incarnation. Differs from the paper, whose clocks name nodes (§4.4): a node that lost its
+/// disk would count from 1 again and its new writes would look like old ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
     /// [`Incarnation::id`](crate::types::Incarnation) of the node that coordinates.
@@ -22,7 +22,6 @@ pub struct Actor {
 /// One write of a record: the only value that ever bears this name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who wrote.
     pub actor: Actor,
     /// The actor's how-manieth write of this record: 1..=[`COUNTER_MAX`].
     pub counter: u64,

@@ -28,7 +28,6 @@ impl Stamp {
         self.0 >> LOGICAL_BITS
     }
 
-    /// The one after it.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))

@@ -28,7 +28,6 @@ pub struct CounterRange {
 /// The dots of one actor in a [`Seen`], as a version vector with exceptions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SeenEntry<'a> {
-    /// Whose dots.
     pub actor: Actor,
     /// All of `1..=counter`; 0: the first one is missing.
     pub counter: u64,
@@ -37,7 +36,6 @@ pub struct SeenEntry<'a> {
 }
 
 impl Seen {
-    /// The empty set.
     pub fn new() -> Self {
         Self::default()
     }
@@ -116,7 +114,7 @@ impl Seen {
         }
     }
 
-    /// Who wrote the dots, ascending.
+    /// The actors of the dots, ascending.
     pub fn actors(&self) -> impl ExactSizeIterator<Item = Actor> {
         self.actors.keys().copied()
     }

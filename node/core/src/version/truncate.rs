@@ -13,10 +13,11 @@ use super::state::KeyState;
 /// is over), and earlier epochs of an incarnation that has a later one in this record. Lower epochs go first, then
 /// smaller incarnations: clocks hold no times (the paper's oldest entry first would need one).
 ///
-/// Only a proposal. Whoever has forgotten a dot takes its value for new when it comes back, so the record is replaced
-/// on all primaries at once, by the two phases of reaping, and never in a merge: there, a copy that still knows the
-/// dots would bring them back, and the replicas would never agree. Should an overwritten value survive somewhere in
-/// spite of that, it shows as a sibling too many; no acknowledged write is lost. Equal records give equal proposals.
+/// Only a proposal. A replica that has forgotten a dot takes its value for new when it comes back, so the
+/// record is replaced on all primaries at once, by the two phases of reaping, and never in a merge: there, a
+/// copy that still knows the dots would bring them back, and the replicas would never agree. Should an
+/// overwritten value survive somewhere in spite of that, it shows as a sibling too many; no acknowledged
+/// write is lost. Equal records give equal proposals.
 pub fn truncated(state: &KeyState, threshold: usize, retired: &dyn Fn(Actor) -> bool) -> Option<KeyState> {
     let excess = state.seen().actors().count().checked_sub(threshold)?;
     let live: BTreeSet<Actor> = state.siblings().keys().map(|dot| dot.actor).collect();
@@ -68,7 +69,7 @@ mod tests {
         }
     }
 
-    /// One write by each of so many nodes, each knowing the one before.
+    /// One write by each of the given number of nodes, each knowing the one before.
     fn chain(nodes: u64) -> KeyState {
         let mut state = KeyState::new();
         for node in 1..=nodes {

@@ -111,12 +111,12 @@ impl Layout {
         self.owners.len() - 1
     }
 
-    /// Who owns a token now; `NOBODY` if it is free.
+    /// The owner of a token now; `NOBODY` if it is free.
     pub(super) fn owner(&self, position: usize) -> u16 {
         self.owners[position]
     }
 
-    /// Who owned a token when the claim began.
+    /// The owner of a token when the claim began.
     pub(super) fn former_owner(&self, position: usize) -> u16 {
         self.former[position]
     }
@@ -224,7 +224,7 @@ impl Layout {
         self.count(&[(position, member)], old);
     }
 
-    /// Works out everything anew.
+    /// Recomputes everything.
     pub(super) fn walk_everywhere(&mut self) {
         self.spread = Spread::new(&self.zones, &self.present(), self.factor);
         self.loads.fill(0);
@@ -378,7 +378,8 @@ impl Layout {
         uneven + i64::from(moves as u32) * self.move_price
     }
 
-    /// The cost of the best loads, if whoever holds more than before had moved the difference and nothing else.
+    /// The cost of the best loads, if each member that holds more than before had moved the difference and
+    /// nothing else.
     fn find_least_cost(&self) -> i64 {
         let mut held = vec![0; self.loads.len()];
         for member in self.before.iter().flatten().filter(|member| **member != NOBODY) {

@@ -6,18 +6,19 @@ use super::shares::PARTS;
 
 /// Changes tried for each partition of a first ring.
 const TRIES_PER_PARTITION: u64 = 256;
-/// A descent ends after so many tries in a row without a gain, or so many for each partition if that is more.
+/// A descent ends after this many tries in a row without a gain, or this many for each partition if that is
+/// more.
 const TRIES_IN_VAIN_MIN: u64 = 1 << 12;
 const TRIES_IN_VAIN_PER_PARTITION: u64 = 2;
-/// The first descent, which has most to find, is so many times as patient.
+/// The first descent, which has most to find, is this many times as patient.
 const DESCENT_FIRST: u64 = 4;
-/// The search ends after so many kicks in a row from which nothing better was found.
+/// The search ends after this many kicks in a row from which nothing better was found.
 const KICKS_IN_VAIN: u32 = 16;
 /// Most changes of one kick.
 const KICK_MAX: usize = 3;
-/// After so many tries which tokens have moved is looked up again.
+/// The list of moved tokens is refreshed after this many tries.
 const MOVED_KNOWN_FOR: u64 = 256;
-/// One try in so many passes a token from a member with the ceiling of its share to one with the floor.
+/// One try in this many passes a token from a member with the ceiling of its share to one with the floor.
 const TRADE_EVERY: u64 = 8;
 /// How far apart neighbours are that swap.
 const NEIGHBOURS: usize = 8;
@@ -136,8 +137,8 @@ impl RingImprover {
         layout.is_optimal() || layout.steps() >= self.steps_max
     }
 
-    /// Keeps what costs nothing until so many tries in a row have gained nothing. Tokens go from one member to
-    /// another, or two swap their owners.
+    /// Keeps what costs nothing until the given number of tries in a row have gained nothing. Tokens go from
+    /// one member to another, or two swap their owners.
     fn descend(&mut self, layout: &mut Layout, patience: u64) {
         let (mut lowest, mut in_vain) = (layout.cost(), 0);
         while in_vain < patience && !self.is_done(layout) {

@@ -15,8 +15,8 @@ pub(super) struct TokenShare {
 
 /// Tokens per member: the floor or ceiling of the weighted share, by largest remainder.
 ///
-/// Equal remainders go to who holds more tokens already, then to the smaller id. A member whose share is below one
-/// token gets one; the others share what is left by weight.
+/// Equal remainders go to the member that holds more tokens already, then to the smaller id. A member whose
+/// share is below one token gets one; the others share what is left by weight.
 pub(super) fn tokens(members: &[Member], partitions: u32, held: &[u32]) -> Vec<TokenShare> {
     let mut shares = vec![
         TokenShare {
