@@ -1,4 +1,4 @@
-//! Who asks.
+//! The end of a stream that sends requests.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -54,7 +54,7 @@ struct LaneState<P: Protocol> {
     broken: u64,
     /// No more requests will come.
     closed: bool,
-    /// Of whoever sends what waits.
+    /// Wakes the task that sends queued requests.
     waker: Option<Waker>,
 }
 
@@ -77,8 +77,9 @@ impl<P: Protocol> Lane<P> {
         }
     }
 
-    /// Sends a request and waits for its answer. Who no longer waits drops the future: what has not left by then never will.
-    /// `open` opens the stream, if there is none, and gives the answers that come back on it.
+    /// Sends a request and waits for its answer. A caller that gives up drops the future: what has not left
+    /// by then never will. `open` opens the stream, if there is none, and gives the answers that come back on
+    /// it.
     ///
     /// # Errors
     /// See [`Lost`].
@@ -214,7 +215,7 @@ impl<P: Protocol> LaneState<P> {
 
     fn answered(&mut self, response: P::Response) {
         if let Some(waiter) = self.sent.remove(&P::id(&response)) {
-            // Who no longer waits does not listen.
+            // The caller may have given up.
             let _ = waiter.send(Ok(response));
         }
     }

@@ -34,9 +34,9 @@ use crate::{Bounds, OutgoingRequests, Protocol, Serves, Traffic, serve::work};
 
 /// How a link begins: with as many bytes as HTTP/2 does.
 pub const PREFACE: [u8; 24] = *b"dynamo replica stream 1\n";
-/// Who asks ends a link that nobody has needed for so long.
+/// The requesting end closes a link that was unused for this long.
 const UNUSED: Duration = Duration::from_secs(10);
-/// Who serves ends one on which nothing has come for so long: the other end is gone.
+/// The serving end closes one on which nothing has come for this long: the other end is gone.
 const ABANDONED: Duration = Duration::from_secs(30);
 /// Read at once.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -52,7 +52,7 @@ const BOUNDS: Bounds = Bounds {
 pub struct Terms {
     /// Of a message; a larger one ends the link.
     pub message_bytes_max: usize,
-    /// A link that gives no answer for so long counts as dead, after twice that at the latest.
+    /// A link that gives no answer for this long counts as dead, after twice that at the latest.
     pub silence_max: Duration,
 }
 
@@ -171,7 +171,7 @@ pub async fn serve<S: Serves>(
     let sending = answers
         .map(Ok)
         .forward(FramedWrite::new(write, ServerFrames::<S::Protocol>::new(terms)));
-    // Who is gone, or takes no more answers, is not worked for.
+    // Stop working for a caller that has disconnected or reads no more answers.
     select(pin!(gone.cancelled()), pin!(try_join(work.map(Ok), sending))).await;
 }
 

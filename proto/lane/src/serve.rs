@@ -1,4 +1,4 @@
-//! Who serves.
+//! The end of a stream that serves requests.
 
 use std::{
     collections::VecDeque,
@@ -17,7 +17,8 @@ use tonic::Status;
 
 use crate::{MESSAGE_BYTES_MAX, MESSAGE_ITEMS_MAX, Protocol, Traffic};
 
-/// So many requests are begun before everybody else has a turn: who sends without end must not keep a node from its other work.
+/// This many requests are begun before everybody else has a turn: a caller that sends without end must not
+/// keep a node from its other work.
 const TURN: usize = MESSAGE_ITEMS_MAX;
 
 /// What carries out requests.
@@ -165,7 +166,7 @@ where
                 context.waker().wake_by_ref();
                 break;
             }
-            // Whoever is answered makes room for others.
+            // Each answer that leaves makes room for others.
             if idle || self.ended || !self.has_room(context) {
                 break;
             }

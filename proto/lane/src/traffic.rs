@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// Streams of one kind: those on which requests leave, and those on which they arrive.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// By who asks.
+    /// Counted by the requesting end.
     pub requests_sent: Flow,
-    /// By who serves.
+    /// Counted by the serving end.
     pub requests_received: Flow,
-    /// By who serves.
+    /// Counted by the serving end.
     pub answers_sent: Flow,
-    /// By who asks.
+    /// Counted by the requesting end.
     pub answers_received: Flow,
 }
 
@@ -24,13 +24,14 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// A message with so many requests or answers.
+    /// Counts a message with the given number of requests or answers.
     pub(crate) fn message(&self, entries: usize) {
         self.messages.fetch_add(1, Relaxed);
         self.entries.fetch_add(entries as u64, Relaxed);
     }
 
-    /// The same, of so many encoded bytes: who sends it counts them, who gets it would only count the same again.
+    /// The same, with its encoded size: the sender counts the bytes, the receiver would only count the same
+    /// again.
     pub(crate) fn message_of(&self, entries: usize, bytes: usize) {
         self.message(entries);
         self.bytes.fetch_add(bytes as u64, Relaxed);
