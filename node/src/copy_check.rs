@@ -149,7 +149,7 @@ pub(crate) async fn begin_cluster(
             return Err(Failure::new(Reason::AlreadyAssigned, message));
         }
         membership.add_seeds(&node.records.writer, seeds).await?;
-        // Whoever has given the word reads the status next.
+        // The administrator who asked for this reads the status next.
         copies::heard(node).await;
         return Ok((known, false));
     }

@@ -47,14 +47,13 @@ use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed
 /// Version of every record's layout.
 const RECORD_FORMAT: u8 = 1;
 
-/// Who this node is: given once, at bootstrap or join, kept whatever its address.
+/// This node's identity: given once, at bootstrap or join, kept whatever its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its name in it.
     pub member: MemberId,
-    /// Its failure domain.
     pub zone: Zone,
     /// Its share of the ring, 1..=100.
     pub weight: u32,
@@ -117,7 +116,6 @@ pub enum DurableError {
     /// The record is whole but not what this release writes.
     #[error("reading the {record} record: {source}")]
     Invalid {
-        /// Which one.
         record: &'static str,
         /// What is wrong with it.
         source: DecodeError,

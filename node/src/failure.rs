@@ -92,7 +92,7 @@ pub(crate) enum Reason {
     WatchTooLarge,
     /// FAILED_PRECONDITION: the cluster takes no requests in plaintext.
     TlsRequired,
-    /// UNAUTHENTICATED: who asks has not said who they are, and not everybody may do this.
+    /// UNAUTHENTICATED: the caller has not identified itself, and anonymous callers may not do this.
     NoIdentity,
     /// UNAUTHENTICATED: a token that has expired, or was not made for this cluster.
     InvalidToken,

@@ -94,7 +94,6 @@ impl ViewSnapshot {
         self.view.as_ref()
     }
 
-    /// To change it.
     fn as_mut(&mut self) -> Option<&mut View> {
         self.destinations.clear();
         self.view.as_mut()
@@ -159,7 +158,6 @@ pub(crate) struct GossipOutcome {
     pub(crate) members: Vec<MemberId>,
 }
 
-/// What bootstrap answers.
 pub(crate) struct Bootstrapped {
     pub(crate) ring: Arc<Ring>,
     pub(crate) created: bool,
@@ -515,7 +513,7 @@ impl Membership {
             return GossipOutcome::default();
         }
         let _change = self.change.lock().await;
-        // Whoever tells of a policy counts on its holding here.
+        // The sender of a policy relies on its being in effect here.
         let told = changes.ring || !changes.policies.is_empty();
         self.keep(writer, told || self.in_transition()).await;
         GossipOutcome {
@@ -591,7 +589,7 @@ impl Membership {
 pub(crate) enum GossipTarget {
     /// A member whose address is known.
     Member(MemberId),
-    /// An address, whoever answers there.
+    /// An address, whichever node answers there.
     Seed(String),
 }
 

@@ -178,7 +178,7 @@ impl<S: AsyncRead + Unpin> Connection<S> {
 }
 
 impl<S> Connection<S> {
-    /// Who is at the other end; none without a security folder.
+    /// The other end; none without a security folder.
     pub(crate) fn other(&self) -> Option<Arc<RemoteEnd>> {
         self.line.other.clone()
     }

@@ -63,8 +63,8 @@ pub(crate) fn check(node: &Node, header: Option<&Header>) -> Result<Header, Fail
     Ok(mine)
 }
 
-/// As [`check`], for who only wants to know who is here: a node that speaks for nobody says whose data it
-/// has.
+/// As [`check`], for a peer that only wants to know which node this is: a node that speaks for nobody says
+/// whose data it has.
 pub(crate) fn greeted(node: &Node, header: Option<&Header>) -> Result<(Header, Standing), Failure> {
     let Some(away) = node.membership.away() else {
         return Ok((check(node, header)?, Standing::Speaks));

@@ -60,9 +60,9 @@ use crate::{
 /// The oldest and newest peer protocol that this release speaks.
 pub(crate) const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 
-/// A call that moves many records gets the time of so many others.
+/// A call that moves many records gets the time of this many others.
 const BULK_CALLS: u32 = 4;
-/// A connection that gives no answer for the time of so many calls is dead.
+/// A connection that gives no answer for the time of this many calls is dead.
 const SILENT_CALLS: u32 = 2;
 
 /// How a write to a replica is to be carried out.
@@ -369,7 +369,7 @@ impl Peers {
         .await
     }
 
-    /// What a peer says about itself now, whoever it was before.
+    /// What a peer says about itself now, even if it has changed its identity.
     pub(crate) async fn handshake(&self, to: &Destination) -> Result<HandshakeResponse, CallError> {
         let request = handshake(to.header.as_ref().clone());
         self.call(to, self.call_timeout, |mut client| async move {
@@ -391,9 +391,9 @@ impl Peers {
         }
     }
 
-    /// Asks an unreachable or silent peer for a sign of life, on new connections: those there are may lead nowhere. The answer
-    /// reaches the failure detector. It waits longer than other calls: who is slow is not gone. True if the peer was unreachable,
-    /// and answers.
+    /// Asks an unreachable or silent peer for a sign of life, on new connections: those there are may lead
+    /// nowhere. The answer reaches the failure detector. It waits longer than other calls: a slow peer is not
+    /// gone. True if the peer was unreachable, and answers.
     pub(crate) async fn probe(&self, to: &Destination) -> bool {
         self.channels.lock().remove(&to.member);
         let was_reachable = self.reachable(&to.member);

@@ -54,7 +54,8 @@ pub(crate) async fn set(
     Ok((set, unreached))
 }
 
-/// What holds for a bucket by a request that names the version `at_least`. Who knows only an older one asks the others.
+/// What holds for a bucket by a request that names the version `at_least`. A node that knows only an older
+/// one asks the others.
 ///
 /// # Errors
 /// UNAVAILABLE if none that can be reached knows it.
@@ -100,7 +101,8 @@ async fn hear(node: &Arc<Node>, bucket: &str, at_least: u64) {
     while !knows() && rounds.next().await.is_some() {}
 }
 
-/// Tells all other members what holds for buckets, and how far upgrades are finished. Gives those who could not be reached: who refuses connections is away, and so is who does not answer for long.
+/// Tells all other members what holds for buckets, and how far upgrades are finished. Gives those that could
+/// not be reached: a member counts as away if it refuses connections, or does not answer for long.
 pub(crate) async fn announce(node: &Arc<Node>) -> BTreeSet<MemberId> {
     let until = Instant::now() + TELL_TIMEOUT;
     let mut waiting = others(node);
@@ -117,7 +119,8 @@ pub(crate) async fn announce(node: &Arc<Node>) -> BTreeSet<MemberId> {
     }
 }
 
-/// True once the member serves by what this node knows, or by something newer, which this node has heard of then.
+/// True once the member serves by what this node knows, or by something newer, which this node then knows
+/// too.
 async fn tell(node: &Arc<Node>, member: &MemberId) -> bool {
     let policies = DeltaRequest {
         policies: true,

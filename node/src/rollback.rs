@@ -37,7 +37,7 @@ pub(crate) async fn heard_from_peer(node: &Node, peer: &MemberId, peer_is_forget
     if !(counts || completes) {
         return;
     }
-    // Whoever has not spoken yet may remember more than this one.
+    // A peer that has not spoken yet may remember more than this one.
     let batch = if last {
         durable::confirmed()
     } else {

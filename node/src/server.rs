@@ -3,9 +3,9 @@
 //! Start: the node binds its sockets, opens the store and decides which life of its data this is. Then it
 //! begins to serve.
 //!
-//! Stop: the node reports that it is not ready, and serves on until whoever sends it clients has heard that.
-//! Then it takes no more connections, and requests in flight finish within the grace. The writer finishes its
-//! queue and syncs. Only then the node writes the marker of a clean stop.
+//! Stop: the node reports that it is not ready, and serves on until load balancers have noticed. Then it
+//! takes no more connections, and requests in flight finish within the grace. The writer finishes its queue
+//! and syncs. Only then the node writes the marker of a clean stop.
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -72,10 +72,10 @@ const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = STREAMS_MAX * STREAM_WINDOW_BYTES;
 /// Bytes of the headers of one request.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// Silence after which a node pings the other end of a connection. So none stays for ever that leads into a
+/// Silence after which a node pings the other end of a connection. So none stays forever that leads into a
 /// black hole, such as a cut link or a lost connection-tracking entry.
 const PING_AFTER: Duration = Duration::from_secs(10);
-/// Clients may take so long to answer. A process may stand still for seconds, and some libraries look at an
+/// Clients may take this long to answer. A process may stand still for seconds, and some libraries look at an
 /// idle connection only every five.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(10);
 /// The same for other nodes, which notice by themselves when a connection is dead.
@@ -85,7 +85,6 @@ const QUIET_ENTRIES_MAX: usize = 200_000;
 /// How often the health service is brought up to date.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How a node ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum End {
     /// Cleanly.
@@ -94,15 +93,11 @@ pub enum End {
     StorageFailed(String),
 }
 
-/// A node that serves.
 pub struct RunningNode {
     /// Bound addresses of clients, peers, administrators and HTTP.
     pub client: SocketAddr,
-    /// For peers.
     pub peer: SocketAddr,
-    /// For administrators.
     pub admin: SocketAddr,
-    /// For probes and metrics.
     pub http: SocketAddr,
     node: Arc<Node>,
     store: Arc<dyn Store>,

@@ -17,7 +17,8 @@ use crate::{
     ui,
 };
 
-/// How long the other members may take to answer. Who asks this node for its status, such as the operator, waits for a second.
+/// How long the other members may take to answer. A caller that asks this node for its status, such as the
+/// operator, waits for a second.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(600);
 
 /// As [`of`], with what has to be read from the disk for it, and with what all members together say about the keys.

@@ -41,7 +41,8 @@ use crate::{
     },
 };
 
-/// A run has about so many bytes at most; if a later one fails, the exchange gets what the earlier ones have not brought.
+/// A run has about this many bytes at most; if a later one fails, the exchange gets what the earlier ones
+/// have not brought.
 const RUN_BYTES: u64 = 64 << 20;
 /// Their places are held in memory until it is written.
 const RUN_RECORDS: usize = 250_000;

@@ -92,7 +92,6 @@ pub(super) async fn differs(node: &Arc<Node>, task: Task, partition: PartitionId
     matches!(answer, ExchangeEvent::PeerHashes { hashes, suspect } if hashes != [root] && (!suspect || from_any()))
 }
 
-/// One exchange's surroundings.
 struct ExchangeContext {
     node: Arc<Node>,
     to: Destination,
@@ -116,7 +115,7 @@ impl ExchangeContext {
         };
         match self.node.peers.tree_hashes(&self.to, request).await {
             Ok(response) => {
-                // Who only waits for a peer's word on its disk has most likely lost nothing.
+                // A node that only waits for a peer's word on its disk has most likely lost nothing.
                 let waits = response.suspect && response.copy() == peer::Copy::Uncompared;
                 let suspect = response.suspect && !waits;
                 let is_older = response.copy() == peer::Copy::Older;

@@ -38,7 +38,7 @@ use crate::{
 
 pub(crate) mod answers;
 
-/// A round takes at most so many times the time of one call.
+/// A round takes at most this many times the time of one call.
 const ROUND_CALLS: u32 = 20;
 /// Records looked at in one go.
 const PAGE_RECORDS: usize = 256;

@@ -35,7 +35,7 @@ use crate::{
 
 /// Exchanges that pull at a time: while one waits for the network, another one waits for the disk.
 pub(super) const PULLS: usize = 2;
-/// Strays of another origin than a change of the ring are looked for so often.
+/// Strays of another origin than a change of the ring are looked for this often.
 const STRAYS_INTERVAL: Duration = Duration::from_mins(1);
 /// Records that are erased at a time.
 const ERASED_RECORDS: usize = 256;

@@ -48,7 +48,6 @@ const FACTOR_MAX: u32 = 7;
 /// Seeds that a join may add.
 const SEEDS_MAX: usize = 100;
 
-/// The administrators' service.
 pub(crate) struct AdminService {
     node: Arc<Node>,
 }

@@ -16,7 +16,6 @@ use crate::{
     node::Node,
 };
 
-/// The service.
 pub(crate) struct BackupService {
     node: Arc<Node>,
     notes: Arc<Notes>,

@@ -31,7 +31,6 @@ pub(crate) enum AllowedCallers {
     Administrators,
 }
 
-/// A service for some.
 #[derive(Clone)]
 pub(crate) struct GuardedService<S> {
     service: S,

@@ -34,12 +34,13 @@ use crate::failure::{Failure, Reason};
 
 /// Messages of fewer bytes do not count, so that large ones do not hold them up.
 pub(crate) const SMALL_BYTES: u64 = 64 << 10;
-/// A message that has room must be whole in so long: who sends a head and no more would keep it from others.
+/// A message that has room must arrive within this time: a client that sends only its header would keep it
+/// from others.
 pub(crate) const ARRIVAL: Duration = Duration::from_secs(5);
 /// Room is counted in KiB.
 const UNIT: u64 = 1 << 10;
 
-/// A service whose large requests share so much room.
+/// A service whose large requests share one budget of bytes.
 #[derive(Clone)]
 pub(crate) struct Inflow<S> {
     service: S,
@@ -70,8 +71,8 @@ pub(crate) struct SpecialMethods {
 type HeldPermit = Arc<OnceLock<OwnedSemaphorePermit>>;
 
 impl<S> Inflow<S> {
-    /// So many bytes at a time; a message that is larger than all of it is taken in alone. `message_bytes_max` is the service's
-    /// own limit.
+    /// Admits the given number of bytes at a time; a message that is larger than all of it is taken in alone.
+    /// `message_bytes_max` is the service's own limit.
     pub(crate) fn new(
         service: S,
         bytes_max: usize,

@@ -35,7 +35,6 @@ use crate::{
     watch,
 };
 
-/// The peer service.
 pub(crate) struct PeerService {
     node: Arc<Node>,
 }

@@ -1,11 +1,11 @@
-//! How many files this process may have open, and who gets them.
+//! How many files this process may have open, and how they are shared out.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::LimitsConfig;
 
-/// Open files are shared out in so many parts: one for each of the two stores and the four ports, and two for
-/// all else, such as connections to other nodes.
+/// Open files are shared out in this many parts: one for each of the two stores and the four ports, and two
+/// for all else, such as connections to other nodes.
 const SHARES: u64 = 8;
 
 /// Lowers the bound on connections where the process may open few files: a store fails that cannot open one.

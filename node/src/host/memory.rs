@@ -11,9 +11,9 @@ const BYTES_MIN: usize = 8 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MemoryLimit {
-    /// A container or a systemd unit gives it so many bytes.
+    /// A container or a systemd unit gives it this many bytes.
     Limited(usize),
-    /// It has no limit, on a machine of so many bytes.
+    /// It has no limit, on a machine of this many bytes.
     Machine(usize),
     /// As in a pod without a limit: Kubernetes evicts those first that use much more than they have asked for.
     Unknown,
@@ -48,7 +48,7 @@ impl MemoryLimit {
         self.within(limits.block_cache_bytes.unwrap_or(share.max(CACHE_BYTES)), 4)
     }
 
-    /// So many bytes, but never more than that part of the limit.
+    /// The given number of bytes, but never more than that part of the limit.
     pub(super) fn within(self, bytes: usize, part: usize) -> usize {
         match self {
             Self::Limited(limit) => bytes.min((limit / part).max(BYTES_MIN)),

@@ -22,7 +22,7 @@ pub(super) struct HeldStore {
     pub(super) copy: bool,
 }
 
-/// What such a store holds, for whoever asks; and whom its node can ask.
+/// What such a store holds, for peers that ask; and the members that its node can ask.
 #[derive(Debug, Clone)]
 pub(crate) struct AwayStore {
     pub(crate) cluster: ClusterId,

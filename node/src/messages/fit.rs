@@ -10,11 +10,11 @@ use crate::failure::{Failure, Reason};
 /// For all that a message has beside its values: the context, who answered, lengths.
 const REST_BYTES: usize = 64 << 10;
 
-/// Bytes for values in a message of at most so many.
+/// Bytes for values in a message of the given maximum size.
 pub(crate) fn room(bytes_max: u32) -> usize {
     match bytes_max as usize {
         0 => usize::MAX,
-        // Who takes little gets at least half of it in values.
+        // A client with a small limit gets at least half of it in values.
         bytes_max => bytes_max - REST_BYTES.min(bytes_max / 2),
     }
 }
@@ -83,7 +83,7 @@ impl ReplyFiller {
         true
     }
 
-    /// The reply to so many requests.
+    /// The reply to the given number of requests.
     pub(crate) fn finish(mut self, requests: usize) -> v1::BatchGetResponse {
         while self.results.len() < requests {
             let message = "the reply has no room for this key: ask for it again";

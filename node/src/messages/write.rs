@@ -112,7 +112,6 @@ impl ClientWrite {
         Ok((convert::bucket_name(bucket)?, version))
     }
 
-    /// Checks the request.
     pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
         match self {
             Self::Put(put) => put_command(rules, put),

@@ -100,7 +100,7 @@ impl Handshaker {
         let (begun, result) = match timeout(WORD_WAIT, Box::pin(self.first(connection))).await {
             Ok(Ok(begun)) if matches!(begun.stream, Either::Left(_)) => return Some(begun),
             Ok(Ok(begun)) => (Some(begun), "done"),
-            // Whoever said nothing did not begin TLS.
+            // A client that said nothing did not begin TLS.
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => (None, "broken"),
             Ok(Err(error)) => {
                 tracing::debug!(port = self.port.name(), %error, "a TLS connection did not begin");

@@ -16,7 +16,7 @@ use crate::security::RemoteEnd;
 /// A connection, as its requests see it.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionInfo {
-    /// Who is at the other end; none where nobody asks.
+    /// The other end; none if callers are not identified.
     pub(crate) other: Option<Arc<RemoteEnd>>,
     cut: Arc<(AtomicBool, AtomicWaker)>,
 }
@@ -29,7 +29,6 @@ impl ConnectionInfo {
         }
     }
 
-    /// Of a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_default()
     }

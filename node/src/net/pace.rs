@@ -1,8 +1,8 @@
 //! How much of the processors handshakes may take: a storm of them must not slow down those who are
 //! connected.
 //!
-//! The newest goes first. Who has waited long has given up, or soon will: to serve them in the order in which
-//! they came would serve nobody, as in <https://github.com/memcached/memcached/issues/1139>.
+//! The newest goes first. A client that has waited long has given up, or soon will: to serve them in the
+//! order in which they came would serve nobody, as in <https://github.com/memcached/memcached/issues/1139>.
 
 use std::{
     num::NonZero,
@@ -20,7 +20,7 @@ use tokio::{
 
 /// The part of all processors' time that handshakes get: a tenth.
 const PARTS: u32 = 10;
-/// What is not used is saved up for so long, for clients that all come at once.
+/// What is not used is saved up for this long, for clients that all come at once.
 const SAVED: Duration = Duration::from_secs(1);
 
 /// One step of a handshake takes less. What is beyond it was others' time, while this thread had to wait.

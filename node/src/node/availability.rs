@@ -116,7 +116,8 @@ impl Node {
         partitions.filter(unreadable).collect()
     }
 
-    /// Whether a member that keeps so many bytes of hints keeps no more: all nodes have the same budget.
+    /// Whether a member that keeps the given number of bytes of hints keeps no more: all nodes have the same
+    /// budget.
     fn is_spent(&self, kept: u64) -> bool {
         let bytes_max = self.config.hints.bytes_max;
         kept >= bytes_max - bytes_max / 64
@@ -136,7 +137,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
         writes: seen.unwritable,
     });
     let now_ms = clock::wall_ms();
-    // Uptimes are whole seconds. To the minute, the moment is the same each time, and no status is written anew.
+    // Uptimes are whole seconds. To the minute, the moment is the same each time, and no status is rewritten.
     let began_ms = now_ms.saturating_sub(status.uptime_s * 1000);
     let says = MemberReport {
         starts: status.confirming,

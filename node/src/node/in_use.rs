@@ -29,7 +29,7 @@ pub(crate) struct RingsInUse {
     quorum: Quorum,
 }
 
-/// Who coordinated and how.
+/// Which node coordinated a request, and how.
 #[derive(Debug, Clone)]
 pub(crate) struct ServedBy {
     pub(crate) ring_epoch: u64,
@@ -199,7 +199,7 @@ impl RingsInUse {
         }
         let partners = self.partners(hash, &primaries);
         let fallbacks = fallbacks.chain(self.new_members(hash));
-        // Who leaves gets no hints any more, so that it can get rid of those that it has.
+        // A leaving member gets no hints any more, so that it can get rid of those that it has.
         let stays = |member: &&Member| {
             let next = self.layouts.next();
             next.is_none_or(|next| next.ring().index_of(&member.id).is_some())

@@ -98,7 +98,7 @@ pub(crate) struct Node {
     pub(crate) watches: Watches,
     /// The ring for which all members had got what they are to hold when this one last looked.
     synced_by_all: parking_lot::Mutex<Option<RingVersion>>,
-    /// Held by whoever merges a store that was set aside: none is deleted meanwhile.
+    /// Held by the task that merges a store that was set aside: none is deleted meanwhile.
     pub(crate) salvages: Arc<()>,
     room: RequestLimiter,
 }
@@ -347,7 +347,7 @@ impl Node {
     fn has_handed_over(&self, before: &RingsInUse) -> bool {
         let newest = before.newest();
         let layouts = before.layouts();
-        // Who reads from a ring has given its last mark, perhaps before this start.
+        // A member that reads from a ring has given its last mark, perhaps before this start.
         let reads = layouts
             .reading()
             .map(|reading| RingVersion::from(reading.ring().as_ref()));
@@ -381,8 +381,9 @@ impl Node {
         rings.is_some_and(|rings| rings.layouts().in_transition())
     }
 
-    /// No ring lists this node any more. What it holds may be removed by the members from now on: the process ends, to begin anew
-    /// with an empty store, should a ring list it again. What was handed over is deleted; else it may be nowhere else.
+    /// No ring lists this node any more. What it holds may be removed by the members from now on: the process
+    /// ends, to restart with an empty store, should a ring list it again. What was handed over is deleted;
+    /// else it may be nowhere else.
     fn leave(&self, base: &Ring, handed_over: bool) {
         let epoch = base.epoch();
         let (reason, fate) = if handed_over {

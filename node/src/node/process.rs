@@ -1,4 +1,4 @@
-//! How the process of a node ends: by its administrator's word, or to begin anew.
+//! How the process of a node ends: at an administrator's request, or to restart.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -96,13 +96,13 @@ impl Process {
         self.stopping.is_cancelled()
     }
 
-    /// Has the process end. The next one begins anew.
+    /// Has the process end. Its supervisor starts the next one.
     pub(crate) fn end(&self, reason: &str) {
         reason.clone_into(&mut self.end_reason.lock());
         self.end.notify_one();
     }
 
-    /// Completes when the process must end, so that the next one can begin anew.
+    /// Completes when the process must end, so that it can be restarted.
     pub(crate) async fn must_end(&self) -> String {
         self.end.notified().await;
         self.end_reason.lock().clone()

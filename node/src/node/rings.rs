@@ -120,7 +120,7 @@ impl Rings {
     pub(super) fn freed(&self, before: &RingsInUse, layouts: &Layouts) {
         let mut strays = self.strays.lock();
         let q = layouts.base().ring().partitions();
-        // Who had a part in a partition that was cut in two has it in both halves.
+        // A member that had a part in a partition that was cut in two has it in both halves.
         let same_q = before.placement().ring().partitions() == q;
         let held = (0..q)
             .map(PartitionId)

@@ -135,7 +135,7 @@ impl NodeTrust {
         self.compared.store(true, Relaxed);
     }
 
-    /// Whether a peer has.
+    /// Whether a peer has compared the store since the start.
     pub(crate) fn is_compared(&self) -> bool {
         self.compared.load(Relaxed)
     }
@@ -145,7 +145,7 @@ impl NodeTrust {
         !self.old.load(Relaxed) && self.rules.lock().heard_from(peer)
     }
 
-    /// Who of these has not.
+    /// Those of the given members that have not compared the store.
     pub(crate) fn not_heard_from<'a>(&self, others: impl Iterator<Item = &'a MemberId>) -> Option<MemberId> {
         self.rules.lock().not_heard_from(others).cloned()
     }

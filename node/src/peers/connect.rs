@@ -8,11 +8,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{host::Host, security::Security};
 
-/// Connects to an address.
 pub(crate) type Connector =
     Arc<dyn Fn(&str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> + Send + Sync>;
 
-/// A connection.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}

@@ -10,8 +10,8 @@ use dynamo_proto::peer::{Header, Standing};
 use super::{Peers, handshake};
 
 impl Peers {
-    /// Who answers at an address, and whether it goes by the name of `whom`. Asked without a name, so that
-    /// nobody asks back.
+    /// Which node answers at an address, and whether it goes by the name of `whom`. Asked without a name, so
+    /// that nobody asks back.
     pub(crate) async fn find(&self, address: &str, cluster: ClusterId, whom: &MemberId) -> ProbeResult {
         let Ok(mut client) = self.connect(address) else {
             return ProbeResult::Nobody;

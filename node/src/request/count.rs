@@ -77,7 +77,7 @@ async fn run(
             let message = format!("there are more than {BUCKETS_MAX} buckets; name the one to be counted");
             return Err(Failure::new(Reason::Overloaded, message));
         }
-        // Who reads more slowly hears less of the progress.
+        // A slow reader gets fewer progress reports.
         let _ = reports.try_send(Ok(report.clone()));
     }
     let mut rest = all.into_values().peekable();

@@ -61,7 +61,7 @@ impl ConditionalWrites {
     /// Waits until nobody else decides about the key; in the order of asking.
     pub(super) async fn take(self: &Arc<Self>, key: &DataKey) -> KeyLock {
         let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
-        // Also if it is given up while it waits: then whoever is last forgets the key.
+        // Also if it is given up while it waits: then the last waiter forgets the key.
         let mut turn = KeyLock {
             turns: Arc::clone(self),
             key: key.clone(),

@@ -1,4 +1,4 @@
-//! Listings: partition after partition, merging pages of so many replicas that no acknowledged key is missed.
+//! Listings: partition after partition, merging pages of enough replicas that no acknowledged key is missed.
 //!
 //! A task fills a channel that holds two pages. So a slow client slows down the listing, and memory stays
 //! bounded. A client that does not read at all loses its place.
@@ -35,11 +35,12 @@ use crate::{
 
 /// Pages that wait for the client.
 const PAGES_BUFFERED: usize = 2;
-/// A client that takes no page for so long does not get the others.
+/// A client that takes no page for this long does not get the others.
 const UNREAD_MAX: Duration = Duration::from_millis(REQUEST_TIMEOUT_MS_MAX);
 /// A page of keys that are this long together is sent, however few they are: clients take 4 MiB by default.
 const PAGE_BYTES: usize = 1 << 20;
-/// Who has got no page for so long gets what there is, if only the word that it goes on: clients wait no longer than some seconds.
+/// A client that has had no page for this long gets what there is, if only the word that it goes on: clients
+/// wait no longer than some seconds.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 /// Partitions whose first pages are fetched while the client is still given an earlier one's keys.
 const PARTITIONS_AHEAD: usize = 8;

@@ -118,7 +118,7 @@ async fn ask(node: &Arc<Node>, target: MemberId, mut request: LocateRequest) -> 
     node.peers.locate(&to, request, timeout).await.ok()
 }
 
-/// A few random members that answer, but for whoever has asked.
+/// A few random members that answer, except the one that asked.
 fn targets(node: &Node, sender: Option<&str>) -> Vec<MemberId> {
     let me = node.membership.me().map(|me| me.member);
     let mut others: Vec<MemberId> = node

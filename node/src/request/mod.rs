@@ -62,7 +62,7 @@ impl Deadline {
         Self(Instant::now() + waits.saturating_sub((waits / 10).min(ANSWER_MARGIN)))
     }
 
-    /// So long from now.
+    /// The deadline after the given time from now.
     pub(crate) fn after(time: Duration) -> Self {
         Self(Instant::now() + time)
     }
@@ -90,7 +90,7 @@ pub(crate) async fn yield_for_cancellation() {
     .await;
 }
 
-/// Who did not count and why, for a message.
+/// The replicas that did not count and why, for a message.
 pub(crate) fn who_failed(failed: &[FailedReplica]) -> String {
     if failed.is_empty() {
         return String::new();
@@ -107,7 +107,7 @@ fn context_bytes(in_use: &RingsInUse, hash: KeyHash, seen: Seen) -> Bytes {
     Context { seen }.encode(in_use.cluster_id(), hash)
 }
 
-/// Who coordinated a request and how, for its client.
+/// Which node coordinated a request and how, for its client.
 fn info(served: &ServedBy, bucket_version: u64) -> v1::ResponseInfo {
     v1::ResponseInfo {
         ring_epoch: served.ring_epoch,

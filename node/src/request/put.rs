@@ -174,7 +174,7 @@ impl RunningPut {
                 () = &mut late => None,
             };
             let Some(arrival) = arrival else { return };
-            // Who refuses has told the client, if that still listens.
+            // The local writer refused the write, so there is nothing to follow up.
             let Ok(event) = self.arrived(arrival) else { return };
             self.machine.step(event, &mut effects);
         }
@@ -215,7 +215,8 @@ impl RunningPut {
     fn send(&mut self, member: MemberId, hint_for: Option<MemberId>, effects: &mut Vec<PutEffect>) {
         if let (Some(to), Some((_, delta))) = (self.node.membership.to(&member), &self.prepared) {
             let delta = delta.clone();
-            // By the rings that the write began with: who pulls by a newer one has to know that it is not written to.
+            // By the rings that the write began with: a member that pulls by a newer one has to know that it
+            // is not written to.
             self.write_to(self.in_use.stamped(to), delta, hint_for);
             return;
         }
@@ -233,7 +234,7 @@ impl RunningPut {
         let hint_for = hint_for.map(|owner| self.node.hint_owner(owner));
         let intent = self.command.intent(&self.node);
         let typed = matches!(self.command.change, WriteEffect::Typed(..));
-        // Who keeps a hint, or has lost something, does not have all of the value.
+        // A node that keeps a hint, or has lost something, does not have all of the value.
         let is_whole = |_: &DataType| hint_for.is_none() && !self.node.trust.is_suspect_anywhere();
         let shown = self.command.shown().filter(is_whole);
         let covered = self.command.context.clone().unwrap_or_default();

@@ -134,7 +134,7 @@ async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Resu
     loop {
         let candidates = node.put_candidates(&in_use, &checked.command.key);
         let first = conditional::coordinator(&candidates).cloned();
-        // Who does not answer is out of reach by now, and the next one is the first.
+        // A primary that does not answer is out of reach by now, and the next one is the first.
         let Some(first) = first.filter(|first| asked.as_ref() != Some(first)) else {
             break;
         };
@@ -277,7 +277,7 @@ async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, 
         let Some(first) = first().filter(|first| first != in_use.me()) else {
             return Ok(in_use);
         };
-        // Who forwarded the write may know better that the first one is gone.
+        // The node that forwarded the write may know better that the first one is gone.
         if let (true, Some(to)) = (asks, node.membership.to(&first)) {
             let _ = node.peers.handshake(&to).await;
         }
@@ -298,7 +298,7 @@ async fn look_up(
     quorum: dynamo_core::quorum::Quorum,
     deadline: Deadline,
 ) -> Result<(Option<KeyState>, ServedBy), Failure> {
-    // Who waits for a peer's word on its own disk answers no reads.
+    // A node that waits for a peer's word on its own disk answers no reads.
     node.reading()?;
     let query = Query {
         key: key.clone(),

@@ -85,7 +85,7 @@ pub(crate) async fn coordinate_forwarded(
     let command = command.map_err(Failure::not_applied)?;
     let candidates = node.put_candidates(&in_use, &command.key);
     if !candidates.takes_forwarded(in_use.me()) {
-        // Who forwarded it goes by another ring, or cannot reach whom this node reaches.
+        // The forwarding node uses another ring, or cannot reach a node that this node reaches.
         let hash = command.key.hash();
         let message = format!("others are to coordinate writes of the key with hash {hash}");
         return Err(Failure::new(Reason::StaleRing, message).not_applied().into());

@@ -23,7 +23,7 @@ use crate::{
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// Of an exchange, while trees are being made. Afterwards it is left to those that run all the time.
 const TRIES: u32 = 50;
-/// So long an administrator's word waits for the others.
+/// How long an administrator's request waits for the other members.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The other members, each with the moment of its data once it has told that. Empty unless this process has begun the cluster.

@@ -1,4 +1,4 @@
-//! Clients that come without TLS. Whoever wants to refuse plaintext has to know them first.
+//! Clients that come without TLS. An administrator needs to know them before refusing plaintext.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::now_s;
 use crate::clock;
 
-/// Who has not come for so long is gone.
+/// A client that has not connected for this long is forgotten.
 const GONE_AFTER: Duration = Duration::from_mins(1);
 /// Addresses that are remembered at a time.
 const REMEMBERED_MAX: usize = 1000;
@@ -51,7 +51,7 @@ impl PlaintextClients {
         })
     }
 
-    /// Who is there, or was a moment ago.
+    /// The clients that are connected, or were a moment ago.
     pub(super) fn list(&self) -> Vec<PlaintextClient> {
         let mut clients = self.0.lock();
         forget(&mut clients);

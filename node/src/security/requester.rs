@@ -1,4 +1,4 @@
-//! Who asks for something: what their connection and their call have shown, by what holds now.
+//! The sender of a request: what its connection and its call prove, by the current certificates and keys.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -23,7 +23,7 @@ pub(crate) struct RemoteEnd {
     tls: bool,
     /// The certificate that it has shown, and those between it and its signer.
     chain: Vec<CertificateDer<'static>>,
-    /// Who asked last, so that not each request costs a check of signatures.
+    /// The last caller, so that signatures are not checked for every request.
     last: ArcSwapOption<CachedPrincipal>,
     /// Counts it while the connection lives.
     open: IntGauge,
@@ -31,7 +31,7 @@ pub(crate) struct RemoteEnd {
     _visit: Option<PlaintextConnection>,
 }
 
-/// Who asks, as long as it holds.
+/// A caller's identity, until it expires or the security folder changes.
 struct CachedPrincipal {
     revision: u64,
     authorization: Option<HeaderValue>,
@@ -46,7 +46,7 @@ enum Principal {
     Nobody,
 }
 
-/// Who sends a call, or all that comes on a stream.
+/// The sender of a call, or of all that comes on a stream.
 #[derive(Clone)]
 pub(crate) struct Requester {
     /// None without a security folder.
@@ -83,7 +83,6 @@ impl Drop for RemoteEnd {
 }
 
 impl Requester {
-    /// Of a call.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         Self::new(request.extensions(), request.metadata().as_ref())
     }
@@ -109,7 +108,7 @@ impl Requester {
         Self { other, authorization }
     }
 
-    /// Who it is.
+    /// The sender's identity.
     ///
     /// # Errors
     /// If what was shown does not hold, or plaintext is refused.
@@ -135,7 +134,7 @@ impl Requester {
         Ok(known)
     }
 
-    /// Who it is, and until when that holds.
+    /// The sender's identity, and until when that holds.
     fn identify(&self, revision: &Revision) -> Result<(Principal, u64), Failure> {
         let (tls, chain) = match &self.other {
             Some(other) => (other.tls, other.chain.as_slice()),
@@ -181,7 +180,7 @@ impl Requester {
 }
 
 impl Security {
-    /// Takes note of who is at the other end of a connection with TLS, by the certificates that it has shown.
+    /// Records the other end of a connection with TLS, by the certificates that it has shown.
     pub(crate) fn meets(&self, chain: Vec<CertificateDer<'static>>) -> Arc<RemoteEnd> {
         RemoteEnd::new(true, chain, &self.metrics.tls, None)
     }

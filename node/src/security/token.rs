@@ -14,7 +14,7 @@ use ring::signature::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 
-/// Clocks may differ by so much. Kubernetes allows the same: `DefaultLeeway` of go-jose, which
+/// Clocks may differ by this much. Kubernetes allows the same: `DefaultLeeway` of go-jose, which
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/serviceaccount/claims.go> goes by.
 const LEEWAY_S: u64 = 60;
 /// How the subject of a service account's token begins: `MakeUsername` in the same file.
@@ -103,7 +103,7 @@ impl Tokens {
         })
     }
 
-    /// Who has sent this as `authorization`, and until when that holds.
+    /// The caller that has sent this as `authorization`, and until when that holds.
     ///
     /// # Errors
     /// Why it is refused. Nothing of it is told before its signature holds.

@@ -31,7 +31,7 @@ pub struct BufferedStore<S> {
     /// Bytes of keys and values beyond which the buffer is written to the log.
     bytes_max: usize,
     buffer: RwLock<Buffer>,
-    /// Held by whoever writes, so that the buffer need not be while the disk is busy: readers go on.
+    /// Held during a write, so that the buffer need not be locked while the disk is busy: readers go on.
     writing: Mutex<()>,
 }
 
@@ -44,7 +44,7 @@ struct Buffer {
 }
 
 impl<S: Store> BufferedStore<S> {
-    /// Puts a buffer of so many bytes before a store.
+    /// Puts a buffer of the given size before a store.
     pub fn new(inner: S, bytes_max: usize) -> Self {
         Self {
             inner,

@@ -15,7 +15,6 @@ use super::{
 
 /// A store that can lose its process.
 pub(crate) trait Subject {
-    /// A new, empty one.
     fn create() -> Self;
     fn store(&self) -> &dyn Store;
     /// Ends the process at once, as `kill -9` does, and opens what it left.

@@ -41,12 +41,7 @@ pub enum FormatError {
         "the store has format version {found}, this release knows up to {known}; start the release that wrote it, or \
          a newer one"
     )]
-    Newer {
-        /// The version found.
-        found: u8,
-        /// The newest version known.
-        known: u8,
-    },
+    Newer { found: u8, known: u8 },
     /// The marker could not be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -45,7 +45,6 @@ pub struct HintStore {
     ledger: Arc<Ledger>,
 }
 
-/// Hints of one owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HintCount {
     /// Keys.
@@ -88,7 +87,6 @@ pub enum HintStartError {
 /// A hint that waits for its owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hint {
-    /// For which key.
     pub key: DataKey,
     /// What the owner is to merge.
     pub state: KeyState,
@@ -226,7 +224,7 @@ impl HintStore {
         look(&self.store, READING, move |store| page(store, &range, limit)).await
     }
 
-    /// Whether any hint is kept for a key in a range of hashes, such as a partition, whoever its owner.
+    /// Whether any hint is kept for a key in a range of hashes, such as a partition, for any owner.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -327,7 +325,7 @@ impl Follower for Ledger {
             };
             let before = match before {
                 PreviousRecord::Known(before) => before.as_ref(),
-                // Counted when it could be read; the next start counts anew.
+                // Counted when it could be read; the next start counts again.
                 PreviousRecord::Unreadable => None,
             };
             let count = counts.entry(owner.clone()).or_default();

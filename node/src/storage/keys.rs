@@ -102,17 +102,14 @@ impl DataKey {
         }
     }
 
-    /// The key's hash.
     pub fn hash(&self) -> KeyHash {
         hash_of(&self.0)
     }
 
-    /// The bucket's name.
     pub fn bucket(&self) -> &str {
         std::str::from_utf8(&self.0[HASH_BYTES + 1..self.key_start()]).unwrap_or_default()
     }
 
-    /// The client's key.
     pub fn key(&self) -> Bytes {
         self.0.slice(self.key_start()..)
     }
@@ -407,7 +404,6 @@ pub mod meta {
     pub const STARTS: &[u8] = b"starts";
     /// There only between a clean stop and the next start.
     pub const CLEAN_STOP: &[u8] = b"clean-stop";
-    /// The gossip view.
     pub const VIEW: &[u8] = b"view";
     /// Seeds that an administrator named, joined by commas.
     pub const SEEDS: &[u8] = b"seeds";

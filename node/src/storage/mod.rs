@@ -70,7 +70,7 @@ pub use writer::Writer;
 /// 5. What a store holds when it has been opened is durable, so that nothing read is ever less durable than its reader
 ///    was told.
 /// 6. After an error of `write` or `sync` nothing is known about that batch or about unsynced ones before it. The caller
-///    never tries again: it acknowledges nothing, and the process ends and opens the store anew.
+///    never tries again: it acknowledges nothing, and the process ends and opens the store again.
 /// 7. An error of a read is never "not there".
 pub trait Store: Send + Sync + 'static {
     /// The value of a key, or none.
@@ -99,8 +99,8 @@ pub trait Store: Send + Sync + 'static {
     /// One page of a range, in ascending order of keys, as of one moment.
     fn scan(&self, space: Space, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError>;
 
-    /// The values of ascending keys, as of one moment: of the first one, and no further ones once they have so many bytes.
-    /// Leaves what is in memory for others there.
+    /// The values of ascending keys, as of one moment: of the first one, and no further ones once they have
+    /// the given number of bytes. Leaves what is in memory for others there.
     fn get_sorted(
         &self,
         space: Space,
@@ -202,7 +202,6 @@ pub enum Space {
 }
 
 impl Space {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Data, Self::Epochs, Self::Meta, Self::Marks];
 
     /// A word for messages and labels.
@@ -235,21 +234,17 @@ pub struct Batch {
 /// One entry of a [`Batch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Where.
     pub space: Space,
-    /// Which key.
     pub key: Bytes,
     /// The new value; none deletes.
     pub value: Option<Bytes>,
 }
 
 impl Batch {
-    /// An empty one.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets a key.
     pub fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.push(KeyChange {
             space,
@@ -297,7 +292,7 @@ impl Batch {
 /// Ends of a range of keys.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// As many values as [`Store::get_sorted`] gives: none after those that have so many bytes.
+/// As many values as [`Store::get_sorted`] gives: none after the given number of bytes is reached.
 fn until_bytes(
     values: impl Iterator<Item = Result<Option<Bytes>, StoreError>>,
     bytes: usize,
@@ -365,7 +360,8 @@ pub struct StoreCounters {
 /// What a store says about itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Failed flushes and compactions since it was opened. Any is a reason to end the process and open it anew.
+    /// Failed flushes and compactions since it was opened. Any is a reason to end the process and open it
+    /// again.
     pub background_errors: u64,
     /// Writes wait because flushes or compactions lag too far behind.
     pub writes_stopped: bool,

@@ -13,10 +13,9 @@ use super::{
     keys::{DataKey, HashRange, KeyError, RecordLocation},
 };
 
-/// Marks are counted so many at a time.
+/// Marks are counted this many at a time.
 const MARKS_PER_PAGE: usize = 1024;
 
-/// A page of records.
 #[derive(Debug, Clone)]
 pub struct RecordPage {
     /// Keys and states, ascending.
@@ -83,7 +82,7 @@ pub fn read_mark(store: &dyn Store, place: &RecordLocation) -> Result<Option<Byt
     store.get(Space::Marks, place.as_bytes())
 }
 
-/// The next marks of a range, ascending, at most so many.
+/// The next marks of a range, ascending, up to the given number.
 ///
 /// # Errors
 /// If the store cannot be read.

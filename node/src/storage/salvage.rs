@@ -102,7 +102,7 @@ fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// So many hashes after that of a key.
+/// The position a given number of hashes after that of a key.
 fn beyond(key: &[u8], step: u64) -> Option<Bytes> {
     let hash = keys::hash_of(&padded(key)).0.checked_add(step)?;
     Some(Bytes::copy_from_slice(&hash.to_be_bytes()))

@@ -65,7 +65,6 @@ pub enum SetAsideError {
     Move {
         /// What was to be moved or read.
         path: PathBuf,
-        /// Why not.
         source: io::Error,
     },
     /// The new store could not be written.
@@ -73,7 +72,6 @@ pub enum SetAsideError {
     Write {
         /// The new store.
         path: PathBuf,
-        /// Why not.
         source: super::StoreError,
     },
 }

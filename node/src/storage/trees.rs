@@ -36,7 +36,6 @@ pub struct PartitionTrees {
 /// What one step of a fold did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Folded {
-    /// Whose tree.
     pub partition: PartitionId,
     /// Records read.
     pub records: usize,
@@ -162,7 +161,7 @@ impl PartitionTrees {
         let failed = |error| FoldError::Read(partition, error);
         let read = step.read(store, limit).map_err(failed)?;
         let mut guard = self.trees.write();
-        // Another ring may have begun the fold anew while the page was read.
+        // Another ring may have restarted the fold while the page was read.
         let trees = match guard.as_mut() {
             Some(trees) if step.is_next(trees) => trees,
             _ => {

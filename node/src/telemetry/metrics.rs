@@ -28,7 +28,6 @@ const SECONDS: [f64; 16] = [
     0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
 ];
 
-/// A client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientOperation {
     Get,
@@ -87,8 +86,8 @@ struct Totals {
     hints_declined: Total,
 }
 
-/// What the node counts elsewhere, and tells at each scrape. The first releases told it as a gauge, without `_total` at its name;
-/// whoever asks for that still gets it.
+/// What the node counts elsewhere, and tells at each scrape. The first releases told it as a gauge, without
+/// `_total` at its name; that name is still exported.
 #[derive(Debug)]
 struct Total {
     told: AtomicU64,

@@ -80,7 +80,7 @@ impl ChangeProgress {
     }
 }
 
-/// Metrics of streams of requests, by the name of who asks on them.
+/// Metrics of streams of requests, by the kind of sender.
 pub(super) fn traffic(meter: &Meter, streams: &[(&'static str, Arc<Traffic>); 2]) {
     let counter = |name: &'static str, text: &'static str, read: fn(&Flow) -> u64, sent_only: bool| {
         let streams = streams.clone();

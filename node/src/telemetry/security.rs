@@ -1,15 +1,13 @@
-//! Metrics of who is let in. They are shown only by nodes that have a security folder.
+//! Metrics of authentication and access. They are shown only by nodes that have a security folder.
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 
-/// The instruments.
 pub(crate) struct SecurityMetrics {
     registry: Registry,
     handshakes: IntCounterVec,
     denied: IntCounterVec,
     /// Requests that only a grant to everybody allows.
     pub(crate) to_everyone: IntCounter,
-    /// Open connections.
     pub(crate) plaintext: IntGauge,
     /// The same, with TLS.
     pub(crate) tls: IntGauge,

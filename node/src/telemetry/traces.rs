@@ -78,7 +78,7 @@ fn told(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String>
     Some(value).filter(|value| !value.is_empty())
 }
 
-/// Who this node is, as far as the environment does not say it.
+/// This node's identity, as far as the environment does not say it.
 fn resource(config: &Config) -> Resource {
     let instance = format!("{}:{}", config.advertise_host, config.listen.client.port());
     let resource = Resource::builder().with_attribute(KeyValue::new("service.instance.id", instance));
@@ -112,7 +112,7 @@ pub(crate) fn on() -> bool {
 /// A part of a request. Only a traced one is put into a box: the others cost nothing.
 pub(crate) type MaybeTraced<'a, F> = Either<F, BoxFuture<'a, <F as Future>::Output>>;
 
-/// Serves a request in a span of its own, below that of whoever asked. `why` says how it failed.
+/// Serves a request in a span of its own, below the caller's span. `why` says how it failed.
 pub(crate) fn served<'a, F: Future + Send + 'a>(
     name: impl Into<Cow<'static, str>>,
     traceparent: String,

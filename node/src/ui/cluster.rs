@@ -52,7 +52,7 @@ pub(super) async fn look(node: &Arc<Node>) -> ClusterJson {
         }
     }
     let availability = in_use.as_ref().map(|in_use| node.availability(in_use, &said));
-    // Gossip remembers for ever who has left.
+    // Gossip remembers forever the members that have left.
     let layouts = in_use.as_deref().map(RingsInUse::layouts);
     let listed = |member: &MemberId| layouts.is_some_and(|layouts| layouts.lists(member));
     members.retain(|id, member| listed(id) || member.error.is_none());

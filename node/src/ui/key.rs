@@ -1,4 +1,4 @@
-//! Who holds a key, and which versions of it.
+//! Which members hold a key, and which versions of it.
 
 use std::{fmt::Write as _, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Asks members how they are, for whoever wants to know.
+//! Asks members for their status.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{admin::status, node::Node};
 /// What a member says of itself, or why it says nothing. Its release may not know the question.
 pub(crate) type MemberAnswer = Result<Option<StatusResponse>, String>;
 
-/// Asks all of them at the same time. Whoever takes longer than `patience` gives no answer.
+/// Asks all of them at the same time. A member that takes longer than `patience` gives no answer.
 pub(crate) async fn ask(
     node: &Arc<Node>,
     members: impl IntoIterator<Item = MemberId>,
@@ -24,7 +24,7 @@ pub(crate) async fn ask(
     join_all(asked).await.into_iter().collect()
 }
 
-/// Who cannot be reached is not asked: the failure detector looks after those.
+/// Members that cannot be reached are not asked: the failure detector looks after those.
 async fn ask_one(node: &Arc<Node>, member: &MemberId, patience: Duration) -> MemberAnswer {
     if node.membership.me().is_some_and(|me| me.member == *member) {
         return Ok(Some(status::of(node)));

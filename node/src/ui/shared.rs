@@ -7,7 +7,6 @@ use tokio::{sync::Mutex, time::Instant};
 /// How long an answer holds.
 const HOLDS: Duration = Duration::from_secs(1);
 
-/// The last answer.
 pub(super) struct AnswerCache<T>(Mutex<CachedAnswer<T>>);
 
 struct CachedAnswer<T> {
@@ -29,7 +28,7 @@ impl<T> Default for AnswerCache<T> {
 impl<T> AnswerCache<T> {
     /// The last answer if it still holds, or a new one.
     pub(super) async fn get(&self, ask: impl Future<Output = T>) -> Arc<T> {
-        // Who comes while the members are asked waits here for the same answer.
+        // A request that arrives while the members are asked waits here for the same answer.
         let mut last = self.0.lock().await;
         if let Some(until) = last
             .at

@@ -48,7 +48,7 @@ pub(super) async fn compare(node: &Arc<Node>, partition: u32) -> Result<String, 
     Ok(words.join(" "))
 }
 
-/// None if the member does not answer, or makes its tree anew.
+/// None if the member does not answer, or is rebuilding its tree.
 async fn root(
     node: &Arc<Node>,
     in_use: &RingsInUse,

@@ -27,7 +27,7 @@ const BYTES_MAX: usize = 8 << 20;
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// What a change takes beside its key.
 const CHANGE_BYTES: usize = 64;
-/// A bucket that nobody has asked for in so long is followed no more.
+/// A bucket that nobody has asked for for this long is followed no more.
 const LEASE_MS: u64 = 30_000;
 /// An answer waits no longer, whatever the request says.
 const WAIT_MAX: Duration = Duration::from_secs(10);

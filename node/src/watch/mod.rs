@@ -62,7 +62,6 @@ const LISTINGS_MAX: usize = 8;
 /// How often feeds and topics look at the ring, the policy and the clock.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What is watched.
 #[derive(Clone)]
 enum WatchTarget {
     Key(Bytes),
@@ -172,7 +171,7 @@ impl Watches {
         self.bytes.fetch_add(now.wrapping_sub(before), Relaxed);
     }
 
-    /// Whether a picture of so many bytes, which are counted already, may stay.
+    /// Whether a picture of the given size, which is counted already, may stay.
     fn has_room(&self, bytes: usize) -> Result<(), Failure> {
         let most = BYTES_MAX - if bytes > SMALL_BYTES { RESERVED_BYTES } else { 0 };
         if self.bytes() <= most {

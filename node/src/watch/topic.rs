@@ -45,13 +45,13 @@ use crate::{
 const READS_MAX: usize = 32;
 /// Of the keys that wait to be read. Beyond, all keys are compared instead.
 const CHANGED_BYTES_MAX: usize = 1 << 20;
-/// Deleted keys are remembered at least so long, for watchers that lag.
+/// Deleted keys are remembered at least this long, for watchers that lag.
 const GONE_KEPT: Duration = Duration::from_secs(30);
-/// After it has woken its watchers a topic pauses so long for each. Changes that come meanwhile are sent
+/// After it has woken its watchers a topic pauses this long for each. Changes that come meanwhile are sent
 /// together, so that a busy key with many watchers leaves the processor to writes.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// After a comparison of all keys, the next one waits so many times as long as it took.
+/// After a comparison of all keys, the next one waits this many times as long as it took.
 const COMPARE_PAUSES: u32 = 4;
 
 type Waiter = oneshot::Sender<Result<(), Failure>>;

@@ -28,7 +28,7 @@ use crate::{
 
 /// As `kv.proto` promises. Rights are checked again as often.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A client that has not read to the end of its watch in so long loses its connection.
+/// A client that has not read to the end of its watch within this time loses its connection.
 const LAST_WORD_WAIT: Duration = Duration::from_secs(5);
 
 struct Watcher {

@@ -51,7 +51,6 @@ pub(super) struct Call<'a> {
     asked: ParsedRequest,
 }
 
-/// What a write does.
 enum Change {
     Put(Bytes),
     Delete,

@@ -131,7 +131,7 @@ impl ParsedRequest {
         })
     }
 
-    /// Refuses the parameters that are left: a mistyped `ttl` must not store a session for ever.
+    /// Refuses the parameters that are left: a mistyped `ttl` must not store a session forever.
     pub(super) fn finish(&self) -> Result<(), Failure> {
         let Some((name, _)) = self.parameters.first() else {
             return Ok(());

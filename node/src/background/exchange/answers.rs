@@ -159,7 +159,7 @@ async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<F
     })
 }
 
-/// The next records of a partition, as they are stored: whoever asks checks them.
+/// The next records of a partition, as they are stored: the receiver checks them.
 pub(crate) async fn page(node: &Arc<Node>, request: PageRequest) -> Result<PageResponse, Failure> {
     let after = if request.after.is_empty() {
         None

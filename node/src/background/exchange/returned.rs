@@ -11,7 +11,7 @@ use dynamo_proto::peer::{Copy, TreeHashesResponse};
 
 use crate::{clock, node::Node, storage::DataKey};
 
-/// So many are named in the log.
+/// The log names at most this many keys.
 const NAMED_MAX: usize = 100;
 
 /// The moment of a peer's data, if this node's are so much older that deleted keys can come back with them; and that of this

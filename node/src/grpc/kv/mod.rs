@@ -31,7 +31,6 @@ mod stream;
 /// Keys of a batch that are read at a time where the reply may become full.
 const BATCH_READS: usize = 16;
 
-/// The client service.
 pub(crate) struct KvService {
     node: Arc<Node>,
 }

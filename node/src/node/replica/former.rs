@@ -1,8 +1,8 @@
 //! Reads after a bucket's numbers of replicas have changed. Until this node's copy of a partition has been compared
 //! with the primaries that took writes by the former numbers, it asks them for each key that it is asked for.
 //!
-//! So R + W > N holds from the first read on, whoever coordinates it: also nodes of an older release, and clients. The rule is
-//! the core's ([`dynamo_core::bucket::former`]).
+//! So R + W > N holds from the first read on, whatever coordinates it: also nodes of an older release, and
+//! clients. The rule is the core's ([`dynamo_core::bucket::former`]).
 
 use std::{
     collections::BTreeSet,

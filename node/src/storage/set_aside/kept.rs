@@ -19,7 +19,7 @@ use crate::{clock, storage::Disk};
 pub(super) const ERASED: &str = ".erased";
 /// What the names of stores begin with.
 const PREFIXES: [&str; 2] = ["set-aside-", "hints-set-aside-"];
-/// Stores that a node keeps, unless its disk has no room for so many.
+/// Stores that a node keeps, unless its disk has no room for that many.
 const STORES_MAX: usize = 3;
 /// The part of the disk that they may take all together, but for the newest one.
 const DISK_PARTS: u64 = 4;
@@ -151,7 +151,8 @@ fn note_of(data_dir: &Path, name: &str) -> Option<(u64, String)> {
     Some((at_ms.parse().ok()?, reason.trim().to_owned()))
 }
 
-/// The reason that older releases have left, who keep that of the last request alone; if the store was set aside soon after it.
+/// The reason that older releases have left, which keep that of the last request alone; if the store was set
+/// aside soon after it.
 fn granted(data_dir: &Path, at_ms: u64) -> Option<String> {
     let path = data_dir.join(REQUEST).with_extension("granted");
     let asked_ms = modified_ms(&path).ok()?;

@@ -224,7 +224,7 @@ impl Committer {
     /// Answers a group's waiters.
     fn conclude(&self, ready: ReadyGroup, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(error) = result {
-            // Before the group's waiters are dropped, who then ask for the reason.
+            // Before the group's waiters are dropped, because they then ask for the reason.
             self.shared.queue.fail(error.clone());
             return Err(error);
         }
@@ -366,7 +366,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Whether there is room for so many bytes more. What they are for is only asked where there is little.
+    /// Whether there is room for the given number of additional bytes. What they are for is only asked where
+    /// there is little.
     fn admit(
         &mut self,
         bytes: u64,

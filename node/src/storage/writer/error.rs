@@ -5,7 +5,6 @@ use dynamo_core::{crdt::TypedRefused, replica::UpdateRefused};
 use super::{QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
 use crate::storage::StoreError;
 
-/// Why a write failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The queue is full: nothing was done.

@@ -5,9 +5,10 @@ use dynamo_core::version::KeyState;
 
 use crate::storage::keys::RecordLocation;
 
-/// Follows a store: learns of every change after it was written, from who wrote it, in the order of the log.
+/// Follows a store: learns of every change after it was written, on the thread that wrote it, in the order of
+/// the log.
 pub trait Follower: Send + Sync {
-    /// Whether records may grow by so many bytes; a bound, not an exact sum.
+    /// Whether records may grow by the given number of bytes; a bound, not an exact sum.
     fn admits(&self, _bytes: u64) -> bool {
         true
     }
@@ -22,7 +23,6 @@ pub trait Follower: Send + Sync {
 /// What became of one record. One that is marked for reaping counts as absent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordChange {
-    /// Which.
     pub place: RecordLocation,
     /// Its encoded state before.
     pub before: PreviousRecord,

@@ -16,7 +16,6 @@ pub struct Mint {
 }
 
 impl Mint {
-    /// Continues a life's epochs.
     pub fn new(minter: Minter) -> Self {
         Self {
             minter: Arc::new(Mutex::new(Some(minter))),

@@ -83,7 +83,6 @@ pub enum Durability {
     OneOfN(Duration),
 }
 
-/// How a writer works.
 #[derive(Debug, Clone, Copy)]
 pub struct WriterOptions {
     /// When a write counts as accepted.
@@ -444,7 +443,7 @@ impl Prepared {
 }
 
 impl FailureSignal {
-    /// Waits until the store fails; for ever if it does not. The process then ends, to open the store anew.
+    /// Waits until the store fails; forever if it does not. The process then ends, to open the store again.
     pub async fn failed(&mut self) -> StoreError {
         match (&mut self.failed).await {
             Ok(error) => error,

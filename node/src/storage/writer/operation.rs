@@ -43,7 +43,6 @@ pub enum Intent {
     Siblings(Update),
     /// The value written last wins.
     Lww {
-        /// The write.
         update: Update,
         /// Milliseconds since 1970.
         wall_ms: u64,
@@ -52,7 +51,6 @@ pub enum Intent {
     Typed {
         /// What the bucket holds.
         data_type: DataType,
-        /// The operation.
         update: TypedUpdate,
     },
 }

@@ -183,7 +183,8 @@ impl WriterQueue {
             }
         }
         if slept {
-            // Who woke this thread may have more to submit, if it is let: one commit for all is cheaper than one for each.
+            // The caller that woke this thread may submit more if it gets the processor: one commit for all
+            // is cheaper than one for each.
             drop(state);
             std::thread::yield_now();
             state = self.state.lock();

@@ -42,7 +42,7 @@ struct ReclaimProgress {
 }
 
 impl Shortfall {
-    /// Whether so many bytes are worth a look at the whole store.
+    /// Whether the given number of bytes is worth a look at the whole store.
     fn is_met_by(self, hidden: u64) -> bool {
         hidden
             >= self
@@ -74,7 +74,7 @@ impl Reclaim {
         }
     }
 
-    /// So many bytes were deleted or replaced by less.
+    /// Counts bytes that were deleted, or replaced by smaller values.
     pub(super) fn hidden(&self, bytes: u64) {
         let mut progress = self.state.progress.lock();
         progress.hidden = progress.hidden.saturating_add(bytes);

@@ -6,8 +6,9 @@
 //!   taken        everything  │  tombstones, removals   │  removals  │  nothing but marks and removed records
 //! ```
 //!
-//! So whoever deletes data on a full disk is served, while nobody can spend what this takes on deletes of keys
-//! that do not exist. The last half is for flushes and compactions, which give the room of deleted values back.
+//! So a client that deletes data on a full disk is served, while nobody can spend what this takes on deletes
+//! of keys that do not exist. The last half is for flushes and compactions, which give the room of deleted
+//! values back.
 
 use super::WriteError;
 use crate::{
@@ -26,7 +27,7 @@ pub fn free_bytes_min(total_bytes: u64) -> u64 {
     (total_bytes / 20).clamp(64 << 20, 1 << 30).min(total_bytes / 4)
 }
 
-/// Whether the disk has room for so much more, as far as the store can say.
+/// Whether the disk has room for the given number of additional bytes, as far as the store can say.
 pub(crate) fn has_room(store: &dyn Store, least: Option<u64>, bytes: u64) -> bool {
     let disk = store.health().ok().and_then(|health| health.disk);
     disk.is_none_or(|disk| {

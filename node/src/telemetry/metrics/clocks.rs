@@ -6,7 +6,7 @@ use dynamo_core::types::MemberId;
 use opentelemetry::metrics::Meter;
 use parking_lot::Mutex;
 
-/// A peer that has said nothing for so long may have left, or its clock may have been put right.
+/// A peer that has said nothing for this long may have left, or its clock may have been put right.
 const HEARD_MS: u64 = 600_000;
 /// Clocks that a time server keeps right differ by far less.
 const WRONG_MS: u64 = 1_000;
