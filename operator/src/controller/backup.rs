@@ -31,12 +31,11 @@ use super::{
     build::hash_of,
     facts::controller,
     names, observe,
-    validate::ValidatedCluster,
 };
 use crate::{
     admin::Admin,
     crd::{
-        DynamoCluster, Grant,
+        DynamoCluster,
         backup::{DynamoBackup, DynamoBackupStatus},
         conditions::{self, Finding, Truth},
     },
@@ -451,17 +450,4 @@ pub async fn has_account(client: &Client, cluster: &DynamoCluster) -> Result<boo
     let api = Api::<ServiceAccount>::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let account = api.get_opt(&names::backup_account(&cluster.name_any())).await?;
     Ok(account.is_some())
-}
-
-/// Who makes and restores backups has the rights of administrators, beside the grants of the spec.
-pub fn grant_backup_rights(cluster: &mut ValidatedCluster, has_account: bool) {
-    let needed = has_account || cluster.restore == Some(restore::State::Pending);
-    let security = cluster.spec.security.as_mut().filter(|_| needed);
-    if let Some(security) = security {
-        security.grants.get_or_insert_default().push(Grant {
-            service_account: Some(names::backup_account(&cluster.name)),
-            admin: vec!["*".into()],
-            ..Grant::default()
-        });
-    }
 }

@@ -1,4 +1,4 @@
-//! The loop: observe (I/O) -> validate -> build -> plan -> apply (I/O) -> status.
+//! The loop: observe (I/O) -> validate -> preview (I/O) -> build -> plan -> apply (I/O) -> status.
 
 use std::{
     collections::HashMap,
@@ -45,6 +45,7 @@ pub mod budget;
 pub mod build;
 
 pub mod change;
+pub mod roster;
 
 pub mod plan;
 
@@ -174,17 +175,13 @@ pub fn on_error<A: Admin>(
 async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<Action, ReconcileError> {
     let (events, k8s_nodes) = (context.looks.events(cached), context.k8s_nodes.version());
     // The cache may be minutes behind: what is decided is decided upon the live object, or not at all.
-    let Some(mut source) = live(cached, context).await? else {
+    let Some(source) = live(cached, context).await? else {
         return Ok(Action::await_change());
     };
-    let (client, admin) = (&context.client, &context.admin);
-    let mut observed = observe::observe(client, admin, &context.k8s_nodes, &source).await?;
-    let admin = &admin.with(observed.credentials.clone());
-    observed.at = (context.now)();
-    if let Some(vault) = &mut observed.vault {
-        vault.tokens = context.tokens.get(client, observed.at).await;
-    }
-    let mut cluster = match validate::validate(&source, &observed, &context.defaults) {
+    let client = &context.client;
+    let observed = observe::observe(context, &source).await?;
+    let admin = &context.admin.with(observed.credentials.clone());
+    let cluster = match validate::validate(&source, &observed, &context.defaults) {
         Ok(cluster) => cluster,
         Err(error) => {
             let status = status::invalid(&source, &error, (context.now)());
@@ -193,18 +190,20 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
             return Ok(Action::requeue(WHILE_STALLED));
         }
     };
-    backup::grant_backup_rights(&mut cluster, observed.backup_account);
-    status::forget_copied(&mut source, &cluster);
-    observed.preview = preview(admin, &cluster, &observed).await;
-    let members = members::members(&cluster, &observed);
-    let budget = budget::budget(&cluster, &members, plan::ring_of(&cluster, &observed).as_deref());
-    let mut desired = build::build(&cluster, &budget)?;
+    let source = status::without_copied(source, &cluster);
+    let roster = roster::Roster::of(&cluster, &observed);
+    let preview = preview(admin, &cluster, &roster).await;
+    let budget = budget::budget(&cluster, &roster.members, roster.ring.as_deref());
+    let objects = build::build(&cluster, &budget)?;
     let (renewal, unissued) = match certificates::renewal::of(&cluster, &observed).transpose() {
         Ok(renewal) => (renewal, None),
         Err(error) => (None, Some(error)),
     };
-    desired.renewal.clone_from(&renewal);
-    let plan = plan::plan(&cluster, &desired, &observed, &source);
+    let desired = build::Desired {
+        renewal: renewal.clone(),
+        ..objects
+    };
+    let plan = plan::plan(&cluster, &desired, &observed, &source, roster, preview.as_ref());
     let work = apply::Work {
         source: &source,
         cluster: &cluster,
@@ -212,7 +211,7 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
         plan: &plan,
     };
     let apply::Outcome { done, errors } = apply::apply(client, admin, work, desired).await;
-    let preview = observed.preview.as_ref().and_then(|told| told.as_ref().ok());
+    let preview = preview.as_ref().and_then(|told| told.as_ref().ok());
     let mut status = status::status(&source, &cluster, &plan, preview, &errors, (context.now)());
     context.metrics.at_risk(
         [&cluster.namespace, &cluster.name],
@@ -250,16 +249,14 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
 async fn preview<A: Admin>(
     admin: &A,
     cluster: &validate::ValidatedCluster,
-    observed: &observe::Observed,
+    roster: &roster::Roster<'_>,
 ) -> Option<Result<observe::Preview, String>> {
     if cluster.spec.paused || cluster.stops || !cluster.founded {
         return None;
     }
-    let members = members::members(cluster, observed);
-    let ring = plan::ring_of(cluster, observed);
-    match change::change(cluster, observed, &members, ring.as_deref()) {
+    match &roster.change {
         change::NextRing::Ask(target) => {
-            Some(observe::preview(admin, &plan::proposers(&members), &target).await)
+            Some(observe::preview(admin, &plan::proposers(&roster.members), target).await)
         }
         _ => None,
     }

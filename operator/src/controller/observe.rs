@@ -24,9 +24,9 @@ pub use super::facts::{
     ClaimFacts, Container, K8sNode, Loss, PodFacts, StatefulSetFacts, controller, template_hash,
 };
 use super::{
+    Context,
     backup::has_account,
     certificates::renewal::Vault,
-    k8s_nodes::K8sNodes,
     names,
     vault::{credentials, vault},
     volumes,
@@ -67,9 +67,7 @@ pub struct Observed {
     pub credentials: Option<Arc<Credentials>>,
     /// Pods that have a folder of certificates, and take no notice of it.
     pub too_old: BTreeSet<String>,
-    /// What the change that is wanted would come to, if one is; asked last, of one node.
-    pub preview: Option<Result<Preview, String>>,
-    /// When.
+    /// When the last answer had arrived.
     pub at: Timestamp,
 }
 
@@ -141,11 +139,10 @@ pub struct ObserveError {
 /// # Errors
 /// If the API server does not answer. Nodes that do not are in the result.
 pub async fn observe<A: Admin>(
-    client: &Client,
-    admin: &A,
-    k8s_nodes: &K8sNodes,
+    context: &Context<A>,
     cluster: &DynamoCluster,
 ) -> Result<Observed, ObserveError> {
+    let client = &context.client;
     let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
     let uid = cluster.uid().unwrap_or_default();
     let labels = names::selector_text(&names::labels(&name));
@@ -153,7 +150,7 @@ pub async fn observe<A: Admin>(
         list::<StatefulSet>(client, &namespace, &labels, "StatefulSets"),
         list::<Pod>(client, &namespace, &labels, "pods"),
         list::<PersistentVolumeClaim>(client, &namespace, &labels, "volume claims"),
-        k8s_nodes.all(client),
+        context.k8s_nodes.all(client),
     )?;
     // What nobody controls and has the operator's labels is left of a deletion that spared it.
     let stateful_sets: BTreeMap<String, StatefulSetFacts> = sets
@@ -168,7 +165,7 @@ pub async fn observe<A: Admin>(
         .map(|pod| (pod.name_any(), pod.into()))
         .collect();
     let refused = refused(client, &namespace, &stateful_sets, &pods).await;
-    let vault = vault(client, cluster, &stateful_sets, &pods).await?;
+    let mut vault = vault(client, cluster, &stateful_sets, &pods).await?;
     let backup_account = match &vault {
         Some(_) => has_account(client, cluster)
             .await
@@ -179,7 +176,7 @@ pub async fn observe<A: Admin>(
         None => false,
     };
     let credentials = credentials(vault.as_ref(), &name, &pods);
-    let admin = &admin.with(credentials.clone());
+    let admin = &context.admin.with(credentials.clone());
     let (answers, too_old) = ask(admin, &pods).await;
     let cluster_id = names::cluster_id_of(cluster);
     let (ring, changes) = tokio::join!(
@@ -193,6 +190,10 @@ pub async fn observe<A: Admin>(
     let unprovided = unprovided(client, &namespace, &pods, &claims).await;
     let scales_up = scales_up(client, &namespace, &pods).await;
     volumes::find_lost(client, &pods, &mut claims, k8s_nodes.as_deref()).await?;
+    let at = (context.now)();
+    if let Some(vault) = &mut vault {
+        vault.tokens = context.tokens.get(client, at).await;
+    }
     Ok(Observed {
         k8s_nodes,
         stateful_sets,
@@ -208,8 +209,7 @@ pub async fn observe<A: Admin>(
         backup_account,
         credentials,
         too_old,
-        preview: None,
-        at: Timestamp::UNIX_EPOCH,
+        at,
     })
 }
 

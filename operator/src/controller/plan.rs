@@ -11,9 +11,10 @@ use super::{
     build::Desired,
     change::{self, NextRing},
     layout,
-    members::{MemberState, MemberView, members},
+    members::{MemberState, MemberView},
     names,
-    observe::Observed,
+    observe::{Observed, Preview},
+    roster::Roster,
     validate::ValidatedCluster,
 };
 use crate::crd::{DynamoCluster, conditions::shortened};
@@ -169,14 +170,18 @@ impl Stance {
 
 /// Plans the next step.
 pub fn plan<'a>(
-    cluster: &'a ValidatedCluster,
+    cluster: &ValidatedCluster,
     desired: &Desired,
-    observed: &'a Observed,
+    observed: &Observed,
     source: &DynamoCluster,
+    roster: Roster<'a>,
+    preview: Option<&Result<Preview, String>>,
 ) -> Plan<'a> {
-    let members = members(cluster, observed);
-    let ring = ring_of(cluster, observed);
-    let change = change::change(cluster, observed, &members, ring.as_deref());
+    let Roster {
+        members,
+        ring,
+        change,
+    } = roster;
     let planner = Planner {
         cluster,
         desired,
@@ -185,6 +190,7 @@ pub fn plan<'a>(
         members: &members,
         ring: ring.as_deref(),
         change: &change,
+        preview,
     };
     let (step, stance) = planner.plan();
     let blocked = planner.blocked();
@@ -200,12 +206,6 @@ pub fn plan<'a>(
         grown,
         urgent,
     }
-}
-
-/// The ring, if it is this cluster's.
-pub fn ring_of(cluster: &ValidatedCluster, observed: &Observed) -> Option<Arc<Placement>> {
-    let ring = observed.ring.clone();
-    ring.filter(|ring| ring.ring().cluster_id() == cluster.cluster_id)
 }
 
 /// All that a person has to see to, as one: the reason of the first, and what each says. None hides another.
@@ -250,6 +250,8 @@ struct Planner<'a> {
     members: &'a [MemberView<'a>],
     ring: Option<&'a Placement>,
     change: &'a NextRing,
+    /// What a node says that the change would move, if one was asked.
+    preview: Option<&'a Result<Preview, String>>,
 }
 
 /// A message names at most this many members.

@@ -82,8 +82,8 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
     }
 }
 
-/// A status that came along with a copy, as backups bring it, says what another cluster was.
-pub fn forget_copied(source: &mut DynamoCluster, cluster: &ValidatedCluster) {
+/// Drops a status that was copied from another cluster, as tools that back up Kubernetes objects do.
+pub fn without_copied(mut source: DynamoCluster, cluster: &ValidatedCluster) -> DynamoCluster {
     let id = source
         .status
         .as_ref()
@@ -91,6 +91,7 @@ pub fn forget_copied(source: &mut DynamoCluster, cluster: &ValidatedCluster) {
     if id.is_some_and(|id| *id != cluster.cluster_id.to_string()) {
         source.status = None;
     }
+    source
 }
 
 /// The status of a cluster after a pass.

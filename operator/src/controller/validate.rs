@@ -22,7 +22,7 @@ use super::{
     observe::{Observed, StatefulSetFacts},
     rings::Rings,
 };
-use crate::crd::{DynamoCluster, DynamoClusterSpec};
+use crate::crd::{DynamoCluster, DynamoClusterSpec, Grant};
 
 /// A cluster that can be built.
 #[derive(Clone, Debug)]
@@ -224,7 +224,21 @@ pub fn validate(
         written => written.as_ref().map(|written| written.step),
     };
     valid.way = steps::next(goal, &present);
+    grant_backup_rights(&mut valid, observed.backup_account);
     Ok(valid)
+}
+
+/// The Jobs that make and restore backups get the rights of administrators, in addition to the spec's grants.
+fn grant_backup_rights(cluster: &mut ValidatedCluster, has_account: bool) {
+    let needed = has_account || cluster.restore == Some(restore::State::Pending);
+    let security = cluster.spec.security.as_mut().filter(|_| needed);
+    if let Some(security) = security {
+        security.grants.get_or_insert_default().push(Grant {
+            service_account: Some(names::backup_account(&cluster.name)),
+            admin: vec!["*".into()],
+            ..Grant::default()
+        });
+    }
 }
 
 /// The spec's; else the last that the whole cluster has served with, so that taking back a bad one leads

@@ -489,7 +489,9 @@ async fn s_two_operators_at_once_change_the_ring_once() {
 /// c2: shrinking was decided upon one version of a StatefulSet, and meanwhile another operator grew it.
 #[tokio::test]
 async fn s_a_shrink_decided_upon_an_older_stateful_set_is_refused() {
-    use dynamo_operator::controller::{apply, budget::Budget, build, observe, plan, validate};
+    use dynamo_operator::controller::{
+        apply, budget::Budget, build, observe, plan, roster::Roster, validate,
+    };
     let (world, fast) = world::serving("slow", json!({"members": 5})).await;
     world.members(3).await;
     world.drive(&fast, "demo", "RingChanging").await;
@@ -497,11 +499,11 @@ async fn s_a_shrink_decided_upon_an_older_stateful_set_is_refused() {
     let slow = world.operator();
     let (client, admin) = (&slow.context.client, &slow.context.admin);
     let source = world.get("demo").await;
-    let nodes = &slow.context.k8s_nodes;
-    let observed = observe::observe(client, admin, nodes, &source).await.unwrap();
+    let observed = observe::observe(&slow.context, &source).await.unwrap();
     let cluster = validate::validate(&source, &observed, &slow.context.defaults).unwrap();
     let desired = build::build(&cluster, &Budget::default()).unwrap();
-    let plan = plan::plan(&cluster, &desired, &observed, &source);
+    let roster = Roster::of(&cluster, &observed);
+    let plan = plan::plan(&cluster, &desired, &observed, &source, roster, None);
     assert_eq!(cluster.members().count(), 3);
 
     let touched = json!({"metadata": {"annotations": {"example.net/touched": "x"}}});

@@ -1,7 +1,7 @@
 //! From a spec to a serving cluster, once and no more.
 
 use dynamo_operator::{
-    controller::{apply, budget::Budget, build, names, observe, plan, validate},
+    controller::{apply, budget::Budget, build, names, observe, plan, roster::Roster, validate},
     crd::DynamoCluster,
 };
 use dynamo_operator_sim::world::{message, ready_reason, truth};
@@ -286,11 +286,11 @@ async fn k34_a_restart_decided_upon_an_older_pod_is_refused() {
     let slow = world.operator();
     let (client, admin) = (&slow.context.client, &slow.context.admin);
     let source = world.get("demo").await;
-    let nodes = &slow.context.k8s_nodes;
-    let observed = observe::observe(client, admin, nodes, &source).await.unwrap();
+    let observed = observe::observe(&slow.context, &source).await.unwrap();
     let cluster = validate::validate(&source, &observed, &slow.context.defaults).unwrap();
     let desired = build::build(&cluster, &Budget::default()).unwrap();
-    let plan = plan::plan(&cluster, &desired, &observed, &source);
+    let roster = Roster::of(&cluster, &observed);
+    let plan = plan::plan(&cluster, &desired, &observed, &source, roster, None);
     let plan::Step::Restart { pod, .. } = &plan.step else {
         panic!("{:?}", plan.step)
     };

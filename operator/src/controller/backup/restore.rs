@@ -247,7 +247,7 @@ async fn give_up<A: Admin>(
         // Nobody can have begun.
         return Ok(None);
     }
-    let observed = observe::observe(&context.client, &context.admin, &context.k8s_nodes, source).await;
+    let observed = observe::observe(context, source).await;
     let observed = match observed {
         Ok(observed) => observed,
         Err(error) => return Ok(Some(error.to_string())),

@@ -35,7 +35,7 @@ impl Planner<'_> {
         {
             return urgent;
         }
-        let ring = match (self.change, &self.observed.preview) {
+        let ring = match (self.change, self.preview) {
             (NextRing::Blocked(reason, message), _) => Some((*reason, message.clone())),
             (NextRing::Ask(_), Some(Ok(preview))) if !preview.plan.unchanged => {
                 match change::objection(self.cluster, preview) {
@@ -80,7 +80,7 @@ impl Planner<'_> {
         let NextRing::Ask(target) = self.change else {
             return None;
         };
-        let preview = self.observed.preview.as_ref()?.as_ref().ok()?;
+        let preview = self.preview?.as_ref().ok()?;
         let refused = change::objection(self.cluster, preview).is_some();
         if preview.target != *target || preview.plan.unchanged || refused {
             return None;
@@ -259,7 +259,7 @@ impl Planner<'_> {
         if let Some(change) = &self.cluster.rings.change {
             return Some(Stance::Progressing("RingChanging", self.progress(change)));
         }
-        match (self.change, &self.observed.preview) {
+        match (self.change, self.preview) {
             (NextRing::Wait(reason, message), _) => Some(Stance::Progressing(reason, message.clone())),
             (NextRing::Ask(_), Some(Err(why))) => {
                 let message = format!("the ring has to change, but no member could plan the change: {why}");

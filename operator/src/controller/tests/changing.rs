@@ -9,12 +9,7 @@ use kube::ResourceExt as _;
 use serde_json::Value;
 
 use super::{
-    super::{
-        change::{NextRing, change},
-        members::members,
-        observe::Preview,
-        plan::{plan, ring_of},
-    },
+    super::{change::NextRing, observe::Preview, roster::Roster},
     World, valid_report,
 };
 use crate::admin::NodeState;
@@ -60,17 +55,11 @@ impl World {
     /// A node is asked what the wanted change comes to.
     pub(super) fn ask(&mut self) -> NextRing {
         let valid = self.validated().unwrap();
-        let placement = ring_of(&valid, &self.observed);
-        let change = change(
-            &valid,
-            &self.observed,
-            &members(&valid, &self.observed),
-            placement.as_deref(),
-        );
-        self.observed.preview = None;
+        let change = Roster::of(&valid, &self.observed).change;
+        self.preview = None;
         if let NextRing::Ask(target) = &change {
             let plan = self.planned(target);
-            self.observed.preview = Some(Ok(Preview {
+            self.preview = Some(Ok(Preview {
                 member: "demo-b-0".into(),
                 target: target.clone(),
                 plan,
@@ -107,7 +96,7 @@ impl World {
 
     /// The proposal of the last preview is under way.
     pub(super) fn propose(&mut self) {
-        let preview = self.observed.preview.clone().unwrap().unwrap();
+        let preview = self.preview.clone().unwrap().unwrap();
         let ring = preview.plan.ring.unwrap();
         let mut members: Vec<String> = ring.members.iter().map(|m| m.member_id.clone()).collect();
         members.sort();
@@ -124,7 +113,7 @@ impl World {
 
     /// It has come to its end.
     pub(super) fn finish(&mut self) {
-        let preview = self.observed.preview.take().unwrap().unwrap();
+        let preview = self.preview.take().unwrap().unwrap();
         let base = self.ring();
         let wanted = target_of(&base, &preview.target);
         let epoch = preview.plan.ring.unwrap().epoch;
@@ -167,7 +156,7 @@ impl World {
 
     pub(super) fn blocked(&self) -> (&'static str, String) {
         let valid = self.validated().unwrap();
-        let plan = plan(&valid, &self.desired(), &self.observed, &self.source);
+        let plan = self.whole_plan(&valid);
         plan.blocked.unwrap()
     }
 

@@ -25,10 +25,10 @@ use super::{
     budget::{Budget, budget},
     build::{Desired, build},
     facts::template_annotation,
-    members::members,
     names,
-    observe::{Container, K8sNode, Observed, PodFacts, StatefulSetFacts, template_hash},
-    plan::{Stance, Step, plan, ring_of as placement_of},
+    observe::{Container, K8sNode, Observed, PodFacts, Preview, StatefulSetFacts, template_hash},
+    plan::{Plan, Stance, Step, plan},
+    roster::Roster,
     validate::{Defaults, ValidateError, ValidatedCluster, validate},
 };
 use crate::{
@@ -74,6 +74,7 @@ fn k8s_nodes(zones: &[&str]) -> Vec<K8sNode> {
 struct World {
     source: DynamoCluster,
     observed: Observed,
+    preview: Option<Result<Preview, String>>,
 }
 
 impl World {
@@ -87,6 +88,7 @@ impl World {
         Self {
             source: cluster(&spec),
             observed,
+            preview: None,
         }
     }
 
@@ -224,13 +226,25 @@ impl World {
 
     fn budget(&self) -> Budget {
         let valid = self.validated().unwrap();
-        let ring = placement_of(&valid, &self.observed);
-        budget(&valid, &members(&valid, &self.observed), ring.as_deref())
+        let roster = Roster::of(&valid, &self.observed);
+        budget(&valid, &roster.members, roster.ring.as_deref())
+    }
+
+    fn whole_plan<'a>(&'a self, valid: &'a ValidatedCluster) -> Plan<'a> {
+        let (roster, preview) = (Roster::of(valid, &self.observed), self.preview.as_ref());
+        plan(
+            valid,
+            &self.desired(),
+            &self.observed,
+            &self.source,
+            roster,
+            preview,
+        )
     }
 
     fn plan(&self) -> (Step, Stance) {
         let valid = self.validated().unwrap();
-        let plan = plan(&valid, &self.desired(), &self.observed, &self.source);
+        let plan = self.whole_plan(&valid);
         (plan.step, plan.stance)
     }
 }

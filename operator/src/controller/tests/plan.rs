@@ -7,7 +7,7 @@ use super::{
     super::{
         names,
         observe::Container,
-        plan::{Stance, Step, plan},
+        plan::{Stance, Step},
     },
     World, foreign, unassigned,
 };
@@ -370,8 +370,7 @@ fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
             });
         }
         let cluster = world.validated().unwrap();
-        let (desired, observed) = (world.desired(), &world.observed);
-        let plan = plan(&cluster, &desired, observed, &world.source);
+        let plan = world.whole_plan(&cluster);
         let Stance::Progressing(_, message) = plan.stance else {
             panic!()
         };
@@ -406,8 +405,8 @@ fn what_may_come_by_itself_is_waited_for() {
             pod.container = Container::Stopped("Unschedulable: 0/3 nodes are available".into());
             pod.unscheduled_since = Some(Timestamp::constant(1_790_000_000 - waited_s, 0));
         });
-        let (cluster, desired) = (world.validated().unwrap(), world.desired());
-        let plan = plan(&cluster, &desired, &world.observed, &world.source);
+        let cluster = world.validated().unwrap();
+        let plan = world.whole_plan(&cluster);
         plan.blocked.map(|(reason, _)| reason)
     };
     assert_eq!(blocked(5, false), None);
@@ -421,11 +420,8 @@ fn a_zone_without_the_k8s_nodes_that_placement_asks_for_is_there() {
     let placement = json!({"nodeSelector": {"disk": "fast"}});
     let mut world = World::started(json!({"zones": zones, "placement": placement}));
     world.pod("demo-a-0", |pod| pod.k8s_node = None);
-    let (cluster, desired) = (world.validated().unwrap(), world.desired());
-    assert_eq!(
-        plan(&cluster, &desired, &world.observed, &world.source).blocked,
-        None
-    );
+    let cluster = world.validated().unwrap();
+    assert_eq!(world.whole_plan(&cluster).blocked, None);
 }
 
 #[test]

@@ -213,8 +213,8 @@ fn k41_k42_annotations_and_status_of_a_copied_manifest_do_no_harm() {
             .map(|zone| zone.layout.stateful_set.as_str())
             .collect();
         assert_eq!(sets, ["other-a", "other-b", "other-c"]);
-        super::super::status::forget_copied(&mut copy.source, &valid);
-        assert_eq!(copy.source.status, None, "its ring is another cluster's");
+        let source = super::super::status::without_copied(copy.source, &valid);
+        assert_eq!(source.status, None, "its ring is another cluster's");
     }
 }
 

@@ -7,7 +7,6 @@ use serde_json::json;
 use super::{
     super::{
         apply::{ApplyError, Done},
-        plan::plan,
         status::{Note, invalid, notes, status},
     },
     World, unassigned,
@@ -22,12 +21,8 @@ const LATER: Timestamp = Timestamp::constant(1_700_000_100, 0);
 
 pub(super) fn of(world: &World, error: Option<&ApplyError>, now: Timestamp) -> DynamoClusterStatus {
     let valid = world.validated().unwrap();
-    let plan = plan(&valid, &world.desired(), &world.observed, &world.source);
-    let preview = world
-        .observed
-        .preview
-        .as_ref()
-        .and_then(|told| told.as_ref().ok());
+    let plan = world.whole_plan(&valid);
+    let preview = world.preview.as_ref().and_then(|told| told.as_ref().ok());
     let errors = error.map_or(&[][..], std::slice::from_ref);
     status(&world.source, &valid, &plan, preview, errors, now)
 }
