@@ -71,35 +71,24 @@ pub enum AdminError {
     /// No answer: the node may be up, down or out of reach, and may have done what it was asked.
     #[error("no answer from {address}: {why}")]
     Silent {
-        /// Who was asked.
         address: IpAddr,
         /// What the transport said.
         why: String,
     },
     /// It speaks plaintext, and is not to.
     #[error("{address} speaks no TLS: its image is older than spec.security")]
-    NoTls {
-        /// Who was asked.
-        address: IpAddr,
-    },
+    NoTls { address: IpAddr },
     /// It answered with an error.
     #[error("{address} refused {what}: {why}")]
     Refused {
-        /// Who was asked.
         address: IpAddr,
-        /// What was asked.
         what: &'static str,
         /// The gRPC code and message.
         why: String,
     },
     /// Its answer makes no sense.
     #[error("{address} sent a bad answer: {why}")]
-    Bad {
-        /// Who was asked.
-        address: IpAddr,
-        /// What is wrong.
-        why: String,
-    },
+    Bad { address: IpAddr, why: String },
 }
 
 /// What the operator asks of nodes, each by the IP address of its pod.

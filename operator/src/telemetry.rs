@@ -21,10 +21,9 @@ use tracing_subscriber::EnvFilter;
 /// From 5 ms to 10 s.
 const SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// What nobody has looked at for so long is there no longer, or another operator looks after it.
+/// What nobody has looked at for this long is there no longer, or another operator looks after it.
 const FORGOTTEN_AFTER: Duration = Duration::from_mins(5);
 
-/// Format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// One JSON object per line.
@@ -55,7 +54,6 @@ pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
     result.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
 }
 
-/// What the operator counts.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -71,7 +69,8 @@ pub struct Metrics {
 /// Objects by their labels, and when they were last looked at.
 type Seen<const LABELS: usize> = BTreeMap<[String; LABELS], Instant>;
 
-/// A number about each object of a kind. Not OpenTelemetry's: that would tell for ever of what has been deleted.
+/// A number about each object of a kind. Not OpenTelemetry's: that would tell forever of what has been
+/// deleted.
 #[derive(Clone, Debug)]
 struct AboutObjects<const LABELS: usize> {
     gauge: IntGaugeVec,
@@ -225,7 +224,6 @@ impl Readiness {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason.map(Into::into);
     }
 
-    /// Why not ready.
     pub fn reason(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

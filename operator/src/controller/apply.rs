@@ -1,6 +1,6 @@
 //! I/O: writes what differs, takes the planned step, patches the status. Safe to be killed between any two
-//! writes: every write is idempotent and the next pass decides anew from what it reads. What is refused stops
-//! nothing else.
+//! writes: every write is idempotent and the next pass decides again from what it reads. What is refused
+//! stops nothing else.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::{
@@ -36,7 +36,6 @@ pub(super) use {
     objects::holds,
 };
 
-/// What was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done {
     /// Id and zones are written down.
@@ -53,7 +52,7 @@ pub enum Done {
     Grown(String, String),
     /// This member proposed a ring, of this epoch, which comes to this.
     Committed(String, u64, String),
-    /// This StatefulSet has so many pods instead of so many.
+    /// The number of a StatefulSet's pods was changed.
     Scaled(String, u32, u32),
     /// This member's claim and pod were deleted: its volume was lost, or it was evacuated. With the reason.
     Replaced(String, bool, String),
@@ -68,14 +67,12 @@ pub enum Done {
 /// What came of a pass.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// What was done.
     pub done: Vec<Done>,
     /// What was not. Nothing else waited for it.
     pub errors: Vec<ApplyError>,
 }
 
 impl Outcome {
-    /// Notes what failed.
     fn note<T>(&mut self, result: Result<T, ApplyError>) -> Option<T> {
         result.map_err(|error| self.errors.push(error)).ok()
     }
@@ -88,9 +85,7 @@ pub struct Work<'a> {
     pub source: &'a DynamoCluster,
     /// The same, checked.
     pub cluster: &'a ValidatedCluster,
-    /// What was observed.
     pub observed: &'a Observed,
-    /// What to do.
     pub plan: &'a Plan<'a>,
 }
 
@@ -316,7 +311,7 @@ fn leave_out_unknown(patch: &mut Value, refusal: &str) -> bool {
     found
 }
 
-/// Of patches that change a part of an object, and leave the rest to whoever owns it.
+/// Of patches that change a part of an object, and leave the rest to its owner.
 fn patch_params() -> PatchParams {
     PatchParams {
         field_manager: Some(names::FIELD_MANAGER.into()),

@@ -225,7 +225,7 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
         let run = runs.iter().find(|run| run.name == *job);
         return match run.and_then(|run| run.waits.as_ref()) {
             Some(why) => no("Waiting", format!("Job {job} does not run yet: {why}")),
-            // Who waits for one backup waits for its end.
+            // A user who waits for one backup waits for its end.
             None if failed.is_some() || backup.spec.schedule.is_none() => {
                 no("Running", format!("Job {job} makes a backup"))
             }
@@ -286,7 +286,7 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
     }
 }
 
-/// All Jobs of a DynamoBackup, whoever made them.
+/// All Jobs of a DynamoBackup, including those that users made.
 async fn runs(client: &Client, backup: &DynamoBackup) -> Result<Vec<Run>, kube::Error> {
     let namespace = backup.namespace().unwrap_or_default();
     let own = ListParams::default().labels(&format!("{}={}", names::BACKUP, backup.name_any()));

@@ -32,7 +32,7 @@ use crate::{
 /// How soon to look again while all is well, and while something is missing.
 const WHILE_STEADY: Duration = Duration::from_mins(1);
 const WHILE_WAITING: Duration = Duration::from_secs(5);
-/// So many nodes are asked before giving up for now.
+/// This many nodes are asked before giving up for now.
 const TRIES: usize = 3;
 
 /// What is to become of a policy.

@@ -34,7 +34,6 @@ const RENEWED_AFTER_S: i64 = 30 * DAY_S;
 /// A certificate, with those between it and its root, and its key: both as PEM.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Pair {
-    /// The certificate.
     pub certificate: String,
     /// Its key; empty if that is lost.
     pub key: String,
@@ -100,8 +99,8 @@ impl Facts {
         now_s >= self.not_before_s + RENEWED_AFTER_S.min(self.lasts_s() / 3 * 2)
     }
 
-    /// Somebody should have renewed it: thirty days are left, or a quarter of the time that it lasts. Who
-    /// renews in time has done so after two thirds.
+    /// Somebody should have renewed it: thirty days are left, or a quarter of the time that it lasts. An
+    /// issuer that renews in time has done so after two thirds.
     pub fn ends_soon(&self, now_s: i64) -> bool {
         now_s >= self.not_after_s - (30 * DAY_S).min(self.lasts_s() / 4)
     }

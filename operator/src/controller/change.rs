@@ -1,5 +1,6 @@
-//! Pure: which change of the ring is wanted, if any, and what forbids it. Computed anew on every pass from the spec and from
-//! what was observed, so that a spec that changes in the middle of a change is followed at once.
+//! Pure: which change of the ring is wanted, if any, and what forbids it. Computed again on every pass from
+//! the spec and from what was observed, so that a spec that changes in the middle of a change is followed at
+//! once.
 
 use std::collections::BTreeSet;
 

@@ -15,12 +15,9 @@ use kube::{Resource, ResourceExt as _};
 use super::names;
 use crate::crd::Quantity;
 
-/// A k8s node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct K8sNode {
-    /// Its name.
     pub name: String,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// `kubectl cordon` was here.
     pub cordoned: bool,
@@ -33,15 +30,11 @@ pub struct K8sNode {
 pub struct StatefulSetFacts {
     /// Which StatefulSet of this name.
     pub uid: String,
-    /// Its version.
     pub resource_version: String,
-    /// When it was created.
     pub created: Option<Timestamp>,
-    /// It is being deleted.
     pub deleting: bool,
     /// Its zone; empty without zones.
     pub zone: String,
-    /// Its members.
     pub members: u32,
     /// Weight of each.
     pub weight: u32,
@@ -51,7 +44,6 @@ pub struct StatefulSetFacts {
     pub claim_size: Option<Quantity>,
     /// Storage class in its claim template, which cannot be changed.
     pub claim_class: Option<String>,
-    /// Image of its pods.
     pub image: Option<String>,
     /// Hash of its pod template, as the operator noted it.
     pub template_hash: Option<String>,
@@ -72,7 +64,6 @@ pub struct StatefulSetFacts {
 pub struct PodFacts {
     /// Which pod of this name.
     pub uid: String,
-    /// Its version.
     pub resource_version: String,
     /// Its address, once it has one.
     pub ip: Option<IpAddr>,
@@ -84,9 +75,7 @@ pub struct PodFacts {
     pub ready: bool,
     /// Since when it is ready or not.
     pub ready_since: Option<Timestamp>,
-    /// It is being deleted.
     pub deleting: bool,
-    /// Image of its container.
     pub image: Option<String>,
     /// Hash of the template that it was made from.
     pub template_hash: Option<String>,
@@ -109,7 +98,6 @@ pub struct PodFacts {
 /// What Kubernetes says about a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Container {
-    /// It runs.
     Running,
     /// It does not, positively; with the reason.
     Stopped(String),
@@ -118,14 +106,11 @@ pub enum Container {
     Unknown,
 }
 
-/// A persistent volume claim.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClaimFacts {
     /// Which claim of this name.
     pub uid: String,
-    /// Its version.
     pub resource_version: String,
-    /// When it was created.
     pub created: Option<Timestamp>,
     /// The cluster id it was made for.
     pub cluster_id: Option<String>,
@@ -137,7 +122,6 @@ pub struct ClaimFacts {
     pub size: Option<Quantity>,
     /// Size that its volume has.
     pub capacity: Option<Quantity>,
-    /// Its storage class.
     pub class: Option<String>,
     /// It waits for its first volume, so that nothing was ever written on it.
     pub pending: bool,
@@ -145,19 +129,16 @@ pub struct ClaimFacts {
     pub bound: bool,
     /// Why its volume could not grow.
     pub resize_error: Option<String>,
-    /// Its owners.
     pub owners: Vec<OwnerReference>,
     /// Somebody repairs what is on it, and no pod may use it.
     pub repair: bool,
     /// Its annotations keep tools from deleting it that prune what is in no manifest.
     pub kept: bool,
-    /// It is being deleted.
     pub deleting: bool,
     /// Its member left the ring: the data on it are nobody's any more.
     pub left: bool,
     /// It has what a new cluster was to begin with, and what came later.
     pub restored: bool,
-    /// Its volume.
     pub volume: Option<String>,
     /// Its volume is lost, positively.
     pub lost: Option<Loss>,
@@ -306,7 +287,7 @@ impl From<&PersistentVolumeClaim> for ClaimFacts {
             left: claim.annotations().contains_key(names::LEFT),
             restored: claim.annotations().contains_key(names::RESTORE),
             volume,
-            // The controller of volumes says so for ever, once the volume of a bound claim is gone.
+            // The controller of volumes says so permanently, once the volume of a bound claim is gone.
             lost: phase("Lost").then(|| Loss::gone("Kubernetes says that its claim is Lost")),
         }
     }

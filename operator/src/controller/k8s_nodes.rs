@@ -63,7 +63,7 @@ impl K8sNodes {
         }
     }
 
-    /// Watches them for ever. An operator that may list them, but not watch, is left with lists.
+    /// Watches them forever. An operator that may list them, but not watch, is left with lists.
     pub async fn watch(&self, client: &Client) {
         loop {
             let mut events = pin!(watcher(

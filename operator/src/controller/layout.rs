@@ -50,10 +50,7 @@ pub enum LayoutError {
         "annotation {annotation} of the DynamoCluster cannot be read ({why}): restore it, or remove it, and the operator rebuilds it from the StatefulSets",
         annotation = names::LAYOUT
     )]
-    Annotation {
-        /// What is wrong.
-        why: String,
-    },
+    Annotation { why: String },
     /// Zones have to be discovered, and the operator may not look.
     #[error(
         "cannot find the zones, because the operator may not list k8s nodes: name the zones in spec.zones, or install the chart with rbac.nodes=true"

@@ -53,20 +53,15 @@ impl MemberState {
     }
 }
 
-/// A member.
 #[derive(Clone, Debug)]
 pub struct MemberView<'a> {
     /// Its identity and its pod's name.
     pub id: String,
-    /// Its zone.
     pub zone: &'a str,
-    /// Its StatefulSet.
     pub stateful_set: &'a str,
-    /// How it is.
     pub state: MemberState,
     /// Why it is not Valid.
     pub message: String,
-    /// Its pod.
     pub pod: Option<&'a PodFacts>,
     /// What its node said, if it is this member's and this cluster's, or unassigned.
     pub report: Option<&'a NodeReport>,
@@ -266,7 +261,7 @@ fn said<'a>(
 /// lists it, whatever its store has.
 fn lacks(cluster: &ValidatedCluster, pod: &PodFacts, report: &NodeReport) -> Option<String> {
     let (suspect, why) = (report.partitions_suspect, report.not_ready_reason.as_str());
-    // Who leaves lets its clients go first, and has all of its data until the next ring serves.
+    // A leaving member lets its clients go first, and has all of its data until the next ring serves.
     let change = cluster.rings.change.as_ref();
     let leaves = change.is_some_and(|change| !change.ring.members.contains(&report.member_id));
     match (suspect, why) {

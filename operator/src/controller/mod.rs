@@ -64,23 +64,18 @@ mod tests;
 
 /// What every pass needs.
 pub struct Context<A> {
-    /// The API server.
     pub client: Client,
-    /// The nodes.
     pub admin: A,
     /// What clusters get that say nothing.
     pub defaults: validate::Defaults,
-    /// Image of whoever makes and restores backups.
+    /// Image of the Jobs that make and restore backups.
     pub dynamoctl_image: String,
-    /// Where events go.
     pub recorder: Recorder,
-    /// What is counted.
     pub metrics: Metrics,
-    /// The k8s nodes.
     pub k8s_nodes: k8s_nodes::K8sNodes,
     /// What the API server signs tokens with.
     pub tokens: vault::TokenKeys,
-    /// The clock.
+    /// The clock; tests replace it.
     pub now: fn() -> Timestamp,
     /// Failures in a row, for longer and longer pauses.
     pub failures: Mutex<HashMap<ObjectRef<DynamoCluster>, u32>>,
@@ -94,16 +89,12 @@ pub enum ReconcileError {
     /// The DynamoCluster itself cannot be read.
     #[error("cannot read the DynamoCluster: {0}")]
     Read(Box<kube::Error>),
-    /// See there.
     #[error(transparent)]
     Observe(#[from] observe::ObserveError),
-    /// See there.
     #[error(transparent)]
     Build(#[from] build::BuildError),
-    /// See there.
     #[error(transparent)]
     Issue(#[from] certificates::issue::IssueError),
-    /// See there.
     #[error(transparent)]
     Apply(#[from] apply::ApplyError),
 }
@@ -226,8 +217,8 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
     if let Some(error) = unissued {
         return Err(error.into());
     }
-    // What a person has to see to slows nothing else down. What may work in a moment is tried again later and
-    // later.
+    // An error that needs a person slows nothing else down. What may work in a moment is tried again later
+    // and later.
     let mut passing = errors.into_iter().filter(|error| error.stalls().is_none());
     match passing.next() {
         Some(error) => Err(error.into()),

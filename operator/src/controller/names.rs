@@ -7,9 +7,9 @@ use kube::ResourceExt as _;
 
 use crate::crd::DynamoCluster;
 
-/// Who writes objects, in `metadata.managedFields`.
+/// The operator's name as the writer of objects, in `metadata.managedFields`.
 pub const FIELD_MANAGER: &str = "dynamo-operator";
-/// Who writes statuses.
+/// The operator's name as the writer of statuses.
 pub const STATUS_FIELD_MANAGER: &str = "dynamo-operator-status";
 
 /// On the DynamoCluster, its StatefulSets and its claims: the cluster's id, a UUID.
@@ -26,11 +26,13 @@ pub const WEIGHT: &str = "dynamo.rs/weight";
 pub const DESIRED_HASH: &str = "dynamo.rs/desired-hash";
 /// On pods: hash of the template they were made from.
 pub const TEMPLATE_HASH: &str = "dynamo.rs/template-hash";
-/// On a pod, by an administrator: "true" to have its data moved to other members, and the pod and its claim made anew.
+/// On a pod, by an administrator: "true" to have its data moved to other members, and the pod and its claim
+/// recreated.
 pub const EVACUATE: &str = "dynamo.rs/evacuate";
 /// On a claim, by an administrator: "true" to have no pod use it, while its member stays in the ring.
 pub const REPAIR: &str = "dynamo.rs/repair";
-/// On a claim: its member left the ring. A note for who finds it, and for a DynamoCluster of the same name.
+/// On a claim: its member left the ring. A note for the person who finds it, and for a DynamoCluster of the
+/// same name.
 pub const LEFT: &str = "dynamo.rs/left";
 /// On pods: hash of the configuration file.
 pub const CONFIG_HASH: &str = "dynamo.rs/config-hash";
@@ -76,7 +78,6 @@ pub const HOSTNAME: &str = "kubernetes.io/hostname";
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The taint of a k8s node of which the control plane hears no more.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// Name of the container.
 pub const CONTAINER: &str = "node";
 /// Name of the volume claim template.
 pub const CLAIM: &str = "data";
@@ -109,12 +110,10 @@ pub fn nodes_service(cluster: &str) -> String {
     format!("{cluster}-nodes")
 }
 
-/// The Service for clients.
 pub fn client_service(cluster: &str) -> String {
     format!("{cluster}-client")
 }
 
-/// The ConfigMap.
 pub fn config_map(cluster: &str) -> String {
     format!("{cluster}-config")
 }
@@ -154,7 +153,6 @@ pub fn client_secret(cluster: &str, client: &str) -> String {
     format!("{cluster}-client-{client}")
 }
 
-/// The ConfigMap for clients.
 pub fn client_config_map(cluster: &str) -> String {
     format!("{cluster}-client")
 }
@@ -164,12 +162,11 @@ pub fn network_policy(cluster: &str) -> String {
     format!("{cluster}-peers")
 }
 
-/// The ServiceAccount.
 pub fn service_account(cluster: &str) -> String {
     format!("{cluster}-node")
 }
 
-/// The ServiceAccount of whoever makes and restores backups.
+/// The ServiceAccount of the Jobs that make and restore backups.
 pub fn backup_account(cluster: &str) -> String {
     format!("{cluster}-backup")
 }

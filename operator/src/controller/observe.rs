@@ -43,7 +43,7 @@ pub struct Observed {
     pub k8s_nodes: Option<Vec<K8sNode>>,
     /// The StatefulSets that this very DynamoCluster controls, or nobody, by name.
     pub stateful_sets: BTreeMap<String, StatefulSetFacts>,
-    /// The pods that those StatefulSets control, or nobody while a StatefulSet is made anew, by name.
+    /// The pods that those StatefulSets control, or nobody while a StatefulSet is recreated, by name.
     pub pods: BTreeMap<String, PodFacts>,
     /// Why Kubernetes does not create pods that are missing, by pod.
     pub refused: BTreeMap<String, String>,
@@ -51,7 +51,7 @@ pub struct Observed {
     pub unprovided: Option<String>,
     /// An autoscaler is making k8s nodes for pods that wait for one.
     pub scales_up: bool,
-    /// Claims with the cluster's labels, whoever made them, by name.
+    /// Claims with the cluster's labels, no matter what made them, by name.
     pub claims: BTreeMap<String, ClaimFacts>,
     /// What the pods' nodes said, by pod. An error is no statement about the node.
     pub answers: BTreeMap<String, Result<NodeReport, String>>,
@@ -89,7 +89,7 @@ impl Observed {
     }
 
     /// How many pods a zone has or had, up to the last one: by its StatefulSet; by its pods, while that is
-    /// made anew; by its volumes, while the cluster is stopped.
+    /// recreated; by its volumes, while the cluster is stopped.
     pub fn pods_of(&self, stateful_set: &str) -> u32 {
         let set = self.stateful_sets.get(stateful_set).map(|set| set.members);
         let claims = self

@@ -26,12 +26,10 @@ mod restarts;
 mod steps;
 mod volumes;
 
-/// What to do now.
 #[derive(Clone, Debug)]
 pub struct Plan<'a> {
     /// At most one thing that disturbs nodes.
     pub step: Step,
-    /// Where the cluster stands.
     pub stance: Stance,
     /// Every planned member, in order.
     pub members: Vec<MemberView<'a>>,
@@ -44,11 +42,11 @@ pub struct Plan<'a> {
     pub blocked: Option<(&'static str, String)>,
     /// All volumes have the size that the spec asks for.
     pub grown: bool,
-    /// What only a person can see to, also while the cluster is paused: a reason for programs, and a message for people.
+    /// What only a person can fix, also while the cluster is paused: a reason for programs, and a message for
+    /// people.
     pub urgent: Option<(&'static str, String)>,
 }
 
-/// One step.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Nothing.
@@ -60,20 +58,13 @@ pub enum Step {
     /// Give nodes their identity.
     Join(Vec<Order<pb::JoinRequest>>),
     /// Evict a pod, to have it made again from the newest template.
-    Restart {
-        /// Which.
-        pod: PodVersion,
-        /// Why now.
-        why: String,
-    },
+    Restart { pod: PodVersion, why: String },
     /// Give a pod the CPU and memory that the spec asks for; if Kubernetes cannot do that in place, by a
     /// restart.
     Resize {
-        /// Which.
         pod: PodVersion,
         /// Hash of what it gets.
         hash: String,
-        /// Why now.
         why: String,
     },
     /// Let pods start that waited for that.
@@ -82,9 +73,7 @@ pub enum Step {
     Commit {
         /// Members and addresses, the one that planned it first.
         nodes: Vec<(String, IpAddr)>,
-        /// What.
         request: pb::CommitRequest,
-        /// What it comes to.
         why: String,
     },
     /// Have all members go on without what may be lost, by the word of the first of these nodes that takes it.
@@ -98,7 +87,6 @@ pub enum Step {
     Replace(Replacement),
     /// Delete the StatefulSet of a zone that nothing is left in.
     RemoveZone {
-        /// Its name.
         stateful_set: String,
         /// Which StatefulSet of this name.
         uid: String,
@@ -110,18 +98,15 @@ pub enum Step {
 /// The version of a pod that a decision was made upon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodVersion {
-    /// Its name.
     pub name: String,
     /// Which pod of this name.
     pub uid: String,
-    /// Which version of it.
     pub resource_version: String,
 }
 
 /// A member that is to begin empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replacement {
-    /// Which member.
     pub member: String,
     /// UID and version of its claim, if that is still to be deleted.
     pub claim: Option<(String, String)>,
@@ -129,20 +114,15 @@ pub struct Replacement {
     pub pod: Option<(String, String)>,
     /// Its volume was lost, or never there; else it was evacuated.
     pub lost: bool,
-    /// Why now.
     pub why: String,
 }
 
 /// A request to one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Order<R> {
-    /// Which member.
     pub member: String,
-    /// Its zone.
     pub zone: String,
-    /// Where.
     pub node: IpAddr,
-    /// What.
     pub request: R,
 }
 
@@ -168,7 +148,6 @@ impl Stance {
     }
 }
 
-/// Plans the next step.
 pub fn plan<'a>(
     cluster: &ValidatedCluster,
     desired: &Desired,
@@ -208,7 +187,7 @@ pub fn plan<'a>(
     }
 }
 
-/// All that a person has to see to, as one: the reason of the first, and what each says. None hides another.
+/// All that a person has to fix, as one: the reason of the first, and what each says. None hides another.
 pub fn together(found: impl Iterator<Item = (&'static str, String)>) -> Option<(&'static str, String)> {
     let mut kinds: Vec<(&'static str, Vec<String>)> = Vec::new();
     for (reason, message) in found {
@@ -486,8 +465,8 @@ impl Planner<'_> {
         }
     }
 
-    /// With discovered zones, the label of the k8s node a pod runs on must be its zone before the node learns it: a zone
-    /// on disk is for ever.
+    /// With discovered zones, the label of the k8s node a pod runs on must be its zone before the node learns
+    /// it: a zone on disk is permanent.
     fn zone_confirmed(&self, member: &MemberView) -> Result<(), String> {
         if !self.cluster.zones_discovered() || member.zone.is_empty() {
             return Ok(());

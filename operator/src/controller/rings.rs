@@ -12,11 +12,8 @@ use super::observe::Observed;
 /// A ring by its epoch, hash and members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// Its epoch.
     pub epoch: u64,
-    /// Its hash.
     pub hash: u64,
-    /// Its members.
     pub members: BTreeSet<String>,
 }
 

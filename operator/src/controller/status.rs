@@ -168,7 +168,7 @@ fn second(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
-/// What a person has to see to, while all else goes on: a reason for programs, and a message.
+/// What a person has to fix, while all else goes on: a reason for programs, and a message.
 fn stuck(plan: &Plan<'_>, errors: &[ApplyError]) -> Option<(&'static str, String)> {
     let refused = errors
         .iter()

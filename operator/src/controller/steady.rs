@@ -68,7 +68,7 @@ impl Looks {
             .map_or(0, |look| look.events)
     }
 
-    /// A pass that began after so many `events` found a steady cluster.
+    /// A pass that began after the given number of `events` found a steady cluster.
     pub(super) fn steady(
         &self,
         cluster: &DynamoCluster,

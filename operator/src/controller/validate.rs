@@ -27,9 +27,7 @@ use crate::crd::{DynamoCluster, DynamoClusterSpec, Grant};
 /// A cluster that can be built.
 #[derive(Clone, Debug)]
 pub struct ValidatedCluster {
-    /// Its name.
     pub name: String,
-    /// Its namespace.
     pub namespace: String,
     /// What makes objects go with it.
     pub owner: OwnerReference,
@@ -49,7 +47,6 @@ pub struct ValidatedCluster {
     pub read_quorum: u32,
     /// W.
     pub write_quorum: u32,
-    /// Image of the nodes.
     pub image: String,
     /// The image that the operator brings, if another one and the spec names none.
     pub new_image: Option<String>,
@@ -78,10 +75,8 @@ pub struct ValidatedZone {
     pub gated: bool,
 }
 
-/// A member as planned.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannedMember<'a> {
-    /// Its zone.
     pub zone: &'a ValidatedZone,
     /// Its number in the zone's StatefulSet.
     pub ordinal: u32,
@@ -397,7 +392,7 @@ fn validated_zone(
     if let Some(set) = set.filter(|_| layout.leaving) {
         node_selector.clone_from(&set.node_selector);
     }
-    // While a StatefulSet is made anew, its pods know.
+    // While a StatefulSet is recreated, its pods know.
     let pods = observed.pods.iter();
     let mut pods = pods.filter(|(pod, _)| names::ordinal(&layout.stateful_set, pod).is_some());
     let restarted_at = set.and_then(|set| restarted_at(cluster, set));

@@ -8,21 +8,16 @@ pub enum ApplyError {
     /// An object.
     #[error("cannot write {kind} {name}: {source}")]
     Write {
-        /// Its kind.
         kind: String,
-        /// Its name.
         name: String,
-        /// Why.
         source: Box<kube::Error>,
     },
     /// Its name belongs to somebody else.
     #[error("cannot write {kind} {name}: {}", taken(owner.as_deref(), "DynamoCluster"))]
     NameTaken {
-        /// Its kind.
         kind: String,
-        /// Its name.
         name: String,
-        /// Kind and name of whoever has it.
+        /// Kind and name of its owner.
         owner: Option<String>,
     },
     /// What the user adds to the pods cannot be.
@@ -37,50 +32,33 @@ pub enum ApplyError {
     /// A node did not do it.
     #[error("cannot {what} member {member}: {source}")]
     Node {
-        /// What.
         what: &'static str,
-        /// Who.
         member: String,
-        /// Why.
         source: AdminError,
     },
     /// The pod changed meanwhile, or cannot be evicted.
     #[error("cannot restart pod {pod}: {source}")]
-    Restart {
-        /// Its name.
-        pod: String,
-        /// Why.
-        source: Box<kube::Error>,
-    },
+    Restart { pod: String, source: Box<kube::Error> },
     /// It goes on as it is, for Kubernetes would not create it again.
     #[error(
         "pod {pod} keeps running as it is, because Kubernetes would not create the one that the spec asks for: {why}"
     )]
     Successor {
-        /// Its name.
         pod: String,
         /// By whose word.
         why: String,
     },
     /// The volume cannot grow, or what the claim says of itself cannot be changed.
     #[error("cannot change claim {claim}: {source}")]
-    Claim {
-        /// Its name.
-        claim: String,
-        /// Why.
-        source: Box<kube::Error>,
-    },
+    Claim { claim: String, source: Box<kube::Error> },
     /// No node took the proposal of a ring. Another pass asks again, with a plan of its own.
     #[error("cannot propose the ring that the spec asks for: {0}")]
     Commit(String),
-    /// Something that is to be made anew, or to go, cannot be deleted, or changed meanwhile.
+    /// Something that is to be recreated, or to go, cannot be deleted, or changed meanwhile.
     #[error("cannot delete {kind} {name}: {source}")]
     Delete {
-        /// Its kind.
         kind: &'static str,
-        /// Its name.
         name: String,
-        /// Why.
         source: Box<kube::Error>,
     },
     /// A claim that was gone when the decision was made.
@@ -93,7 +71,6 @@ pub enum ApplyError {
         "claim {0} was deleted after the operator had decided to stop the pods: the operator decides again"
     )]
     ClaimDeleted(String),
-    /// The status.
     #[error("cannot write the status: {0}")]
     Status(Box<kube::Error>),
 }

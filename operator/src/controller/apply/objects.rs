@@ -56,7 +56,7 @@ pub(super) async fn write_all(
     }
 }
 
-/// A StatefulSet; if its pods cannot be as they are wanted, at least so many of them.
+/// A StatefulSet; if its pods cannot be as they are wanted, at least their number.
 async fn write_set(
     client: &Client,
     cluster: &ValidatedCluster,

@@ -84,8 +84,8 @@ pub(super) async fn accept_loss<A: Admin>(
     Err(refused)
 }
 
-/// Deletes a claim and then its pod. The claim stays until the pod is gone, and is marked: whoever is killed in between
-/// finds both as they were, or the claim on its way.
+/// Deletes a claim and then its pod. The claim stays until the pod is gone, and is marked: an operator that
+/// is killed in between finds both as they were, or the claim on its way.
 pub(super) async fn replace(
     client: &Client,
     cluster: &ValidatedCluster,

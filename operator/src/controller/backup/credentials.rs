@@ -9,7 +9,6 @@ pub(super) const CA: &str = "ca.crt";
 /// A Secret whose keys become variables of `dynamoctl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// Its name.
     pub(super) secret: String,
     /// It says who asks. Else it has settings alone, such as a region or an account, and the identity of the pod counts.
     pub(super) prove: bool,

@@ -26,8 +26,8 @@ const HISTORY: i32 = 3;
 /// Seconds that other Jobs stay after their end.
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/ttlafterfinished/>
 const KEPT_S: i32 = 3 * 86_400;
-/// A turn may begin so many seconds late. Without a limit, a CronJob that has missed a hundred turns, as while one
-/// backup takes long, would never begin another.
+/// A turn may begin this many seconds late. Without a limit, a CronJob that has missed a hundred turns, as
+/// while one backup takes long, would never begin another.
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/#cron-job-limitations>
 const LATE_S: i64 = 3600;
 /// The number of the place among the arguments.
@@ -79,7 +79,7 @@ pub fn cron_job(
     })
 }
 
-/// One attempt at one backup. Kubernetes does not try it again: it would begin anew.
+/// One attempt at one backup. Kubernetes does not try it again: it would start over.
 ///
 /// # Errors
 /// As [`cron_job`].
@@ -180,7 +180,8 @@ fn job(
     }
 }
 
-/// Whose pods make backups. Who uses the identity of pods says on it which one that is, so it is written once.
+/// Whose pods make backups. A user who relies on the identity of pods says on it which one that is, so it is
+/// written once.
 pub fn account(cluster: &DynamoCluster) -> ServiceAccount {
     let name = cluster.name_any();
     ServiceAccount {

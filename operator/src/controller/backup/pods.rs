@@ -21,7 +21,6 @@ use crate::{
     crd::{DynamoCluster, Tls, quantity},
 };
 
-/// Name of the container.
 pub const CONTAINER: &str = "dynamoctl";
 
 /// Seconds that a token lasts. A long backup shows the one that it began with to the end.
@@ -34,7 +33,6 @@ pub const CLAIM_FOLDER: &str = "/backups";
 pub const CA_FOLDER: &str = "/etc/dynamo-ca";
 /// The variable that names the nodes.
 pub const ADMIN_VARIABLE: &str = "DYNAMO_ADMIN";
-/// Names of the volumes.
 pub const VOLUMES: [&str; 3] = ["backups", "ca", "dynamo"];
 /// What a pod may use at most, unless the user says something else: some quotas refuse pods that say nothing.
 const LIMITS: [(&str, &str); 2] = [("cpu", "1"), ("memory", "1Gi")];
@@ -164,7 +162,8 @@ pub(super) fn pod(
     }
 }
 
-/// Who names only what a pod may use at most, or only what it needs, has not said that a default of the other forbids it.
+/// A spec that names only what a pod may use at most, or only what it needs, has not said that a default of
+/// the other forbids it.
 fn fitted(mut template: PodTemplateSpec, added: &Value) -> PodTemplateSpec {
     let containers = added["spec"]["containers"].as_array();
     let own = containers.and_then(|all| all.iter().find(|container| container["name"] == CONTAINER));

@@ -178,7 +178,8 @@ pub async fn advance<A: Admin>(
             finding(Truth::False, reason, message)
         }
     };
-    // Who waits for Ready waits for the data. Members that are being filled are not ready, which nobody has to look after.
+    // A user who waits for Ready waits for the data. Members that are being filled are not ready, which
+    // nobody has to look after.
     if cluster.restore == Some(State::Pending) && (serves(status) || found.reason != "WaitingForMembers") {
         let waits = |type_, truth| Finding::new(type_, truth, "Restoring", found.message.clone());
         put(source, status, waits(conditions::READY, Truth::False), context);
@@ -228,7 +229,7 @@ async fn give_up<A: Admin>(
         names::restore_job(&source.name_any()),
         source.namespace().unwrap_or_default(),
     );
-    // First whoever would begin again.
+    // First the Job, which would start another pod.
     let jobs = Api::<Job>::namespaced(context.client.clone(), &namespace);
     let job = jobs.get_opt(&name).await?;
     if let Some(job) = job.filter(|job| controller(job) == source.metadata.uid.as_deref()) {

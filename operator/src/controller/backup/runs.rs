@@ -40,7 +40,6 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 /// A Job, and what its pod says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run {
-    /// Its name.
     pub name: String,
     /// Generation of the spec that it was made from.
     pub generation: i64,
@@ -48,9 +47,7 @@ pub struct Run {
     pub attempt: u32,
     /// The interrupted backup that it goes on with.
     pub resumes: Option<String>,
-    /// When it was created.
     pub created: Timestamp,
-    /// How it ended.
     pub end: Option<End>,
     /// Its pod.
     pub pod: Option<String>,
@@ -60,10 +57,8 @@ pub struct Run {
     pub said: String,
 }
 
-/// How a Job ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
-    /// When.
     pub at: Timestamp,
     /// Why it failed, by the word of Kubernetes; `None` if it did not.
     pub failed: Option<String>,
@@ -85,7 +80,6 @@ pub enum Next {
 /// A Job to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// Its name.
     pub name: String,
     /// See [`Run::attempt`].
     pub number: u32,
@@ -295,8 +289,8 @@ fn again(run: &Run) -> Attempt {
     }
 }
 
-/// The interrupted backup that its last words name. Who could not even begin leaves what it was to go on with; who names
-/// that one has tried, and found it of no use.
+/// The interrupted backup that its last words name. A run that could not even begin leaves what it was to go
+/// on with; a run that names that one has tried, and found it of no use.
 fn resumable(said: &str, resumed: Option<&str>) -> Option<String> {
     if let Some((_, rest)) = said.rsplit_once("--resume ") {
         let digits = rest.chars().take_while(char::is_ascii_hexdigit);
@@ -403,7 +397,7 @@ mod tests {
         let old = run("nightly-29453895", 10, Some("no such bucket"));
         let again = made(next(&backup(2, Some("15 2 * * *")), &[old], at(10)));
         assert_eq!(again, ("nightly-2".into(), None));
-        // A Secret that does not exist: its pod would wait for ever, and every later turn with it.
+        // A Secret that does not exist: its pod would wait forever, and every later turn with it.
         let mut stuck = run("nightly-29453895", 10, None);
         (stuck.end, stuck.waits) = (None, Some("secret \"s3-kyes\" not found".into()));
         let runs = [stuck];

@@ -15,7 +15,6 @@ const MONTHS: [&str; 12] = [
 ];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// A schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Schedule {
     minutes: Field,
@@ -79,7 +78,7 @@ impl Schedule {
             .fold(0, |count, _| count + 1)
     }
 
-    /// Who names days of both kinds means either; who leaves one open means the other.
+    /// A schedule that names days of both kinds means either; one that leaves one open means the other.
     fn includes(&self, date: Date) -> bool {
         let day = self.days.has(date.day());
         let weekday = self.weekdays.has(date.weekday().to_sunday_zero_offset());

@@ -9,7 +9,6 @@ use crate::{
     crd::{DurabilityMode, LogLevel, UiMode},
 };
 
-/// Name of the file.
 pub(super) const FILE: &str = "dynamo.yaml";
 
 /// Its text. It names no members, so that a change of membership restarts nobody.

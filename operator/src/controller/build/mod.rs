@@ -60,7 +60,7 @@ pub struct Desired {
     pub nodes_service: Service,
     /// The ready pods, for clients.
     pub client_service: Service,
-    /// Who may be evicted.
+    /// Which pods may be evicted.
     pub pdb: PodDisruptionBudget,
     /// The pods, one StatefulSet per zone; without zones that nothing is left in but the StatefulSet.
     pub stateful_sets: Vec<StatefulSet>,
@@ -76,7 +76,6 @@ pub enum BuildError {
     /// The nodes' configuration.
     #[error("cannot write the nodes' configuration as YAML: {0}")]
     Config(#[from] serde_yaml::Error),
-    /// Its hash.
     #[error("cannot write an object as JSON: {0}")]
     Json(#[from] serde_json::Error),
 }

@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{Capabilities, PodSecurityContext, SeccompProfil
 /// The user and group of the images.
 const USER: i64 = 65532;
 
-/// Of a pod.
 pub fn pod() -> PodSecurityContext {
     PodSecurityContext {
         run_as_non_root: Some(true),
@@ -23,7 +22,6 @@ pub fn pod() -> PodSecurityContext {
     }
 }
 
-/// Of a container.
 pub fn container() -> SecurityContext {
     SecurityContext {
         allow_privilege_escalation: Some(false),

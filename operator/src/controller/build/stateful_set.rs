@@ -231,7 +231,7 @@ fn pod(cluster: &ValidatedCluster, zone: &ValidatedZone, recipe: Recipe) -> PodS
     if mounts(cluster) {
         let secret = SecretVolumeSource {
             secret_name: Some(names::nodes_secret(&cluster.name)),
-            // For whoever the pod runs as. Only the node's container has it.
+            // Readable by any user that the pod runs as. Only the node's container has it.
             default_mode: Some(0o444),
             ..SecretVolumeSource::default()
         };

@@ -12,7 +12,7 @@ use crate::{
 /// What a cluster is to have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Asked {
-    /// With TLS and grants, whoever said so.
+    /// With TLS and grants, whether they come from the spec or not.
     pub security: Security,
     /// Fields that the spec leaves out, and that still protect the cluster.
     pub left_out: Vec<&'static str>,

@@ -10,11 +10,11 @@ use super::Pair;
 /// A CA and what it gives way to, or took the place of. It stands in a Secret of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authority {
-    /// Who signs. Its key may be lost, and it may not be there yet.
+    /// The CA that signs now. Its key may be lost, and it may not be there yet.
     pub current: Signer,
-    /// Who will sign.
+    /// The CA that will sign next.
     pub next: Option<Signer>,
-    /// Roots of who signed before.
+    /// Roots of the CAs that signed before.
     pub old: String,
     /// Since when it stands as it does, in seconds since 1970.
     pub since_s: i64,
@@ -22,7 +22,6 @@ pub struct Authority {
     pub generation: i32,
 }
 
-/// One of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Signer {
     /// Its certificate and key.
@@ -107,7 +106,6 @@ impl Authority {
         }
     }
 
-    /// From its Secret.
     pub fn read(files: &Files, annotations: &BTreeMap<String, String>) -> Self {
         let number = |key: &str| annotations.get(key).and_then(|text| text.parse::<i64>().ok());
         let next = Signer::read_as(files, NEXT);
@@ -122,7 +120,6 @@ impl Authority {
         }
     }
 
-    /// To its Secret.
     pub fn write(&self) -> (Files, BTreeMap<String, String>) {
         let mut files = Files::new();
         self.current.write_as(CURRENT, &mut files);
@@ -158,14 +155,14 @@ impl Authority {
         trusted
     }
 
-    /// Who can sign now. While the key of the present one is lost, nobody can.
+    /// The CA that can sign now. While the key of the present one is lost, nobody can.
     pub fn signer(&self) -> Option<&Pair> {
         Some(&self.current.pair).filter(|pair| !pair.key.is_empty())
     }
 
     /// Takes the next turn, if it is due. `spread`: all that are to trust `trusted` do, and show what
     /// `signer` has signed. `waits_s`: how long the next one waits before it signs, and the old one before it
-    /// is forgotten. `another`: who is to take the place of the present one, if somebody is.
+    /// is forgotten. `another`: the CA that is to replace the present one, if any.
     pub fn turn<E>(
         &mut self,
         spread: bool,

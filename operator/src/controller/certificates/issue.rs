@@ -14,7 +14,7 @@ use super::{DAY_S, Facts, LASTS_S, Pair, first};
 
 /// How long a CA lasts.
 const CA_LASTS_S: i64 = 10 * LASTS_S;
-/// Clocks of nodes and clients may be behind by so much.
+/// Clocks of nodes and clients may be behind by this much.
 const CLOCKS_DIFFER_S: i64 = 3600;
 
 /// Why there is no certificate.
@@ -54,7 +54,7 @@ fn params(common_name: &str, now_s: i64, until_s: i64) -> Result<CertificatePara
     Ok(params)
 }
 
-/// Another CA. Its name is its own, too: who has to choose among several does so by their names.
+/// Another CA. Its name is its own, too: a verifier that has to choose among several does so by their names.
 pub fn authority(name: &str, now_s: i64) -> Result<Pair, IssueError> {
     let key = KeyPair::generate()?;
     let name = format!("{name} {}", uuid::Uuid::new_v4().simple());

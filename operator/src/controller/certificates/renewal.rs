@@ -26,7 +26,7 @@ use crate::{
     crd::{Grant, Security},
 };
 
-/// A CA is replaced when it has so long left: its certificates last as long.
+/// A CA is replaced when it has this long left: its certificates last as long.
 const CA_ENDS_SOON_S: i64 = 365 * DAY_S;
 
 /// A Secret.
@@ -34,9 +34,7 @@ const CA_ENDS_SOON_S: i64 = 365 * DAY_S;
 pub struct Stored {
     /// Which one of its name.
     pub uid: String,
-    /// Its version.
     pub resource_version: String,
-    /// Its annotations.
     pub annotations: BTreeMap<String, String>,
     /// What it holds.
     pub files: Files,
@@ -108,10 +106,8 @@ pub struct Renewal {
     pub policy_obsolete: bool,
 }
 
-/// A Secret to write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// Its name.
     pub name: String,
     /// What it is to hold.
     pub files: Files,
@@ -283,7 +279,7 @@ impl Work<'_> {
             && text(&folder, file) == authority.trusted()
             && (authority.old.is_empty() || shown);
         let overlap_s = self.security.ca.overlap_s().unwrap_or(7 * DAY_S);
-        // Clients' certificates are checked by nodes alone, who say whom they trust.
+        // Clients' certificates are checked by nodes alone, which say whom they trust.
         let learn_s = if file == CLIENTS_CA { 0 } else { overlap_s };
         let turn = authority.turn(spread, [learn_s, overlap_s], now_s, |present| {
             let ends_s = Facts::of(&present.current.pair.certificate).map_or(0, |facts| facts.not_after_s);
@@ -374,8 +370,8 @@ impl Work<'_> {
             key: text(&folder, KEY),
         };
         let (mut pair, renewed) = self.kept_or_new(present, &purpose, peers)?;
-        // Every step has a revision of its own: who says that it knows that one has taken this step, and has
-        // not only been at it earlier. The same holds for grants.
+        // Every step has a revision of its own: a node that says that it knows that one has taken this step,
+        // and has not only been at it earlier. The same holds for grants.
         if (moves || changed) && !renewed {
             pair.certificate = marked(&pair.certificate);
         }

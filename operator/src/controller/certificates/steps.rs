@@ -19,7 +19,7 @@ use crate::{
     crd::{DynamoCluster, DynamoClusterSpec, Tls},
 };
 
-/// Clients that lost all nodes at once are back after so long.
+/// Clients that lost all nodes at once are back after this long.
 const AWAY_S: i64 = 60;
 
 /// What is written for the nodes.
@@ -64,7 +64,7 @@ pub struct Present {
     pub members: Vec<Told>,
     /// Of each StatefulSet, whether its new pods get the folder.
     pub templates: Vec<bool>,
-    /// No pod runs, or is being made: whatever members knew, they will read anew.
+    /// No pod runs, or is being made: whatever members knew, they will read again.
     pub idle: bool,
     /// Clients come without TLS, or may not be back yet, and nobody has said that they may be shut out.
     pub plaintext: bool,
@@ -81,7 +81,7 @@ impl Present {
             let taken = own
                 .and_then(|report| report.security.as_ref())
                 .and_then(|security| Some((security.revision.clone(), TlsStep::named(&security.step)?)));
-            // Who is too old for certificates speaks plaintext, whatever its pod has.
+            // A node that is too old for certificates speaks plaintext, whatever its pod has.
             let knows = !observed.too_old.contains(&id);
             Told {
                 mounted: observed.pods.get(&id).map(|pod| pod.mounted && knows),
@@ -164,7 +164,7 @@ pub fn next(goal: Option<TlsStep>, present: &Present) -> Option<Way> {
     let (step, before) = match written {
         None => recovered(members, templates, *last),
         Some(written) => {
-            // Who comes without TLS is not shut out.
+            // Clients without TLS are not shut out.
             let waits = *plaintext && target == TlsStep::Require && written.step < target;
             let towards = towards(written.step, if waits { TlsStep::Guard } else { target });
             // Back to where some still are is always possible. So nobody is stuck half-way whose certificates
@@ -178,7 +178,7 @@ pub fn next(goal: Option<TlsStep>, present: &Present) -> Option<Way> {
             }
         }
     };
-    // Who reads nothing any more understands only those who speak plaintext.
+    // A node that no longer reads its folder understands only peers that speak plaintext.
     let all_speak_plaintext = written.as_ref().is_some_and(|written| {
         let mut others = members.iter().filter(|member| member.mounted != Some(false));
         written.step == TlsStep::Accept
@@ -205,9 +205,9 @@ fn towards(step: TlsStep, target: TlsStep) -> TlsStep {
 }
 
 /// The step of a cluster whose Secret is gone, and the one that members may still be at: it follows from what
-/// they say. If nobody does, as without its other Secrets the operator cannot ask: the last one that keeps others
-/// out, so that nobody gets in meanwhile; else `dial`, for who is there understands its neighbours. `accept`, if
-/// some are still without certificates.
+/// they say. If nobody does, as without its other Secrets the operator cannot ask: the last one that keeps
+/// others out, so that nobody gets in meanwhile; else `dial`, because a node at that step understands its
+/// neighbours. `accept`, if some are still without certificates.
 fn recovered(members: &[Told], templates: &[bool], last: Option<TlsStep>) -> (TlsStep, Option<TlsStep>) {
     if templates.contains(&false) || members.iter().any(|member| member.mounted == Some(false)) {
         return (TlsStep::Accept, None);
@@ -218,6 +218,6 @@ fn recovered(members: &[Told], templates: &[bool], last: Option<TlsStep>) -> (Tl
         .max()
         .or(last)
         .unwrap_or(TlsStep::Dial);
-    // Who is silent may be one step further.
+    // A silent node may be one step further.
     (step, (step == TlsStep::Accept).then_some(TlsStep::Dial))
 }

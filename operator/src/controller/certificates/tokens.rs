@@ -6,20 +6,20 @@ use serde_json::{Value, json};
 
 use super::DAY_S;
 
-/// A key that the API server does not name any more counts for so long: others may still be told of it.
+/// A key that the API server does not name any more counts for this long: others may still be told of it.
 const DROPPED_AFTER_S: u64 = 3600;
-/// When the time at which the keys were read is written anew, though they are the same. Each write is one of
+/// When the time at which the keys were read is written again, though they are the same. Each write is one of
 /// all nodes' folders.
 const NOTED_EVERY_S: u64 = 3600;
-/// The keys are stale if they could not be read for so long.
+/// The keys are stale if they could not be read for this long.
 pub const STALE_AFTER_S: u64 = 3 * NOTED_EVERY_S;
 const _: () = assert!(STALE_AFTER_S < DAY_S as u64);
 
-/// On a key: since when the API server has not named it. Who does not know a member of a key ignores it.
-/// <https://www.rfc-editor.org/rfc/rfc7517#section-4>
+/// On a key: since when the API server has not named it. A reader that does not know a member of a key
+/// ignores it. <https://www.rfc-editor.org/rfc/rfc7517#section-4>
 const ABSENT: &str = "absentSince";
 
-/// Who signs tokens, and with which keys.
+/// The issuer of tokens, and its keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tokens {
     /// As tokens name it.

@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl Planner<'_> {
-    /// What only a person can see to, whether the operator may act or not.
+    /// What only a person can fix, whether the operator may act or not.
     pub(super) fn urgent(&self) -> Option<(&'static str, String)> {
         let claims = || {
             self.left_to_people()?;

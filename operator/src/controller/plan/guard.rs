@@ -1,4 +1,5 @@
-//! Whom the others can do without. Whoever ends a member's pod, gives up its volume or empties it asks here first.
+//! Whom the others can do without. Every step that ends a member's pod, gives up its volume or empties it
+//! asks here first.
 
 use super::{MemberView, Planner};
 use crate::{
@@ -57,7 +58,8 @@ impl Planner<'_> {
         self.cluster.spec.replication.factor < 2
     }
 
-    /// How many whole copies the others must have: what a request needs, and a majority, as far as there are so many others.
+    /// How many whole copies the others must have: what a request needs, and a majority, as far as there are
+    /// that many others.
     fn copies(&self) -> u32 {
         let factor = u32::try_from(self.cluster.spec.replication.factor).unwrap_or(1);
         let needed = self.cluster.quorum_needed().max(factor / 2 + 1);
@@ -80,7 +82,7 @@ impl Planner<'_> {
             return true;
         }
         let factor = u32::try_from(self.cluster.spec.replication.factor).unwrap_or(1);
-        // As `node/core/src/recovery.rs` has it: any W replicas include one of so many.
+        // As `node/core/src/recovery.rs` has it: any set of this size overlaps any W replicas.
         let sources = (factor + 1)
             .saturating_sub(self.cluster.write_quorum)
             .min(factor - 1);

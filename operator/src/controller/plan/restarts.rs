@@ -210,7 +210,7 @@ impl Planner<'_> {
         (pod.resources_hash.as_ref() != Some(&resources)).then_some(Outdated::Resources(resources))
     }
 
-    /// StatefulSets are being written from which pods will then be made anew.
+    /// StatefulSets are being written from which pods will then be recreated.
     pub(super) fn templates_change(&self) -> bool {
         self.desired.fault.is_none()
             && self.desired.stateful_sets.iter().any(|wanted| {
@@ -220,7 +220,8 @@ impl Planner<'_> {
             })
     }
 
-    /// Whom the ring lists, but for this one, who at least answers: those who are still to come hold nobody up.
+    /// The members that the ring lists, except this one, which at least answers. Members that are still to
+    /// join block nothing.
     fn others_valid(&self, next: &MemberView) -> bool {
         let listed = || self.members.iter().filter(|member| member.in_ring);
         let rings: BTreeSet<Option<(u64, u64)>> = listed().map(MemberView::ring).collect();

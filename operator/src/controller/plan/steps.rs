@@ -56,7 +56,7 @@ impl Planner<'_> {
         together(ring.into_iter().chain(others.into_iter().flatten())).or(urgent)
     }
 
-    /// A lost volume that a person has to see to.
+    /// A lost volume that a person has to deal with.
     fn kept(&self) -> Option<(&'static str, String)> {
         let person = |(_, found)| match found {
             Lost::Person(why) => Some(("VolumeLost", why)),

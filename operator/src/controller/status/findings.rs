@@ -18,7 +18,7 @@ use crate::{
     ring,
 };
 
-/// What a person has to see to.
+/// A problem that a person has to fix.
 type Stuck<'a> = Option<&'a (&'static str, String)>;
 
 pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, quorum: &Finding) -> Finding {
@@ -41,7 +41,8 @@ pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, q
     }
     let told = plan.ring.as_ref().map(|ring| ring.ring().version());
     let agreed = rings.len() == 1 && told.is_some() && rings.contains(&told);
-    // Who waits for Ready after a change waits for the last restart, and for the last volume that is replaced.
+    // A user who waits for Ready after a change waits for the last restart, and for the last volume that is
+    // replaced.
     let restarts = matches!(
         plan.stance,
         Stance::Progressing("RollingRestart" | "ClaimsTerminating", _)
@@ -166,13 +167,14 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
         let member = plan.members.iter().find(|member| member.id == id);
         member.is_some_and(|member| comes.contains(&member.state) && !lacks_data(member))
     };
-    // Who is up and lacks data does not only start.
+    // A member that is up and lacks data is not merely starting.
     let starting = starting
         && plan
             .members
             .iter()
             .any(|member| member.counts() && member.state != MemberState::Valid && !lacks_data(member));
-    // Nodes know more than the operator: which bucket needs how many replicas, whose disk is full, and who reaches whom.
+    // Nodes know more than the operator: which bucket needs how many replicas, whose disk is full, and which
+    // nodes reach each other.
     let told = told(&plan.members);
     let known = before.is_some_and(|condition| condition.status != Truth::Unknown.as_str())
         || plan.members.iter().any(lacks_data)

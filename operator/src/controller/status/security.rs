@@ -256,7 +256,7 @@ fn stepping(
     })
 }
 
-/// Who comes without TLS, by member.
+/// The clients that connect without TLS, by member.
 fn plaintext_clients(observed: &Observed) -> String {
     let members = observed.answers.iter().filter_map(|(member, answer)| {
         let told = answer.as_ref().ok()?.security.as_ref()?;
