@@ -557,12 +557,12 @@ impl Membership {
         self.begin_life(writer, remembered, false).await;
     }
 
-    /// As [`supersede`](Self::supersede). `anew`: also if this life is a later one already, as on a volume that was put back in time.
+    /// As [`supersede`](Self::supersede). `always`: also if this life is a later one already, as on a volume that was put back in time.
     /// Only of another life is what others remember of those before no proof any more.
-    pub(crate) async fn begin_life(&self, writer: &Writer, remembered: Incarnation, anew: bool) {
+    pub(crate) async fn begin_life(&self, writer: &Writer, remembered: Incarnation, always: bool) {
         let _change = self.change.lock().await;
         let current = self.incarnation();
-        if !anew && current.generation > remembered.generation {
+        if !always && current.generation > remembered.generation {
             // Another peer was faster.
             return;
         }

@@ -24,13 +24,14 @@ use dynamo_core::{
     version::{KeyState, STATE_FORMAT_VERSION},
 };
 use dynamo_lane::{
-    Lane, PeerProtocol as PeerMessages, Traffic,
+    Lane, PeerProtocol, Traffic,
     link::{Link, Terms},
 };
 use dynamo_proto::peer::{
     self, CoordinateRequest, CoordinateResponse, GossipRequest, GossipResponse, HandshakeRequest,
     HandshakeResponse, Header, ReadRequest, ScanRequest, ScanResponse, Standing, WriteRequest,
-    peer_client::PeerClient, replica_request::Request as Asked, replica_response::Response as Answer,
+    peer_client::PeerClient, replica_request::Request as RequestKind,
+    replica_response::Response as ResponseKind,
 };
 use futures::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
@@ -95,7 +96,7 @@ pub(crate) struct Peers {
 struct Peer {
     address: Arc<str>,
     client: PeerClient<Channel>,
-    lane: Lane<PeerMessages>,
+    lane: Lane<PeerProtocol>,
     greeted: AtomicBool,
 }
 
@@ -193,7 +194,8 @@ impl Peers {
         // It waits as long as is usual for the peer, and shows how long that is.
         let timeout = Duration::from_millis(self.detector.lock().timeout_ms(&to.member));
         let started = tokio::time::Instant::now();
-        let Answer::Read(response) = self.replica(to, timeout, Asked::Read(request)).await? else {
+        let ResponseKind::Read(response) = self.replica(to, timeout, RequestKind::Read(request)).await?
+        else {
             return Err(unfitting(to).into());
         };
         let trip_us = started.elapsed().as_micros() as u64;
@@ -232,8 +234,11 @@ impl Peers {
                 .map(|owner| owner.to_string())
                 .unwrap_or_default(),
         };
-        match self.replica(to, self.call_timeout, Asked::Write(request)).await? {
-            Answer::Write(response) => Ok(Ack {
+        match self
+            .replica(to, self.call_timeout, RequestKind::Write(request))
+            .await?
+        {
+            ResponseKind::Write(response) => Ok(Ack {
                 durable: response.durable,
             }),
             _ => Err(unfitting(to).into()),
@@ -427,11 +432,11 @@ impl Peers {
         &self,
         to: &Destination,
         timeout: Duration,
-        request: Asked,
-    ) -> Result<Answer, CallError> {
+        request: RequestKind,
+    ) -> Result<ResponseKind, CallError> {
         let name = match &request {
-            Asked::Read(_) => "replica read",
-            Asked::Write(_) => "replica write",
+            RequestKind::Read(_) => "replica read",
+            RequestKind::Write(_) => "replica write",
         };
         let ask = |traceparent| self.replica_within(to, timeout, (traceparent, request));
         traces::asked(name, &to.member, ask, why).await
@@ -441,8 +446,8 @@ impl Peers {
         &self,
         to: &Destination,
         timeout: Duration,
-        request: (String, Asked),
-    ) -> Result<Answer, CallError> {
+        request: (String, RequestKind),
+    ) -> Result<ResponseKind, CallError> {
         let header = Arc::clone(&to.header);
         self.attempt(to, timeout, |peer| async move {
             let open = |leaving| {
@@ -458,7 +463,7 @@ impl Peers {
             };
             let response = peer.lane.request(header, request, open).await.map_err(lost)?;
             match response.response {
-                Some(Answer::Refusal(refusal)) => Err(refused(&refusal)),
+                Some(ResponseKind::Refusal(refusal)) => Err(refused(&refusal)),
                 Some(answer) => Ok(answer),
                 None => Err(classify(Status::internal("the peer's answer is empty"), true)),
             }

@@ -15,7 +15,7 @@ use dynamo_core::{
     types::{MemberId, PartitionId},
     version::KeyState,
 };
-use dynamo_proto::peer::{self, fetched::Result as Fetched};
+use dynamo_proto::peer::{self, fetched::Result as FetchResult};
 use futures::future::join_all;
 
 use super::Task;
@@ -225,7 +225,7 @@ impl ExchangeContext {
             .into_iter()
             .zip(response.fetched)
             .map(|(position, fetched)| {
-                if let Some(Fetched::State(state)) = &fetched.result {
+                if let Some(FetchResult::State(state)) = &fetched.result {
                     bytes += state.len() as u64;
                 }
                 self.take(position, fetched)
@@ -245,9 +245,9 @@ impl ExchangeContext {
 
     async fn take(&self, position: Position, fetched: peer::Fetched) -> PullResult {
         match fetched.result {
-            Some(Fetched::State(state)) => self.merge(position, state).await,
-            Some(Fetched::NoNews(_)) => PullResult::NoNews,
-            Some(Fetched::Gone(_)) => PullResult::Gone,
+            Some(FetchResult::State(state)) => self.merge(position, state).await,
+            Some(FetchResult::NoNews(_)) => PullResult::NoNews,
+            Some(FetchResult::Gone(_)) => PullResult::Gone,
             None => PullResult::Failed,
         }
     }

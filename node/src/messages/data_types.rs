@@ -14,16 +14,16 @@ use crate::failure::Failure;
 /// # Errors
 /// INVALID_ARGUMENT if there is no operation, or a set is to be added to and removed from at once.
 pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failure> {
-    use update_request::Operation as Asked;
+    use update_request::Operation as OperationKind;
     let Some(asked) = request.operation.clone() else {
         return Err(Failure::invalid("an update must hold an operation"));
     };
     Ok(match asked {
-        Asked::Increment(by) => TypedOperation::Leaf(LeafOperation::Increment(by)),
-        Asked::Set(set) => TypedOperation::Leaf(set_operation(set)?),
-        Asked::Flag(on) => TypedOperation::Leaf(flag_operation(on)),
-        Asked::Register(value) => TypedOperation::Leaf(LeafOperation::Assign(value)),
-        Asked::Map(map) => {
+        OperationKind::Increment(by) => TypedOperation::Leaf(LeafOperation::Increment(by)),
+        OperationKind::Set(set) => TypedOperation::Leaf(set_operation(set)?),
+        OperationKind::Flag(on) => TypedOperation::Leaf(flag_operation(on)),
+        OperationKind::Register(value) => TypedOperation::Leaf(LeafOperation::Assign(value)),
+        OperationKind::Map(map) => {
             let mut operations = Vec::new();
             for field in map.fields {
                 operations.extend(field_operations(field)?);
@@ -35,13 +35,13 @@ pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failu
 
 /// What an update is for, and the conflict policy of the buckets in which that can be done; for people.
 pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
-    use update_request::Operation as Asked;
+    use update_request::Operation as OperationKind;
     match request.operation {
-        Some(Asked::Increment(_)) => ("count", "counter"),
-        Some(Asked::Set(_)) => ("keep sets", "set"),
-        Some(Asked::Flag(_)) => ("keep flags", "flag"),
-        Some(Asked::Register(_)) => ("keep registers", "register"),
-        Some(Asked::Map(_)) | None => ("keep maps", "map"),
+        Some(OperationKind::Increment(_)) => ("count", "counter"),
+        Some(OperationKind::Set(_)) => ("keep sets", "set"),
+        Some(OperationKind::Flag(_)) => ("keep flags", "flag"),
+        Some(OperationKind::Register(_)) => ("keep registers", "register"),
+        Some(OperationKind::Map(_)) | None => ("keep maps", "map"),
     }
 }
 
@@ -88,21 +88,21 @@ fn flag_operation(on: bool) -> LeafOperation {
 
 /// What is asked of one field; fields of one name and different types are different ones, and a removal means all.
 fn field_operations(update: FieldUpdate) -> Result<Vec<FieldOperation>, Failure> {
-    use field_update::Operation as Asked;
+    use field_update::Operation as OperationKind;
     let name = update.name;
     let operations = match update.operation {
-        Some(Asked::Increment(by)) => vec![LeafOperation::Increment(by)],
-        Some(Asked::Set(set)) => both(set),
-        Some(Asked::Flag(on)) => vec![flag_operation(on)],
-        Some(Asked::Register(value)) => vec![LeafOperation::Assign(value)],
-        Some(Asked::Remove(true)) => {
+        Some(OperationKind::Increment(by)) => vec![LeafOperation::Increment(by)],
+        Some(OperationKind::Set(set)) => both(set),
+        Some(OperationKind::Flag(on)) => vec![flag_operation(on)],
+        Some(OperationKind::Register(value)) => vec![LeafOperation::Assign(value)],
+        Some(OperationKind::Remove(true)) => {
             let remove = |leaf_type| {
                 let name = name.clone();
                 FieldOperation::Remove(Field { leaf_type, name })
             };
             return Ok(LEAF_TYPES.map(remove).to_vec());
         }
-        Some(Asked::Remove(false)) | None => {
+        Some(OperationKind::Remove(false)) | None => {
             return Err(Failure::invalid("an update of a field must hold an operation"));
         }
     };

@@ -22,7 +22,7 @@ use crate::{
         keys::HashRange,
         listed::Index,
         look,
-        records::{self, RecordPage as Page, StoredPage},
+        records::{self, RecordPage, StoredPage},
         trees::{PartitionTrees, leaf_keys},
         writer::{WriteError, Writer},
     },
@@ -226,7 +226,7 @@ impl Records {
         hashes: &RangeInclusive<u64>,
         after: Option<&DataKey>,
         entries: usize,
-    ) -> Result<Page, StoreError> {
+    ) -> Result<RecordPage, StoreError> {
         let range = range(hashes, after);
         let limit = ScanLimit {
             entries,

@@ -15,7 +15,7 @@ use super::{Node, records::RecordDigest};
 use crate::storage::{
     Cached, DataKey, Space, StoreError,
     hints::HintError,
-    records::{self, RecordPage as Page, StoredPage},
+    records::{self, RecordPage, StoredPage},
     writer::{Committed, WriteError},
 };
 
@@ -204,9 +204,9 @@ impl Node {
         partition: PartitionId,
         after: Option<DataKey>,
         entries: usize,
-    ) -> Result<Page, StoreError> {
+    ) -> Result<RecordPage, StoreError> {
         let Some(in_use) = self.rings.in_use() else {
-            return Ok(Page {
+            return Ok(RecordPage {
                 entries: Vec::new(),
                 done: true,
             });

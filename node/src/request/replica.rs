@@ -6,7 +6,7 @@ use dynamo_core::{types::MemberId, version::KeyState};
 use dynamo_lane::{PeerProtocol, Serves, StartedRequest, link};
 use dynamo_proto::peer::{
     ReadRequest, ReadResponse, Refusal, ReplicaRequest, ReplicaRequests, ReplicaResponse, WriteRequest,
-    WriteResponse, replica_request::Request as Asked, replica_response::Response as Answer,
+    WriteResponse, replica_request::Request as RequestKind, replica_response::Response as ResponseKind,
 };
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -58,8 +58,8 @@ impl Serves for ReplicaService {
         let sender: Arc<str> = header.map_or("", |header| header.member_id.as_str()).into();
         let begin = |request: ReplicaRequest| {
             // It is going to be one of the key's primaries.
-            let early =
-                early && matches!(&request.request, Some(Asked::Write(write)) if write.hint_for.is_empty());
+            let early = early
+                && matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty());
             let served = if early { Ok(()) } else { served.clone() };
             let (node, sender) = (Arc::clone(node), Arc::clone(&sender));
             StartedRequest {
@@ -83,8 +83,8 @@ async fn answer(
     let done = async {
         served?;
         match request.request {
-            Some(Asked::Read(asked)) => read(node, &asked).await.map(Answer::Read),
-            Some(Asked::Write(asked)) => write(node, asked).await.map(Answer::Write),
+            Some(RequestKind::Read(asked)) => read(node, &asked).await.map(ResponseKind::Read),
+            Some(RequestKind::Write(asked)) => write(node, asked).await.map(ResponseKind::Write),
             None => Err(Failure::invalid("a request to a replica must ask something")),
         }
     };
@@ -99,7 +99,7 @@ async fn answer(
     Some(ReplicaResponse {
         id: request.id,
         response: Some(answer.unwrap_or_else(|failure| {
-            Answer::Refusal(Refusal {
+            ResponseKind::Refusal(Refusal {
                 reason: failure.reason.name().to_owned(),
                 message: failure.message,
             })

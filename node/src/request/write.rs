@@ -61,21 +61,21 @@ pub(crate) async fn coordinate_forwarded(
     node: &Arc<Node>,
     request: peer::CoordinateRequest,
 ) -> Result<peer::CoordinateResponse, Status> {
-    use peer::{coordinate_request::Request as Asked, coordinate_response::Response as Answer};
+    use peer::{coordinate_request::Request as RequestKind, coordinate_response::Response as ResponseKind};
     let deadline = Deadline::within(Some(Duration::from_millis(request.timeout_ms.into())), 0);
     let permit = node.admit()?;
     let in_use = node.coordinating().map_err(Failure::not_applied)?;
     let write = match request.request {
-        Some(Asked::Put(put)) => ClientWrite::Put(put),
-        Some(Asked::Delete(delete)) => ClientWrite::Delete(delete),
-        Some(Asked::Update(update)) => ClientWrite::Update(update),
-        Some(Asked::PutIf(v1::PutIfRequest { put: Some(put) })) => {
+        Some(RequestKind::Put(put)) => ClientWrite::Put(put),
+        Some(RequestKind::Delete(delete)) => ClientWrite::Delete(delete),
+        Some(RequestKind::Update(update)) => ClientWrite::Update(update),
+        Some(RequestKind::PutIf(v1::PutIfRequest { put: Some(put) })) => {
             return put_if::coordinate_forwarded(node, ClientWrite::Put(put), deadline, permit).await;
         }
-        Some(Asked::UpdateIf(v1::UpdateIfRequest { update: Some(update) })) => {
+        Some(RequestKind::UpdateIf(v1::UpdateIfRequest { update: Some(update) })) => {
             return put_if::coordinate_forwarded(node, ClientWrite::Update(update), deadline, permit).await;
         }
-        Some(Asked::PutIf(_) | Asked::UpdateIf(_)) => {
+        Some(RequestKind::PutIf(_) | RequestKind::UpdateIf(_)) => {
             let failure = Failure::invalid("a conditional write must say what to write");
             return Err(failure.not_applied().into());
         }
@@ -93,9 +93,9 @@ pub(crate) async fn coordinate_forwarded(
     let written = coordinate(node, &in_use, command, None, deadline).await?;
     Ok(peer::CoordinateResponse {
         response: Some(match write {
-            ClientWrite::Put(_) => Answer::Put(written.into_put()),
-            ClientWrite::Delete(_) => Answer::Delete(written.into_delete()),
-            ClientWrite::Update(_) => Answer::Update(written.into_update()),
+            ClientWrite::Put(_) => ResponseKind::Put(written.into_put()),
+            ClientWrite::Delete(_) => ResponseKind::Delete(written.into_delete()),
+            ClientWrite::Update(_) => ResponseKind::Update(written.into_update()),
         }),
     })
 }

@@ -301,7 +301,7 @@ impl<P: Protocol> OutgoingRequests<P> {
 
 impl<P: Protocol> fmt::Debug for OutgoingRequests<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Leaving")
+        f.debug_struct("OutgoingRequests")
             .field("stream", &self.stream)
             .finish_non_exhaustive()
     }

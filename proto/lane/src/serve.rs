@@ -52,7 +52,7 @@ impl<R> Future for StartedRequest<R> {
 
 impl<R> fmt::Debug for StartedRequest<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Begun")
+        f.debug_struct("StartedRequest")
             .field("bytes", &self.bytes)
             .finish_non_exhaustive()
     }

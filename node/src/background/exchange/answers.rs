@@ -14,7 +14,7 @@ use dynamo_core::{
 use dynamo_proto::peer::{
     CompareRequest, CompareResponse, FetchKey, FetchRequest, FetchResponse, Fetched, PageRequest,
     PageResponse, StoreRequest, StoreResponse, StoredState, TreeHashesRequest, TreeHashesResponse, TreeKey,
-    TreeKeysRequest, TreeKeysResponse, fetched::Result as Found,
+    TreeKeysRequest, TreeKeysResponse, fetched::Result as FetchResult,
 };
 use futures::future::try_join_all;
 
@@ -134,7 +134,7 @@ pub(crate) async fn fetch(node: &Arc<Node>, request: FetchRequest) -> Result<Fet
         let partition = node.rings.in_use().map(|in_use| in_use.partition_of(&place));
         response.suspect |= partition.is_some_and(|partition| node.is_suspect(partition));
         let found = look_up(node, &place, key).await?;
-        if let Found::State(state) = &found {
+        if let FetchResult::State(state) = &found {
             bytes += state.len();
         }
         response.fetched.push(Fetched { result: Some(found) });
@@ -142,11 +142,11 @@ pub(crate) async fn fetch(node: &Arc<Node>, request: FetchRequest) -> Result<Fet
     Ok(response)
 }
 
-async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<Found, Failure> {
+async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<FetchResult, Failure> {
     let stored = node.records.load_unmarked(place).await;
     let stored = stored.map_err(|error| Failure::new(Reason::CorruptRecord, error.to_string()))?;
     let Some(state) = stored else {
-        return Ok(Found::Gone(true));
+        return Ok(FetchResult::Gone(true));
     };
     let known = asked.known.map(KeyState::decode).transpose();
     let known = known.map_err(|error| Failure::invalid(format!("a key state cannot be read: {error}")))?;
@@ -154,8 +154,8 @@ async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<F
     let is_same = || asked.known_hash == record_hash(place.as_bytes(), &encoded);
     Ok(match known {
         // It may have become the same since the requester compared hashes.
-        Some(known) if is_same() || !has_news_for(&state, &known) => Found::NoNews(true),
-        _ => Found::State(encoded),
+        Some(known) if is_same() || !has_news_for(&state, &known) => FetchResult::NoNews(true),
+        _ => FetchResult::State(encoded),
     })
 }
 

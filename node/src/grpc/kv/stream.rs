@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use dynamo_core::access::Right;
 use dynamo_lane::{Bounds, Clients, Serves, StartedRequest};
 use dynamo_proto::v1::{
-    Error, Request, Requests, Response, request::Request as Asked, response::Response as Answer,
+    Error, Request, Requests, Response, request::Request as RequestKind, response::Response as ResponseKind,
 };
 use prost::Message as _;
 
@@ -50,7 +50,7 @@ impl Serves for ClientStream {
                 let answer = answer.await;
                 Some(Response {
                     id: request.id,
-                    response: Some(answer.unwrap_or_else(Answer::Error)),
+                    response: Some(answer.unwrap_or_else(ResponseKind::Error)),
                 })
             });
             StartedRequest { bytes, answer }
@@ -62,52 +62,52 @@ impl Serves for ClientStream {
 async fn serve_request(
     node: &Arc<Node>,
     requester: &Requester,
-    asked: Option<Asked>,
+    asked: Option<RequestKind>,
     deadline: Deadline,
-) -> Result<Answer, Error> {
+) -> Result<ResponseKind, Error> {
     if let Some((right, bucket)) = asked.as_ref().map(needs) {
         authorize(node, requester, right, bucket)?;
     }
     let _permit = node.admit()?;
     match asked {
-        Some(Asked::Get(get)) => Ok(Answer::Get(read::serve(node, get, deadline).await?)),
-        Some(Asked::ReplicaGet(get)) => Ok(Answer::ReplicaGet(read::replica(node, get).await?)),
-        Some(Asked::Put(put)) => {
+        Some(RequestKind::Get(get)) => Ok(ResponseKind::Get(read::serve(node, get, deadline).await?)),
+        Some(RequestKind::ReplicaGet(get)) => Ok(ResponseKind::ReplicaGet(read::replica(node, get).await?)),
+        Some(RequestKind::Put(put)) => {
             let written = written(node, ClientWrite::Put(put), deadline).await?;
-            Ok(Answer::Put(written.into_put()))
+            Ok(ResponseKind::Put(written.into_put()))
         }
-        Some(Asked::Delete(delete)) => {
+        Some(RequestKind::Delete(delete)) => {
             let written = written(node, ClientWrite::Delete(delete), deadline).await?;
-            Ok(Answer::Delete(written.into_delete()))
+            Ok(ResponseKind::Delete(written.into_delete()))
         }
-        Some(Asked::Update(update)) => {
+        Some(RequestKind::Update(update)) => {
             may_see_value(node, requester, &update)?;
             let written = written(node, ClientWrite::Update(update), deadline).await?;
-            Ok(Answer::Update(written.into_update()))
+            Ok(ResponseKind::Update(written.into_update()))
         }
         None => Err(Failure::invalid("a request on a stream must ask something").into()),
     }
 }
 
 /// As a single call would be named.
-fn method(asked: &Asked) -> &'static str {
+fn method(asked: &RequestKind) -> &'static str {
     match asked {
-        Asked::Get(_) => "dynamo.v1.KeyValue/Get",
-        Asked::ReplicaGet(_) => "dynamo.v1.KeyValue/ReplicaGet",
-        Asked::Put(_) => "dynamo.v1.KeyValue/Put",
-        Asked::Delete(_) => "dynamo.v1.KeyValue/Delete",
-        Asked::Update(_) => "dynamo.v1.KeyValue/Update",
+        RequestKind::Get(_) => "dynamo.v1.KeyValue/Get",
+        RequestKind::ReplicaGet(_) => "dynamo.v1.KeyValue/ReplicaGet",
+        RequestKind::Put(_) => "dynamo.v1.KeyValue/Put",
+        RequestKind::Delete(_) => "dynamo.v1.KeyValue/Delete",
+        RequestKind::Update(_) => "dynamo.v1.KeyValue/Update",
     }
 }
 
 /// Which right a request needs, and for which bucket.
-fn needs(asked: &Asked) -> (Right, &str) {
+fn needs(asked: &RequestKind) -> (Right, &str) {
     match asked {
-        Asked::Get(get) => (Right::Read, &get.bucket),
-        Asked::ReplicaGet(get) => (Right::Read, &get.bucket),
-        Asked::Put(put) => (Right::Write, &put.bucket),
-        Asked::Delete(delete) => (Right::Write, &delete.bucket),
-        Asked::Update(update) => (Right::Write, &update.bucket),
+        RequestKind::Get(get) => (Right::Read, &get.bucket),
+        RequestKind::ReplicaGet(get) => (Right::Read, &get.bucket),
+        RequestKind::Put(put) => (Right::Write, &put.bucket),
+        RequestKind::Delete(delete) => (Right::Write, &delete.bucket),
+        RequestKind::Update(update) => (Right::Write, &update.bucket),
     }
 }
 

@@ -22,7 +22,7 @@ use dynamo_core::{
     types::MemberId,
     version::KeyState,
 };
-use dynamo_proto::peer::{FetchKey, FetchRequest, fetched::Result as Found};
+use dynamo_proto::peer::{FetchKey, FetchRequest, fetched::Result as FetchResult};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -224,8 +224,8 @@ impl Node {
             return false;
         };
         let merged = match response.fetched.pop().and_then(|fetched| fetched.result) {
-            Some(Found::State(state)) => self.take(key, state).await,
-            Some(Found::Gone(_) | Found::NoNews(_)) => true,
+            Some(FetchResult::State(state)) => self.take(key, state).await,
+            Some(FetchResult::Gone(_) | FetchResult::NoNews(_)) => true,
             None => false,
         };
         merged && !response.suspect
