@@ -9,26 +9,27 @@ use parking_lot::Mutex;
 
 use crate::storage::records;
 
-/// A `HashMap` of 4,096 slots takes this many entries before it grows (`bucket_mask_to_capacity` of hashbrown).
-const SHARD_ENTRIES: usize = 3584;
-/// An entry and a control byte for each slot.
-const SHARD_BYTES: usize = 4096 * 17;
+/// A `HashMap` has an entry and a control byte for each slot. It doubles its slots when seven eighths are taken
+/// (`bucket_mask_to_capacity` of hashbrown).
+const SLOT_BYTES: usize = 17;
+/// A full shard is emptied, and a growing one is copied; so each is a small part of the whole.
+const SHARDS_MIN: usize = 32;
 
 pub(super) struct DigestCache {
     shards: Box<[Mutex<Shard>]>,
 }
 
-#[derive(Default)]
 struct Shard {
     /// By the hash of the key; 0 for a record that was removed. Two keys with one hash replace each other's
     /// digest, which then equals nobody's copy.
     digests: HashMap<u64, u64>,
+    entries_max: usize,
     writes: u64,
 }
 
 impl Shard {
     fn insert(&mut self, hash: u64, digest: u64) {
-        if self.digests.len() == SHARD_ENTRIES && !self.digests.contains_key(&hash) {
+        if self.digests.len() == self.entries_max && !self.digests.contains_key(&hash) {
             // Each key that is still in use returns with its next read.
             self.digests.clear();
         }
@@ -39,9 +40,16 @@ impl Shard {
 impl DigestCache {
     /// It grows to `bytes` as records come.
     pub(super) fn new(bytes: usize) -> Self {
-        let shards = (0..(bytes / SHARD_BYTES).max(1)).map(|_| Mutex::default());
+        let slots = 1 << (bytes / SLOT_BYTES / SHARDS_MIN).max(8).ilog2();
+        let shard = |_| {
+            Mutex::new(Shard {
+                digests: HashMap::with_capacity(slots.min(64) / 8 * 7),
+                entries_max: slots / 8 * 7,
+                writes: 0,
+            })
+        };
         Self {
-            shards: shards.collect(),
+            shards: (0..(bytes / SLOT_BYTES / slots).max(1)).map(shard).collect(),
         }
     }
 
@@ -90,7 +98,7 @@ impl DigestCache {
 
     pub(super) fn bytes(&self) -> u64 {
         let entries = self.shards.iter().map(|shard| shard.lock().digests.capacity());
-        (entries.sum::<usize>() * SHARD_BYTES / SHARD_ENTRIES) as u64
+        (entries.sum::<usize>() * SLOT_BYTES * 8 / 7) as u64
     }
 }
 
@@ -127,11 +135,13 @@ mod tests {
 
     #[test]
     fn it_holds_no_more_than_it_may() {
-        let cache = DigestCache::new(4 * SHARD_BYTES);
+        const BYTES: usize = 300_000;
+        let cache = DigestCache::new(BYTES);
         for number in 0..100_000_u32 {
             cache.written(&number.to_be_bytes(), Some(b"record"));
             cache.written(&(number / 2).to_be_bytes(), None);
         }
-        assert_eq!(cache.bytes() as usize, 4 * SHARD_BYTES);
+        let bytes = cache.bytes() as usize;
+        assert!((BYTES * 9 / 10..=BYTES).contains(&bytes), "{bytes}");
     }
 }
