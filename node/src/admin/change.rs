@@ -16,6 +16,7 @@ use crate::{
     failure::{Failure, Reason},
     messages::convert,
     node::{Node, RingsInUse, step_name},
+    storage::aside,
     tasks,
 };
 
@@ -218,7 +219,10 @@ async fn work_out(
         && (dead.is_empty() || dead == known_dead);
     let in_use = Arc::clone(in_use);
     let epoch = newest.epoch + 1;
-    let worked_out = tokio::task::spawn_blocking(move || plan(in_use.placement(), epoch, &target)).await;
+    let worked_out = aside(node.records.store.blocks(), move || {
+        plan(in_use.placement(), epoch, &target)
+    })
+    .await;
     let plan = worked_out
         .map_err(|error| Failure::new(Reason::Storage, format!("working out the ring: {error}")))?
         .map_err(|error| Failure::invalid(error.to_string()))?;

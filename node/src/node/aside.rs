@@ -4,13 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_core::types::{MemberId, PartitionId};
 use dynamo_proto::peer::TreeHashesRequest;
-use tokio::task::spawn_blocking;
 
 use super::Node;
 use crate::{
     clock,
     storage::{
-        Disk,
+        Disk, aside,
         set_aside::kept::{self, KeptStore, gives_way},
         writer::free_bytes_min,
     },
@@ -44,7 +43,10 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
         }
         let data_dir = node.config.data_dir.clone();
         let name = store.name.clone();
-        let deleted = spawn_blocking(move || kept::delete(&data_dir, &name, Some(why))).await;
+        let deleted = aside(node.records.store.blocks(), move || {
+            kept::delete(&data_dir, &name, Some(why))
+        })
+        .await;
         match deleted.map_err(std::io::Error::from).flatten() {
             Ok(()) => tracing::warn!(
                 store = store.name,
@@ -80,7 +82,7 @@ impl Node {
 
     async fn to_give_way(&self, disk: Disk, least: u64) -> Option<(KeptStore, &'static str)> {
         let data_dir = self.config.data_dir.clone();
-        let found = spawn_blocking(move || {
+        let found = aside(self.records.store.blocks(), move || {
             let kept = kept::kept(&data_dir)?;
             let next = gives_way(&kept, disk, least);
             std::io::Result::Ok(next.map(|(store, why)| (store.clone(), why)))

@@ -3,15 +3,26 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Bound,
+    time::Duration,
 };
 
 use bytes::Bytes;
+use dynamo_core::replica::CoordinatedWrite;
 use parking_lot::Mutex;
 
 use super::{
     Batch, Cached, Estimate, Health, KeyChange, KeyRange, Page, ScanLimit, Space, Store, StoreError, inside,
-    until_bytes,
+    keys::RecordLocation, until_bytes, writer::Intent,
 };
+
+/// What the writer asks of a store of the simulator, and tells it.
+pub trait Simulation {
+    /// How long the batch takes that is about to be written.
+    fn write_time(&self) -> Duration;
+
+    /// A write has got its dot. Nothing of it is stored or sent yet.
+    fn named(&self, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite);
+}
 
 /// A [`Store`] in memory. A clone is another handle to the same store.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +31,7 @@ pub struct MemoryStore {
     immediate: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct MemoryState {
     written: MemoryContents,
     durable: MemoryContents,
@@ -62,6 +73,31 @@ impl MemoryStore {
         state.sync();
         state.written = state.durable.clone();
         count
+    }
+
+    /// Another store that holds what is synced in this one.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        let snapshot = Self {
+            state: std::sync::Arc::new(Mutex::new(self.state.lock().clone())),
+            immediate: self.immediate,
+        };
+        snapshot.crash();
+        snapshot
+    }
+
+    /// Damages a value, as a disk may.
+    pub fn flip_a_bit(&self, space: Space, key: &Bytes) {
+        let state = &mut *self.state.lock();
+        for contents in [&mut state.written, &mut state.durable] {
+            if let Some(value) = contents.get_mut(&(space, key.clone())) {
+                let mut bytes = value.to_vec();
+                if let Some(last) = bytes.last_mut() {
+                    *last ^= 1;
+                }
+                *value = bytes.into();
+            }
+        }
     }
 
     /// Batches that a crash would lose now.

@@ -151,6 +151,11 @@ pub trait Store: Send + Sync + 'static {
     fn blocks(&self) -> bool {
         true
     }
+
+    /// Only the simulator's stores have one. They do not block.
+    fn simulation(&self) -> Option<&dyn memory::Simulation> {
+        None
+    }
 }
 
 /// Works with a store on behalf of an async task: on a thread for such work if the store may wait for a disk.

@@ -141,6 +141,22 @@ pub fn open(
     Ok((store, Some(aside)))
 }
 
+/// For a host whose stores are no directories: grants the [request] in `data_dir`, if there is one. Gives what is to become
+/// of `old`, and what the empty store begins with.
+///
+/// # Errors
+/// If the request cannot be read or renamed.
+pub fn grant(data_dir: &Path, old: &dyn Store) -> Result<Option<(Disposal, Batch)>, SetAsideError> {
+    let paths = Paths::new(data_dir, StoreKind::Data);
+    let Some((_, disposal)) = paths.requested()? else {
+        return Ok(None);
+    };
+    let mut batch = carried_by(|key| old.get(Space::Meta, key).ok()?).batch;
+    batch.append(durable::suspect(b""));
+    paths.answer_request()?;
+    Ok(Some((disposal, batch)))
+}
+
 /// Names of the stores of data that were set aside in a node's directory, oldest first.
 ///
 /// # Errors
@@ -169,17 +185,22 @@ struct CarriedRecords {
 /// Reads what can be read of the store that is to be set aside. Incarnation and starts go together or not at all: alone
 /// they contradict each other. The mark of a clean stop stays behind: the next life is another one.
 fn carry(path: &Path, options: RocksOptions) -> Result<CarriedRecords, SetAsideError> {
-    let mut carried = CarriedRecords::default();
     let readable = match RocksStore::open(path, options) {
         Ok(store) => ReadableStore::Whole(Box::new(store)),
         Err(OpenError::Damaged { .. } | OpenError::Incomplete { .. }) => {
             match Remains::open(path, &[Space::Meta]) {
                 Ok(remains) => ReadableStore::Meta(remains),
-                Err(_) => return Ok(carried),
+                Err(_) => return Ok(CarriedRecords::default()),
             }
         }
         Err(error) => return Err(error.into()),
     };
+    Ok(carried_by(|key| readable.get(key)))
+}
+
+/// `get` reads a named record of the old store.
+fn carried_by(get: impl Fn(&[u8]) -> Option<bytes::Bytes>) -> CarriedRecords {
+    let mut carried = CarriedRecords::default();
     for group in [
         &[("identity", meta::IDENTITY)][..],
         &[("incarnation", meta::INCARNATION), ("starts", meta::STARTS)],
@@ -188,13 +209,13 @@ fn carry(path: &Path, options: RocksOptions) -> Result<CarriedRecords, SetAsideE
         &[("copy", meta::COPY)],
         &[("moved", meta::MOVED)],
     ] {
-        let values: Option<Vec<_>> = group.iter().map(|(_, key)| readable.get(key)).collect();
+        let values: Option<Vec<_>> = group.iter().map(|(_, key)| get(key)).collect();
         for ((name, key), value) in group.iter().zip(values.into_iter().flatten()) {
             carried.batch.put(Space::Meta, *key, value);
             carried.names.push(name);
         }
     }
-    Ok(carried)
+    carried
 }
 
 enum ReadableStore {

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     clock,
-    storage::{Cached, Space, Store, StoreError, keys::RecordLocation, records},
+    storage::{Cached, Space, Store, StoreError, keys::RecordLocation, memory::Simulation, records},
 };
 
 pub(super) struct Committer {
@@ -161,6 +161,19 @@ impl Committer {
         let mut group = Group::default();
         self.prepare_all(operations, &mut group)?;
         self.finish(group)
+    }
+
+    /// The first half of [`Committer::commit`]. Says how long the simulated disk takes for the second,
+    /// [`Committer::complete_left`].
+    pub(super) fn prepare_simulated(
+        &mut self,
+        operations: Vec<WriterOperation>,
+    ) -> Result<Duration, StoreError> {
+        let mut group = Group::default();
+        self.prepare_all(operations, &mut group)?;
+        let writes = !self.left.insert(group.ready()).batch.is_empty();
+        let simulation = self.store.simulation().filter(|_| writes);
+        Ok(simulation.map_or(Duration::ZERO, Simulation::write_time))
     }
 
     fn prepare_all(&mut self, operations: Vec<WriterOperation>, group: &mut Group) -> Result<(), StoreError> {
@@ -453,6 +466,10 @@ impl Committer {
             .map_err(|error| self.read_failed(error))?;
         let (state, entry) = (record.state.as_ref(), record.epoch.entry());
         let caps = self.options.caps;
+        let observed = self
+            .store
+            .simulation()
+            .map(|simulation| (simulation, intent.clone()));
         let coordinated = self
             .mint
             .with(|minter| match intent {
@@ -469,6 +486,9 @@ impl Committer {
                 }
             })
             .ok_or(WriteError::Stopped)??;
+        if let Some((simulation, intent)) = observed {
+            simulation.named(place, &intent, &coordinated);
+        }
         let CoordinatedWrite {
             state,
             entry,

@@ -33,7 +33,10 @@ use dynamo_core::{
     version::{Dot, KeyState},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, oneshot},
+};
 
 use super::{Batch, Space, Store, StoreError, keys::RecordLocation};
 use crate::durable::Renewal;
@@ -178,7 +181,7 @@ impl Writer {
     ) -> io::Result<(Self, FailureSignal)> {
         let (failed_in, failed) = oneshot::channel();
         let (ended_in, ended) = oneshot::channel();
-        let blocks = store.blocks();
+        let (blocks, simulated) = (store.blocks(), store.simulation().is_some());
         let runtime = Handle::try_current().ok();
         let runtime = runtime.filter(|_| blocks && matches!(options.durability, Durability::Interval(_)));
         let shared = Arc::new(WriterShared {
@@ -199,6 +202,10 @@ impl Writer {
                 runtime.spawn(WriterTask(slot).run());
             }
             Executor::Thread(Mutex::new(Some(joined)))
+        } else if simulated {
+            let called = Arc::new(Notify::new());
+            tokio::spawn(serve::run_simulated(slot, Arc::clone(&called), ended_in));
+            Executor::Simulated(called)
         } else {
             let ended = Mutex::new(Some(ended_in));
             Executor::Inline(Box::new(InlineWriter { slot, ended }))
@@ -368,7 +375,7 @@ impl Writer {
     pub async fn close(&self) -> Result<(), WriteError> {
         let queue = &self.handle.shared.queue;
         queue.close();
-        self.handle.run_if_inline();
+        self.handle.call_executor();
         let ended = self.handle.ended.lock().take();
         match ended {
             Some(ended) => ended.await.map_err(|_| queue.why_closed()),
@@ -420,7 +427,7 @@ impl Writer {
 
     fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
         self.handle.shared.queue.push(operation)?;
-        self.handle.run_if_inline();
+        self.handle.call_executor();
         Ok(())
     }
 
@@ -472,12 +479,17 @@ enum Executor {
     /// With or without a task beside it.
     Thread(Mutex<Option<JoinHandle<()>>>),
     Inline(Box<InlineWriter>),
+    /// The task waits for this.
+    Simulated(Arc<Notify>),
 }
 
 impl WriterInner {
-    fn run_if_inline(&self) {
-        if let Executor::Inline(inline) = &self.executor {
-            inline.run();
+    /// The queue itself calls the thread and its task.
+    fn call_executor(&self) {
+        match &self.executor {
+            Executor::Thread(_) => {}
+            Executor::Inline(inline) => inline.run(),
+            Executor::Simulated(called) => called.notify_one(),
         }
     }
 }
@@ -486,7 +498,7 @@ impl Drop for WriterInner {
     /// Waits for the thread, and so for its last sync: a process must not end while the store closes.
     fn drop(&mut self) {
         self.shared.queue.close();
-        self.run_if_inline();
+        self.call_executor();
         if let Executor::Thread(thread) = &self.executor
             && let Some(thread) = thread.lock().take()
         {

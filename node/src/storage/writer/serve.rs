@@ -1,11 +1,12 @@
-//! The three ways to run the writer. All of them take groups from one queue and pass them to one
+//! The ways to run the writer. All of them take groups from one queue and pass them to one
 //! [`Committer`], which only one of them holds at a time. `Writer::start_with` chooses:
 //!
 //! | store | durability | operations are carried out by |
 //! |---|---|---|
 //! | may block | any but `Interval` | [`run_thread`], on a thread that may wait for the disk |
 //! | may block | `Interval` | a [`WriterTask`] of the tokio runtime, with the same thread beside it |
-//! | never blocks | any | an [`InlineWriter`], in the call that submits them, so that simulations need no thread |
+//! | never blocks | any | an [`InlineWriter`], in the call that submits them |
+//! | the simulator's | any | [`run_simulated`], a task that does what the thread does |
 //!
 //! The task exists because handing a write to another thread costs about as much as the write itself
 //! (`docs/adr/0016-who-writes.md`). It commits a group only if that needs no disk: all records are cached,
@@ -15,7 +16,7 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::{
     WriterShared,
@@ -106,6 +107,34 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
             slot.sync(due)?;
         }
         if closed {
+            return Some(());
+        }
+    }
+}
+
+/// As [`run_thread`], in simulated time: the disk takes its time after a group has its dots and before it is written.
+pub(super) async fn run_simulated(
+    slot: CommitterSlot,
+    called: Arc<Notify>,
+    ended: oneshot::Sender<()>,
+) -> Option<()> {
+    let queue = &slot.shared.queue;
+    loop {
+        let wait = slot.with(|committer| Ok(committer.wait()))?;
+        if queue.length() == 0 && !queue.is_closed() {
+            let _ = tokio::time::timeout(wait.unwrap_or(Duration::MAX), called.notified()).await;
+        }
+        let taken = queue.take(Some(Duration::ZERO));
+        let closed = matches!(taken, ThreadWork::Closed);
+        if let ThreadWork::Group(operations) = taken {
+            tokio::time::sleep(slot.with(|committer| committer.prepare_simulated(operations))?).await;
+        }
+        let due = slot.with(|committer| committer.complete_left().map(|()| committer.due_sync(closed)))?;
+        if let Some(due) = due {
+            slot.sync(due)?;
+        }
+        if closed {
+            slot.end(ended);
             return Some(());
         }
     }
