@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use dynamo_core::{
+    formats::FORMATS,
     membership::ProbeResult,
     types::{ClusterId, Incarnation, MemberId},
 };
@@ -18,6 +19,8 @@ impl Peers {
         };
         let request = handshake(Header {
             cluster_id: Bytes::copy_from_slice(&cluster.0),
+            // After an upgrade is finished, nodes refuse a caller that does not say which formats it reads.
+            formats_read: FORMATS,
             ..Header::default()
         });
         // Somebody may wait for this before he answers a call himself.
