@@ -552,7 +552,10 @@ impl Committer {
             (Ok(()), Some(state)) => self.merge(place, &state, group),
             (Ok(()), None) => Ok(()),
             (Err(WriteError::Read(StoreError::Damaged { .. })), state) => {
-                let stored = self.store.get(Space::Data, place.as_bytes());
+                // A hash tree may still hold the hash of the bytes as they were before the damage, so it is built
+                // anew. Only hints are removed; their count needs the size.
+                let stored = self.store.get(Space::Data, place.as_bytes()).ok();
+                let stored = stored.filter(|_| state.is_none());
                 let stored = stored.map_or(PreviousRecord::Unreadable, PreviousRecord::Known);
                 let mark = records::read_mark(&*self.store, place).ok().flatten();
                 let mut record = Record::new(stored, None, mark);
