@@ -25,6 +25,12 @@ const PAGE: ScanLimit = ScanLimit {
 /// Delivers what can be delivered now. False: a member that seemed to answer has not taken all of its hints.
 pub(crate) async fn deliver(node: &Arc<Node>) -> bool {
     let Some(in_use) = node.rings.in_use() else {
+        if !node.records.hints.is_empty() && is_unlisted(node) {
+            // Nobody asks such a node before deleted keys are removed for good. If it joined again, its hints would
+            // bring them back.
+            tracing::warn!("no ring lists this node; giving up its hints");
+            give_up(node, None).await;
+        }
         return true;
     };
     if node.trust.is_doubtful() {
@@ -43,14 +49,19 @@ pub(crate) async fn deliver(node: &Arc<Node>) -> bool {
 
 /// Gives up the hints of a volume that was put back in time, but for those that this life has kept under its own name.
 pub(crate) async fn give_up_old(node: &Node) {
-    let Some(in_use) = node.rings.in_use() else { return };
-    for owner in node
-        .records
-        .hints
-        .owners()
-        .into_keys()
-        .filter(|owner| owner != in_use.me())
-    {
+    if let Some(in_use) = node.rings.in_use() {
+        give_up(node, Some(in_use.me())).await;
+    }
+}
+
+fn is_unlisted(node: &Node) -> bool {
+    let known = node.membership.transition().zip(node.membership.me());
+    known.is_some_and(|(transition, me)| !transition.lists(&me.member))
+}
+
+async fn give_up(node: &Node, except: Option<&MemberId>) {
+    let owners = node.records.hints.owners().into_keys();
+    for owner in owners.filter(|owner| Some(owner) != except) {
         while let Ok(page) = node.records.hints.scan(&owner, None, PAGE).await {
             let mut left = page.entries.is_empty() && page.damaged.is_empty();
             for key in &page.damaged {
