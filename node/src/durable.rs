@@ -143,8 +143,9 @@ pub fn identity_in(record: &Bytes) -> Result<Identity, DurableError> {
 pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, DurableError> {
     let recovered = store.sequence();
     let view = opaque(store, meta::VIEW, "reading the gossip view")?;
-    let home = view.clone().and_then(|view| View::decode(view).ok());
-    let home = home.map(|view| view.me().peer_address.clone());
+    let decoded = view.clone().and_then(|view| View::decode(view).ok());
+    let has_no_ring = decoded.as_ref().is_some_and(|view| view.ring().is_none());
+    let home = decoded.map(|view| view.me().peer_address.clone());
     let home = home.filter(|home| !home.is_empty() && home != here);
     let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
     let last = last_life(store)?;
@@ -157,6 +158,10 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
             stopped: clean_stop(store, last)?,
         }),
     };
+    // A store that began empty and has not heard of a ring has never served, and begins again in the first generation.
+    // In a later one it would pass for the successor of a life whose disk it has replaced, and never be found suspect.
+    let never_served = has_no_ring && !confirmed && suspect.is_none() && home.is_none();
+    let left = left.filter(|left| left.stopped.is_ok() || !never_served);
     let Start {
         incarnation,
         next_epoch,
