@@ -98,7 +98,20 @@ fn crates_depend_on_each_other_in_one_direction() {
             ),
         ),
         ("clients/rust", (&["dynamo-client"], &[])),
-        ("node/sim", (&["dynamo-core"], &["dynamo-history"])),
+        (
+            "node/sim",
+            (
+                &[
+                    "dynamo-core",
+                    "dynamo-lane",
+                    "dynamo-node",
+                    "dynamo-proto",
+                    "dynamo-seeded",
+                ],
+                &["dynamo-history"],
+            ),
+        ),
+        ("node/model", (&["dynamo-core"], &["dynamo-history"])),
         ("node/fault-fs", (&[], &[])),
         ("node/history", (&[], &[])),
         ("node/rocksdb", (&[], &[])),
@@ -112,7 +125,6 @@ fn crates_depend_on_each_other_in_one_direction() {
                     "dynamo-fault-fs",
                     "dynamo-history",
                     "dynamo-local",
-                    "dynamo-seeded",
                 ],
             ),
         ),
@@ -332,7 +344,7 @@ fn no_test_is_ignored() {
 fn tests_wait_for_conditions() {
     let mut found = Vec::new();
     for (path, text) in texts(|path| has_extension(path, "rs") && is_test(path)) {
-        let paused = text.contains("start_paused") || path.starts_with("node/tests/shell");
+        let paused = text.contains("start_paused") || path.starts_with("node/sim/tests/shell");
         let mut function = String::new();
         let mut commented = 0;
         for (number, line) in text.lines().enumerate() {

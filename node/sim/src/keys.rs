@@ -1,79 +1,63 @@
 //! The keys of a run: all are known from the beginning, and named by an index everywhere in the simulator.
 
+use std::ops::Range;
+
 use dynamo_core::bucket::Conflict;
-use dynamo_core::listing::Position;
-use dynamo_core::types::KeyHash;
+use dynamo_node::storage::DataKey;
 
-/// Index into [`Keys`].
-pub type KeyIx = u32;
+use crate::Knobs;
+use crate::rng::Rng;
 
-/// What is known of one key.
+/// Index into [`SimulatedKeys`].
+pub type KeyIx = usize;
+
+const OTHER_KINDS: [Conflict; 7] = [
+    Conflict::Lww,
+    Conflict::Lww,
+    Conflict::Counter,
+    Conflict::Set,
+    Conflict::Map,
+    Conflict::Flag,
+    Conflict::Register,
+];
+
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
-    /// Its place on the ring.
-    pub hash: KeyHash,
-    /// Bucket and key as the store orders them.
-    pub position: Position,
-    /// What becomes of concurrent writes in its bucket.
+    pub place: DataKey,
+    /// Of its bucket, which is named after it.
     pub conflict: Conflict,
 }
 
-/// All keys of a run, in the order of positions: an index compares like the position it stands for.
+/// First those of the bucket that keeps siblings, then the others.
 #[derive(Clone, Debug)]
-pub struct Keys {
-    list: Vec<KeyInfo>,
-    /// Those of a bucket that keeps siblings.
-    pub plain: Vec<KeyIx>,
-    /// Those of all other buckets.
-    pub others: Vec<KeyIx>,
-}
+pub struct SimulatedKeys(Vec<KeyInfo>);
 
-impl Keys {
-    /// That many keys that keep siblings, and one for each of `others`.
-    pub fn new(count: u32, others: &[Conflict]) -> Self {
-        let plain = (0..count).map(|number| ("sim".to_owned(), number, Conflict::Siblings));
-        let others = (0..)
-            .zip(others)
-            .map(|(number, conflict)| (format!("{conflict:?}").to_lowercase(), number, *conflict));
-        let mut list: Vec<KeyInfo> = plain
-            .chain(others)
-            .filter_map(|(bucket, number, conflict)| {
-                let position = Position::new(&bucket, format!("key-{number}").as_bytes()).ok()?;
-                Some(KeyInfo {
-                    hash: position.hash(),
-                    position,
-                    conflict,
-                })
-            })
-            .collect();
-        list.sort_by(|one, other| one.position.cmp(&other.position));
-        let indexes = 0..list.len() as KeyIx;
-        let (plain, others) = indexes.partition(|key| list[*key as usize].conflict == Conflict::Siblings);
-        Self { list, plain, others }
+impl SimulatedKeys {
+    pub fn new(knobs: &Knobs) -> Self {
+        let mut rng = Rng::new(knobs.seed, "keys");
+        let info = |key: KeyIx| {
+            let conflict = match key.checked_sub(knobs.keys) {
+                None => Conflict::Siblings,
+                Some(0) => Conflict::Lww,
+                Some(_) => OTHER_KINDS[rng.index(OTHER_KINDS.len())],
+            };
+            let bucket = format!("{conflict:?}").to_lowercase();
+            let place = DataKey::new(&bucket, key.to_string().as_bytes()).ok()?;
+            Some(KeyInfo { place, conflict })
+        };
+        Self((0..knobs.keys + knobs.other_keys).filter_map(info).collect())
     }
 
-    /// A key.
     pub fn get(&self, key: KeyIx) -> &KeyInfo {
-        &self.list[key as usize]
+        &self.0[key]
     }
 
-    /// The key of a position.
-    pub fn find(&self, position: &Position) -> Option<KeyIx> {
-        self.list
-            .binary_search_by(|info| info.position.cmp(position))
-            .ok()
-            .map(|index| index as KeyIx)
+    pub fn find(&self, place: &DataKey) -> Option<KeyIx> {
+        let key: KeyIx = str::from_utf8(&place.key()).ok()?.parse().ok()?;
+        (self.0.get(key)?.place == *place).then_some(key)
     }
 
-    /// All indexes.
-    pub fn all(&self) -> std::ops::Range<KeyIx> {
-        0..self.list.len() as KeyIx
-    }
-
-    /// The keys whose hash is in a range.
-    pub fn in_range(&self, hashes: &std::ops::RangeInclusive<u64>) -> std::ops::Range<KeyIx> {
-        let first = self.list.partition_point(|info| info.hash.0 < *hashes.start());
-        let end = self.list.partition_point(|info| info.hash.0 <= *hashes.end());
-        first as KeyIx..end as KeyIx
+    pub fn all(&self) -> Range<KeyIx> {
+        0..self.0.len()
     }
 }

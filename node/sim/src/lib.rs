@@ -1,44 +1,37 @@
-//! Whole clusters of the real machines of `dynamo-core` in one thread, from one seed.
+//! Whole clusters of the shipped node in one thread and in simulated time, from one seed.
 //!
 //! ```text
 //!   seed ─▶ knobs, plan of faults
 //!             │
-//!   world ◀───┘  one queue of events, in simulated time
-//!     ├ clients ── ask ──▶ node ◀── network ──▶ node        the core's machines, driven as the real shell does
-//!     │                     └ disks, clock                  what a crash leaves of them
-//!     ├ nemesis: faults     atlas: what may be destroyed
-//!     └ ledger: the truth ─▶ invariants: what must hold     trace: chain of hashes, readable lines
+//!   world ◀───┘  phases, faults, an administrator
+//!     ├ clients ── gRPC ──▶ dynamo_node ◀──▶ dynamo_node     on the simulated host: network, disks, clocks
+//!     │    │                    │ every name given, every batch written
+//!     │    ▼                    ▼
+//!     └ oracle: the ledger of what truly happened ─▶ invariants
 //! ```
 //!
-//! Nothing here reads a clock or a random number of the system, or depends on the order of a hash map: a seed is a
-//! reproduction. `docs/simulation.md` says how to use it.
-//!
-//! Modules in reading order: [`knobs`], [`nemesis`], [`world`], [`node`], [`clients`], [`ledger`], [`invariants`].
+//! `docs/simulation.md` says how to use it. Modules in reading order: [`host`], [`knobs`], [`nemesis`], [`world`],
+//! [`clients`], [`ledger`], [`oracle`], [`invariants`].
 
-pub mod atlas;
-pub mod buggify;
 pub mod clients;
-pub mod clock;
-pub mod disk;
+pub mod host;
 pub mod invariants;
+pub mod job;
 pub mod keys;
 pub mod knobs;
 pub mod ledger;
-pub mod messages;
-pub mod mistakes;
 pub mod model;
 pub mod nemesis;
-pub mod network;
-pub mod node;
 pub mod operations;
-pub mod queue;
+pub mod oracle;
+pub mod report;
 pub mod rng;
-pub mod shared;
 pub mod shrink;
-pub mod totals;
-pub mod trace;
 pub mod world;
 
+pub use job::Job;
 pub use knobs::Knobs;
-pub use mistakes::Mistake;
-pub use world::{Options, Report, run};
+pub use report::Report;
+
+/// Index of a node. Node `i` is the member `n{i}`, on the host's computer `i + 1`.
+pub type NodeIx = usize;

@@ -1,4 +1,4 @@
-//! What a value of a data type must be, worked out from the writes that went into it: row D53, told without merging.
+//! What a value of a data type must be, worked out from the writes that went into it, without merging.
 //!
 //! A reader's context names writes. The value beside it must be what these writes make together, no more and no less:
 //! whatever was retried, repeated, split, lost and merged on the way.
@@ -12,25 +12,25 @@ use dynamo_core::crdt::{
 use dynamo_core::version::{Dot, Seen};
 
 use crate::keys::KeyIx;
-use crate::ledger::{Built, Ledger, Write};
+use crate::ledger::{Built, LedgerWrite, WriteLedger};
 
 /// A write under one of its names.
-struct Effect<'a> {
+struct AppliedWrite<'a> {
     dot: Dot,
     number: u32,
-    write: &'a Write,
+    write: &'a LedgerWrite,
     built: &'a Built,
 }
 
 /// The value that these writes of a key make.
-pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
-    let entry = ledger.key(key);
-    let effects: Vec<Effect> = entry
+pub fn expected(ledger: &WriteLedger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
+    let entry = &ledger.keys[key];
+    let effects: Vec<AppliedWrite> = entry
         .dots
         .iter()
         .filter(|(dot, _)| seen.contains(dot))
-        .filter_map(|(dot, (number, _))| {
-            Some(Effect {
+        .filter_map(|(dot, number)| {
+            Some(AppliedWrite {
                 dot: *dot,
                 number: *number,
                 write: ledger.write(*number),
@@ -41,7 +41,7 @@ pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -
     if let DataType::Leaf(leaf_type) = data_type {
         return leaf(&effects, None, leaf_type);
     }
-    let fields: BTreeSet<Field> = effects.iter().flat_map(Effect::fields).collect();
+    let fields: BTreeSet<Field> = effects.iter().flat_map(AppliedWrite::fields).collect();
     let shown = |field: Field| {
         let view = leaf(&effects, Some(&field), field.leaf_type);
         let nothing = match &view {
@@ -55,13 +55,14 @@ pub fn expected(ledger: &Ledger, key: KeyIx, data_type: DataType, seen: &Seen) -
     ValueView::Map(fields.into_iter().filter_map(shown).collect())
 }
 
-fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> ValueView {
+fn leaf(effects: &[AppliedWrite], field: Option<&Field>, leaf_type: LeafType) -> ValueView {
     let here = || {
         effects
             .iter()
             .flat_map(|effect| effect.on(field).map(move |operation| (effect, operation)))
     };
-    let stays = |effect: &Effect, element: Option<&Bytes>| !removed(effects, field, element, &effect.dot);
+    let stays =
+        |effect: &AppliedWrite, element: Option<&Bytes>| !removed(effects, field, element, &effect.dot);
     match leaf_type {
         LeafType::Counter => {
             // By operation: retries of one with an id count once, others as often as they were applied.
@@ -70,7 +71,7 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> Value
             for (effect, operation) in here() {
                 if let LeafOperation::Increment(amount) = operation {
                     let counted = *first.entry(effect.number).or_insert(effect.dot);
-                    let name = if effect.write.op_id.is_none() {
+                    let name = if !effect.write.has_op_id {
                         Some(effect.dot)
                     } else if counted == effect.dot {
                         None
@@ -92,13 +93,13 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> Value
             ValueView::Set(elements.into_iter().collect())
         }
         LeafType::Flag => {
-            let on = |(effect, operation): (&Effect, &LeafOperation)| {
+            let on = |(effect, operation): (&AppliedWrite, &LeafOperation)| {
                 *operation == LeafOperation::Enable && stays(effect, None)
             };
             ValueView::Flag(here().any(on))
         }
         LeafType::Register => {
-            let assigned: Vec<(&Effect, &Bytes)> = here()
+            let assigned: Vec<(&AppliedWrite, &Bytes)> = here()
                 .filter_map(|(effect, operation)| match operation {
                     LeafOperation::Assign(value) => Some((effect, value)),
                     _ => None,
@@ -115,7 +116,7 @@ fn leaf(effects: &[Effect], field: Option<&Field>, leaf_type: LeafType) -> Value
 }
 
 /// True if some removal here was made by a client that had seen the write of that name.
-fn removed(effects: &[Effect], field: Option<&Field>, element: Option<&Bytes>, dot: &Dot) -> bool {
+fn removed(effects: &[AppliedWrite], field: Option<&Field>, element: Option<&Bytes>, dot: &Dot) -> bool {
     effects.iter().any(|effect| {
         let of_this = |operation: &LeafOperation| match (operation, element) {
             (LeafOperation::Remove(elements), Some(element)) => elements.contains(element),
@@ -126,7 +127,7 @@ fn removed(effects: &[Effect], field: Option<&Field>, element: Option<&Bytes>, d
     })
 }
 
-impl Effect<'_> {
+impl AppliedWrite<'_> {
     /// What it does to the value, or to a field of it.
     fn on(&self, field: Option<&Field>) -> impl Iterator<Item = &LeafOperation> {
         let (whole, parts) = match (&self.write.operation, field) {

@@ -1,11 +1,23 @@
 //! What clients do to values of data types: few elements and fields, so that they meet.
 
 use bytes::Bytes;
-use dynamo_core::crdt::{DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation};
+use dynamo_core::crdt::{
+    DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, ValueView,
+};
+use dynamo_proto::v1::{
+    FieldUpdate, MapUpdate, SetUpdate, TypedValue, field_update, typed_value, update_request,
+};
 
 use crate::rng::Rng;
 
 const ELEMENTS: u64 = 4;
+/// The fields of a map are named by their index here.
+const FIELDS: [LeafType; 4] = [
+    LeafType::Counter,
+    LeafType::Set,
+    LeafType::Flag,
+    LeafType::Register,
+];
 
 /// An operation of a write of that number; `seen`: its client has read the key and may remove what it saw.
 pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> TypedOperation {
@@ -21,13 +33,9 @@ pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> Type
 
 /// A field of each type. Counters are not removed: what a removal leaves of one depends on who added what where.
 fn part(rng: &mut Rng, place: u64, number: u32, seen: bool) -> FieldOperation {
-    let leaf_type = [
-        LeafType::Counter,
-        LeafType::Set,
-        LeafType::Flag,
-        LeafType::Register,
-    ][place as usize];
-    let name = Bytes::from_static(b"field");
+    let leaf_type = FIELDS[place as usize];
+    // A removal on the wire means the fields of all types that have the name.
+    let name = Bytes::from(place.to_string());
     if seen && leaf_type != LeafType::Counter && rng.per_mille(250) {
         return FieldOperation::Remove(Field { leaf_type, name });
     }
@@ -58,4 +66,68 @@ fn leaf(rng: &mut Rng, leaf_type: LeafType, number: u32, seen: bool) -> LeafOper
         LeafType::Flag => LeafOperation::Enable,
         LeafType::Register => LeafOperation::Assign(Bytes::copy_from_slice(&number.to_be_bytes())),
     }
+}
+
+/// An operation as a client sends it.
+pub fn to_proto(operation: &TypedOperation) -> update_request::Operation {
+    use field_update::Operation as OfField;
+    use update_request::Operation as Whole;
+    let of_field = |operation: &LeafOperation| match operation.clone() {
+        LeafOperation::Increment(by) => OfField::Increment(by),
+        LeafOperation::Add(add) => OfField::Set(SetUpdate {
+            add,
+            remove: Vec::new(),
+        }),
+        LeafOperation::Remove(remove) => OfField::Set(SetUpdate {
+            add: Vec::new(),
+            remove,
+        }),
+        LeafOperation::Enable => OfField::Flag(true),
+        LeafOperation::Disable => OfField::Flag(false),
+        LeafOperation::Assign(value) => OfField::Register(value),
+    };
+    let field = |part: &FieldOperation| {
+        let (name, operation) = match part {
+            FieldOperation::Update { name, operation } => (name, of_field(operation)),
+            FieldOperation::Remove(field) => (&field.name, OfField::Remove(true)),
+        };
+        FieldUpdate {
+            name: name.clone(),
+            operation: Some(operation),
+        }
+    };
+    match operation {
+        TypedOperation::Map(parts) => Whole::Map(MapUpdate {
+            fields: parts.iter().map(field).collect(),
+        }),
+        TypedOperation::Leaf(operation) => match of_field(operation) {
+            OfField::Increment(by) => Whole::Increment(by),
+            OfField::Set(set) => Whole::Set(set),
+            OfField::Flag(on) | OfField::Remove(on) => Whole::Flag(on),
+            OfField::Register(value) => Whole::Register(value),
+        },
+    }
+}
+
+/// A value that a client was shown.
+pub fn from_proto(value: TypedValue) -> Option<ValueView> {
+    Some(match value.value? {
+        typed_value::Value::Counter(sum) => ValueView::Counter(sum),
+        typed_value::Value::Set(set) => ValueView::Set(set.members),
+        typed_value::Value::Flag(on) => ValueView::Flag(on),
+        typed_value::Value::Register(register) => ValueView::Register(Some(register.value)),
+        typed_value::Value::Map(map) => {
+            let fields = map.fields.into_iter().map(|field| {
+                let leaf_type = *FIELDS.get(str::from_utf8(&field.name).ok()?.parse::<usize>().ok()?)?;
+                Some((
+                    Field {
+                        leaf_type,
+                        name: field.name,
+                    },
+                    from_proto(field.value?)?,
+                ))
+            });
+            ValueView::Map(fields.collect::<Option<_>>()?)
+        }
+    })
 }

@@ -1,276 +1,507 @@
-//! The mutation check: each classic mistake of the shell, made on purpose, is caught by some seed of the fixed set.
+//! The mutation check: each mistake that `mistakes.patch` puts into the node is noticed. `.ci/mistakes` runs it.
 //!
-//! The number beside a mistake is the seed that caught it last; it is tried first, the others after it. `walk_of_seed`: as
-//! with `--walk`, so that the members change.
+//! The number beside a mistake is the seed that noticed it last. A seed is the same run only on the same code, so the next
+//! ones are tried after it.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
+#[allow(dead_code, reason = "shared with the other runs")]
+#[path = "runs/plans.rs"]
+mod plans;
+#[allow(dead_code, reason = "the same")]
+#[path = "runs/support.rs"]
 mod support;
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_sim::knobs::Mix;
-use dynamo_sim::nemesis::{Fault, plan};
-use dynamo_sim::{Knobs, Mistake, Options, run};
-use support::{DELETES, cluster, holds};
+use dynamo_sim::nemesis::{Fault, FaultPlan};
+use dynamo_sim::{Job, Knobs, Report};
+use plans::{all_put_back, emptied_and_killed, replicas_change, scaled_down_and_up, second_disk_lost};
+use support::{DELETES, cluster, job, program};
 
-fn caught(mistake: Mistake, of_seed: fn(u64) -> Knobs, first: u64, by: &[&str]) {
-    let catches = |seed: u64| {
-        let knobs = Knobs {
-            mistake: Some(mistake),
-            ..of_seed(seed)
-        };
-        let report = run(&knobs, &plan(&knobs), Options::default());
-        report
-            .violations
-            .iter()
-            .any(|violation| by.contains(&violation.invariant))
+const SEEDS_MAX: u64 = 12;
+
+/// What is wrong with a run: an invariant, or what scripted runs ask for beside them.
+fn findings(report: &Report) -> Vec<&str> {
+    let broken = report.violations.iter().map(|one| one.invariant.as_str());
+    let person = (report.stats.accepted_losses > 0).then_some("a person is needed");
+    let kept = (report.stats.set_aside > 0).then_some("stores pile up");
+    let suspect = (report.stats.recovered > 0).then_some("a store is suspect");
+    broken.chain(person).chain(kept).chain(suspect).collect()
+}
+
+fn noticed(mistake: &str, of_seed: fn(u64) -> Job, first: u64, by: &[&str]) {
+    let shows = |seed: u64, mistake: &str| {
+        let mut program = program();
+        program.env("DYNAMO_MISTAKE", mistake);
+        let report = of_seed(seed).run(program).unwrap();
+        println!("seed {seed} with {mistake}: {:?}", report.violations.first());
+        findings(&report)
+            .into_iter()
+            .find(|finding| by.contains(finding))
+            .map(str::to_owned)
     };
-    let found = std::iter::once(first).chain(1..301).find(|seed| catches(*seed));
-    println!("{mistake:?}: {found:?}");
-    assert!(found.is_some(), "no seed of the fixed set notices {mistake:?}");
+    let (seed, finding) = (first..first + SEEDS_MAX)
+        .find_map(|seed| Some((seed, shows(seed, mistake)?)))
+        .unwrap();
+    println!("NOTICED {mistake}: seed {seed}, {finding}");
+    assert_eq!(
+        shows(seed, "none"),
+        None,
+        "seed {seed} fails without the mistake, too"
+    );
 }
 
 macro_rules! mistakes {
-    ($($name:ident: $mistake:ident, $of_seed:ident $seed:literal, $by:expr;)*) => {
-        $(#[test]
-        fn $name() {
-            caught(Mistake::$mistake, Knobs::$of_seed, $seed, &$by);
-        })*
+    ($($mistake:ident: $of_seed:ident $seed:literal, $by:expr;)*) => {
+        #[allow(non_snake_case, reason = "named as in the patch")]
+        mod notices {
+            $(#[test]
+            fn $mistake() {
+                super::noticed(stringify!($mistake), super::$of_seed, $seed, &$by);
+            })*
+        }
 
-        /// No mistake is left out.
         #[test]
-        fn every_mistake_has_its_test() {
-            let scripted = [
-                Mistake::ReapWithoutAskingAbsent,
-                Mistake::GhostAdmitted,
-                Mistake::KnownWithOldWritesInFlight,
-                Mistake::SyncsBeforeAllAreKnown,
-                Mistake::SupersededRingDropped,
-                Mistake::WholeTooEarly,
-                Mistake::ForgottenRingNotFenced,
-                Mistake::ProposesAlthoughItReads,
-                Mistake::ForgetfulVouches,
-            ];
-            let tested: Vec<Mistake> = [$(Mistake::$mistake,)*].into_iter().chain(scripted).collect();
-            for mistake in Mistake::ALL {
-                assert!(tested.contains(&mistake), "{mistake:?} has no test");
+        fn every_mistake_of_the_patch_has_its_test() {
+            for rest in include_str!("../mistakes.patch").split("::made(\"").skip(1) {
+                let name = rest.split('"').next().unwrap();
+                assert!([$(stringify!($mistake)),*].contains(&name), "{name} has no test");
             }
         }
     };
 }
 
 mistakes! {
-    reply_with_merged_context: MergedContextReply, of_seed 1, ["I4"];
-    ack_before_sync: AckBeforeSync, of_seed 1, ["I6", "I1"];
-    hint_counted_twice: HintCountedTwice, of_seed 14, ["I6", "I1"];
-    hints_forgotten_after_restart: ForgetHintsOnRestart, of_seed 1, ["I1"];
-    hint_deleted_before_the_durable_word: HintDeletedEarly, of_seed 2, ["I1", "I9"];
-    anti_entropy_pushing_one_way_only: OneWayExchange, of_seed 28, ["I13"];
-    same_incarnation_after_volume_loss: SameIncarnationAfterLoss, of_seed 2, ["I3", "I1", "I15"];
-    emptied_member_counted_in_a_read_quorum: EmptiedCountsInReads, of_seed 2, ["I15"];
-    reaping_by_time_only: ReapByTimeOnly, of_seed 41, ["I7"];
-    read_error_answered_as_absent: ReadErrorIsAbsent, of_seed 36, ["I1", "I15", "I3"];
-    retry_without_its_operation_id: ForgetOpIds, of_seed 2, ["I5"];
-    going_on_after_a_failed_sync: IgnoreFailedSync, of_seed 25, ["I6", "I1"];
-    overwriting_instead_of_merging: OverwriteInsteadOfMerge, of_seed 2, ["I1", "I15"];
-    empty_fallback_counted_as_a_primary: EmptyFallbackIsPrimary, of_seed 9, ["I15"];
-    plain_counters: PlainCounters, of_seed 6, ["I3", "I1", "I15"];
-    merging_without_seen: IgnoreSeenInMerge, of_seed 2, ["I5"];
-    addresses_taken_for_identities: AddressIsIdentity, of_seed 9, ["I2", "I6", "I1"];
-    unclean_stop_keeps_the_incarnation: UncleanStopKeepsIncarnation, of_seed 6, ["I3", "I13"];
-    base_left_before_all_read_from_the_next_ring: BaseLeftTooEarly, walk_of_seed 13, ["I15", "I1"];
-    suspect_stores_as_sources: SuspectsAreSources, walk_of_seed 13, ["I15", "I1"];
-    emptied_member_counted_while_rings_change: EmptiedCountsInReads, walk_of_seed 1, ["I15"];
-    freed_partition_erased_before_its_owners_word: FreedErasedEarly, walk_of_seed 2, ["I9", "I1"];
+    MergedContextReply: crashes 1, ["I4"];
+    AckBeforeSync: crashes 1, ["I6", "I1"];
+    HintCountedTwice: crashes 1, ["I6", "I1"];
+    ForgetHintsOnRestart: hints_alone 1, ["I1", "I9"];
+    HintDeletedEarly: crashes 1, ["I9", "I1"];
+    OneWayExchange: no_hints 1, ["I13"];
+    SameIncarnationAfterLoss: emptied 1, ["I3", "I1", "I15"];
+    EmptiedCountsInReads: emptied 1, ["I15"];
+    ReapByTimeOnly: hint_holder_away 2, ["I7", "I5"];
+    ReapWithoutAskingAbsent: hint_holder_away 1, ["I7", "I5"];
+    ReadErrorIsAbsent: disk_errors 1, ["I15", "I1"];
+    ForgetOpIds: retries 1, ["I5"];
+    IgnoreFailedSync: disk_errors 1, ["I6", "I1"];
+    OverwriteInsteadOfMerge: no_hints 1, ["I1", "I15"];
+    EmptyFallbackIsPrimary: most_are_away 1, ["I15"];
+    UncleanStopKeepsIncarnation: names_lost 1, ["I3"];
+    PlainCounters: names_lost 1, ["I3"];
+    IgnoreSeenInMerge: crashes 1, ["I5", "I4"];
+    AddressIsIdentity: addresses 1, ["I2", "I6", "I15"];
+    GhostAdmitted: dead_comes_back 3, ["I7", "I19"];
+    KnownWithOldWritesInFlight: slow_writes 1, ["I15", "I1"];
+    SyncsBeforeAllAreKnown: one_hears_late 1, ["I15", "I1"];
+    SuspectsAreSources: emptied_source 1, ["I15", "I1"];
+    BaseLeftTooEarly: deaf_in_the_middle 2, ["I15", "I1"];
+    SupersededRingDropped: change_of_mind 2, ["I15", "I1"];
+    FreedErasedEarly: owner_lacks 1, ["I9", "I1"];
+
+    // Bugs that seeds once found.
+    EmptiedStoreAgesAtStop: emptied_and_stopped 1, ["I15", "I1", "stores pile up"];
+    DoubtfulStoreKeepsNoHints: put_back_alone 1, ["I1"];
+    RestartForgetsAge: put_back_and_restarted 1, ["I15", "I13"];
+    LaterGenerationHidesLoss: put_back_and_restarted 4, ["I15", "I13"];
+    SlowClockHidesItsWrite: last_write_wins 1, ["I17"];
+    ProbeNamesNoFormats: copies 1, ["I1", "a store is suspect"];
+    TreeKeepsDamagedRecord: damaged 1, ["I13"];
+    RemovedMemberKeepsHints: dead_joins_again 1, ["I7"];
+    RestartHidesEmptiedDisk: emptied_and_killed 1, ["I15"];
+
+    // Bugs that people met.
+    OlderStoresAreSetAside: all_put_back 0, ["a person is needed", "I1"];
+    StuckStoresSayNothing: second_disk_lost 0, ["I13"];
+    LeaverKeepsItsStore: scaled_down_and_up 1, ["stores pile up"];
+    FormerReplicasForgotten: replicas_change 0, ["I15"];
 }
 
-/// Some seed shows the mistake under this plan, and nothing without it.
-fn provoked(mistake: Mistake, first: u64, of_seed: impl Fn(u64) -> Knobs, plan: &[(u64, Fault)]) {
-    let plan = plan.to_vec();
-    let stale = |seed: u64, mistake: Option<Mistake>| {
-        let knobs = Knobs {
-            mistake,
-            ..of_seed(seed)
-        };
-        let report = run(&knobs, &plan, Options::default());
-        let mut rules = report.violations.iter().map(|violation| violation.invariant);
-        rules.any(|rule| ["I1", "I15", "I18"].contains(&rule))
-    };
-    let shows = |seed: &u64| stale(*seed, Some(mistake)) && !stale(*seed, None);
-    let seed = (first..first + 200).find(shows);
-    println!("{mistake:?}: {seed:?}");
-    assert!(seed.is_some(), "no seed from {first} on shows {mistake:?}");
-}
-
-/// A walk in which little is made good by chance; one answer is enough for a read, so that what one replica lacks shows.
-fn bare(seed: u64) -> Knobs {
-    let knobs = (0..).map(|more| Knobs::walk_of_seed(seed + 1000 * more));
-    let bare = knobs.into_iter().find(|knobs| knobs.uneven && knobs.r == 1);
-    Knobs {
-        call_timeout_ms: 1500,
-        timeout_ms: 3000,
-        safety_ms: 30_000,
-        ..bare.unwrap()
-    }
-}
-
-/// A write is on its way to the one that is pulled from, counting the answer of the disk that is gone.
-#[test]
-fn whole_before_the_longest_deadline() {
-    let plan: Vec<_> = (1..9)
-        .map(|round| (3500 * round, Fault::EmptyDisk(0, 50)))
-        .collect();
-    let of_seed = |seed| Knobs {
-        nodes: 3,
-        outside: 0,
-        ..bare(seed)
-    };
-    provoked(Mistake::WholeTooEarly, 4, of_seed, &plan);
-}
-
-/// A disk is put back to before a ring was proposed; its node hears no news for a while, and goes on writing.
-#[test]
-fn writing_without_a_ring_that_was_forgotten() {
-    let mut plan = Vec::new();
-    for round in 1..7 {
-        let node = round as usize % 3;
-        plan.push((4000 * round, Fault::Commit(3, round)));
-        plan.push((4000 * round + 2500, Fault::Deafen(node, 1500)));
-        plan.push((4000 * round + 2500, Fault::OldDisk(node, 3000, 100)));
-    }
-    provoked(Mistake::ForgottenRingNotFenced, 1, bare, &plan);
-}
-
-/// One answer is enough for a read, and nothing is made good by chance.
+/// Only primaries count, and nothing is made good by chance.
 fn strict(seed: u64) -> Knobs {
     Knobs {
-        r: 1,
-        w: 3,
         strict: true,
         read_repair: ReadRepair::Off,
         anti_entropy: false,
         mix: Mix {
-            cart: 0,
-            register: 2,
-            delete: 0,
-            blind: 1,
-            read: 6,
-            expiring: 0,
+            register: 1,
+            blind: 2,
+            read: 4,
+            ..Mix::default()
         },
         hot: 0,
-        clients: 8,
-        think_ms: 20,
+        think_ms: 40,
         ..cluster(seed)
     }
 }
 
-/// Two disks are put back. All hear of the new life of the first one, which hears nothing; the other one gets its news from them, and
-/// then the two are cut off together.
-#[test]
-fn vouching_without_a_memory() {
-    let mut plan = Vec::new();
-    for round in 0..4 {
-        let at_ms = 4000 + 9000 * round;
-        plan.push((at_ms, Fault::OldDisk(1, 1200, 300)));
-        plan.push((at_ms + 100, Fault::OldDisk(2, 2600, 900)));
-        plan.push((at_ms + 600, Fault::Deafen(1, 1600)));
-        plan.push((at_ms + 2200, Fault::Split(0b00_0110, 2500)));
-    }
-    let of_seed = |seed| Knobs {
-        nodes: 4,
-        safety_ms: 40_000,
-        ..strict(seed)
-    };
-    provoked(Mistake::ForgetfulVouches, 10, of_seed, &plan);
-}
-
-/// A node joins and leaves while one write in eight is long on its way: what was begun for the base alone arrives where it has been
-/// pulled already, and is acknowledged there, since somebody who hears no news keeps the base from being retired.
-#[test]
-fn known_with_old_writes_in_flight() {
-    let mut plan = Vec::new();
-    for round in 0..6 {
-        let (at_ms, joins) = (2000 + 4000 * round, round % 2 == 0);
-        plan.push((at_ms, Fault::Members(0, 0b1_1111 | u32::from(joins) << 5)));
-        plan.push((at_ms + 300, Fault::Deafen(1, 2000)));
-    }
-    let of_seed = |seed| Knobs {
-        nodes: 6,
-        outside: 1,
-        uneven: true,
-        partitions: 16,
-        keys: 60,
-        clients: 16,
-        mix: Mix {
-            blind: 5,
-            register: 0,
-            ..strict(seed).mix
-        },
+/// One answer is enough for a read, so that what one replica lacks shows. Calls may take long.
+fn one_answer(seed: u64) -> Knobs {
+    Knobs {
+        r: 1,
+        w: 3,
         call_timeout_ms: 1500,
         timeout_ms: 3000,
-        safety_ms: 28_000,
+        clients: 10,
+        keys: 40,
+        ..strict(seed)
+    }
+}
+
+/// Three members and three more nodes.
+fn walking(seed: u64) -> Knobs {
+    Knobs {
+        nodes: 6,
+        outside: 3,
+        safety_ms: 3500,
+        think_ms: 60,
+        ..one_answer(seed)
+    }
+}
+
+/// In that cluster: all holders change.
+const OTHERS: Fault = Fault::Members(0, 0b11_1000);
+
+fn crashes(seed: u64) -> Job {
+    let plan: FaultPlan = (0..5)
+        .map(|round| (500 + 700 * round, Fault::Power(round as usize, 900)))
+        .collect();
+    job(
+        &Knobs {
+            write_ms: 10,
+            think_ms: 30,
+            safety_ms: 4500,
+            ..cluster(seed)
+        },
+        &plan,
+    )
+}
+
+fn hints_alone(seed: u64) -> Job {
+    let knobs = Knobs {
+        n: 1,
+        r: 1,
+        w: 1,
+        mix: Mix {
+            blind: 1,
+            ..Mix::default()
+        },
+        safety_ms: 4000,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[(500, Fault::Kill(0, 3000)), (2500, Fault::PowerAll(300))],
+    )
+}
+
+fn no_hints(seed: u64) -> Job {
+    let knobs = Knobs {
+        hint_bytes_max: 0,
+        safety_ms: 4000,
+        keys: 40,
         ..strict(seed)
     };
-    provoked(Mistake::KnownWithOldWritesInFlight, 2, of_seed, &plan);
+    job(&knobs, &[(500, Fault::Kill(4, 4000))])
 }
 
-/// Somebody has not heard of the next ring and goes on writing to the base alone.
-#[test]
-fn syncing_before_all_are_known() {
-    let mut plan = Vec::new();
-    for round in 1..8 {
-        plan.push((3500 * round, Fault::Commit(3, round)));
-        plan.push((3500 * round, Fault::Deafen(round as usize % 3, 1500)));
-    }
-    provoked(Mistake::SyncsBeforeAllAreKnown, 1, bare, &plan);
+fn emptied(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 3000,
+            ..one_answer(seed)
+        },
+        &[(1500, Fault::EmptyDisk(2, 100))],
+    )
 }
 
-/// Somebody who has not heard that all are synced is asked for another ring; others read from the one that is to follow.
-#[test]
-fn superseded_ring_dropped_at_once() {
-    let mut plan = Vec::new();
-    for round in 1..6 {
-        let (at_ms, node) = (5000 * round, round as usize % 3);
-        let deaf_ms = at_ms + 900 + 200 * round;
-        plan.push((at_ms, Fault::Commit(node + 1, round)));
-        plan.push((deaf_ms, Fault::Deafen(node, 1500)));
-        plan.push((deaf_ms + 1501, Fault::Commit(node, round + 100)));
-    }
-    provoked(Mistake::SupersededRingDropped, 115, bare, &plan);
-}
-
-/// Whoever reads from the next ring is asked for another one again and again.
-#[test]
-fn proposing_although_it_reads() {
-    let mut plan: Vec<_> = (5..140)
-        .map(|tick| (200 * tick, Fault::Commit(tick as usize % 6, tick)))
+fn retries(seed: u64) -> Job {
+    let plan: FaultPlan = (0..5)
+        .map(|round| (500 + 700 * round, Fault::Clog(round as usize % 3, 500)))
         .collect();
-    plan.extend((1..9).map(|round| (3000 * round, Fault::Deafen(round as usize % 6, 2000))));
-    provoked(Mistake::ProposesAlthoughItReads, 176, bare, &plan);
+    job(
+        &Knobs {
+            nodes: 3,
+            w: 3,
+            safety_ms: 4000,
+            ..strict(seed)
+        },
+        &plan,
+    )
 }
 
-/// A member with a hint is away until everybody else has deleted the value and reaped the tombstone.
-#[test]
-fn reaping_without_asking_absent_members() {
-    let knobs = |seed: u64, mistake: Option<Mistake>| Knobs {
+/// Names leave their coordinator, whose power fails before it has them itself.
+fn names_lost(seed: u64) -> Job {
+    let plan: FaultPlan = (0..6)
+        .map(|round| (500 + 600 * round, Fault::Power(round as usize % 3, 100)))
+        .collect();
+    let mix = Mix {
+        blind: 1,
+        ..Mix::default()
+    };
+    job(
+        &Knobs {
+            nodes: 3,
+            keys: 20,
+            write_ms: 30,
+            mix,
+            safety_ms: 4500,
+            think_ms: 10,
+            ..strict(seed)
+        },
+        &plan,
+    )
+}
+
+/// n3 stands in for n0, in its zone, and is away until all others could have reaped what its hints hold.
+fn hint_holder_away(seed: u64) -> Job {
+    let knobs = Knobs {
         mix: DELETES,
         keys: 30,
         hot: 0,
-        think_ms: 100,
-        safety_ms: 20_000,
-        mistake,
+        think_ms: 150,
+        safety_ms: 17_000,
         ..cluster(seed)
     };
-    // n3 stands in for n0, in its zone; it goes before n0 is back.
-    let plan = vec![(2000, Fault::Kill(0, 1500)), (3400, Fault::Kill(3, 14_000))];
-    let mistake = Some(Mistake::ReapWithoutAskingAbsent);
-    let back = |seed: &u64| {
-        let report = run(&knobs(*seed, mistake), &plan, Options::default());
-        report
-            .violations
-            .iter()
-            .any(|violation| ["I5", "I7"].contains(&violation.invariant))
+    job(
+        &knobs,
+        &[(2000, Fault::Kill(0, 1500)), (3400, Fault::Kill(3, 13_000))],
+    )
+}
+
+fn disk_errors(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 5000,
+            ..one_answer(seed)
+        },
+        &[
+            (1000, Fault::ReadError(0, 2000)),
+            (3500, Fault::FailSync(1)),
+            (4500, Fault::FailSync(2)),
+        ],
+    )
+}
+
+fn most_are_away(seed: u64) -> Job {
+    job(
+        &Knobs {
+            r: 1,
+            w: 3,
+            ..strict(seed)
+        },
+        &[(2000, Fault::Kill(0, 4000)), (2000, Fault::Kill(1, 4000))],
+    )
+}
+
+fn addresses(seed: u64) -> Job {
+    job(
+        &strict(seed),
+        &[(1000, Fault::Stranger(2, 5000)), (6500, Fault::Swap(0, 1, 3000))],
+    )
+}
+
+/// It has greeted its peers, and does not hear their answer about the ring.
+fn dead_comes_back(seed: u64) -> Job {
+    let mix = Mix {
+        blind: 1,
+        ..Mix::default()
     };
-    let seed = (1..60).find(back).expect("no seed shows it");
-    holds(&knobs(seed, None), &plan);
+    let knobs = Knobs {
+        nodes: 6,
+        outside: 1,
+        mix,
+        keys: 60,
+        hot: 0,
+        clients: 12,
+        think_ms: 200,
+        safety_ms: 6500,
+        call_timeout_ms: 1500,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[
+            (500, Fault::Bury(1, seed, 3500)),
+            (3900, Fault::SlowLink(1, 200, 1200)),
+            (4800 + 100 * (seed % 5), Fault::Deafen(1, 1400)),
+        ],
+    )
+}
+
+/// What was begun for the base ring alone arrives where it has been pulled already.
+fn slow_writes(seed: u64) -> Job {
+    job(
+        &Knobs {
+            clients: 20,
+            ..walking(seed)
+        },
+        &[
+            (900, Fault::Lag(0, 0b110, 400 + 100 * (seed % 4))),
+            (1000, OTHERS),
+        ],
+    )
+}
+
+/// Somebody has not heard of the next ring and goes on writing to the base alone.
+fn one_hears_late(seed: u64) -> Job {
+    job(&walking(seed), &[(950, Fault::Deafen(1, 1200)), (1000, OTHERS)])
+}
+
+/// Somebody does not hear that all have pulled, and goes on reading from the base.
+fn deaf_in_the_middle(seed: u64) -> Job {
+    job(
+        &walking(seed),
+        &[(1000, OTHERS), (1250 + 100 * (seed % 4), Fault::Deafen(1, 1400))],
+    )
+}
+
+/// The same one is asked for another ring, while others read from the one that it supersedes.
+fn change_of_mind(seed: u64) -> Job {
+    let mut job = deaf_in_the_middle(seed);
+    job.plan.push((1350 + 100 * (seed % 4), Fault::Members(1, 0b111)));
+    job
+}
+
+/// An owner has missed writes that a former holder has.
+fn owner_lacks(seed: u64) -> Job {
+    let knobs = Knobs {
+        r: 2,
+        w: 2,
+        hint_bytes_max: 0,
+        ..walking(seed)
+    };
+    job(
+        &knobs,
+        &[(300, Fault::Kill(2, 1500)), (2500, Fault::Members(0, 0b1111))],
+    )
+}
+
+fn emptied_source(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 12_000,
+            ..walking(seed)
+        },
+        &[
+            (2000, Fault::EmptyDisk(0, 50)),
+            (2100, Fault::EmptyDisk(1, 50)),
+            (2600, Fault::Members(2, 0b11_1000)),
+        ],
+    )
+}
+
+fn emptied_and_stopped(seed: u64) -> Job {
+    let plan = [
+        (5000, Fault::Split(1, 1500)),
+        (5000, Fault::EmptyDisk(0, 50)),
+        (5400, Fault::Stop(0, 500)),
+    ];
+    job(
+        &Knobs {
+            mix: Mix {
+                delete: 3,
+                ..one_answer(seed).mix
+            },
+            ..one_answer(seed)
+        },
+        &plan,
+    )
+}
+
+/// It takes writes alone before anybody can tell it that it is old.
+fn put_back_alone(seed: u64) -> Job {
+    let knobs = Knobs {
+        r: 1,
+        w: 1,
+        mix: Mix { blind: 3, ..DELETES },
+        keys: 30,
+        hot: 0,
+        think_ms: 150,
+        safety_ms: 21_000,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[
+            (14_000, Fault::OldDisk(1, 9000, 300)),
+            (14_000, Fault::Split(0b10, 6000)),
+        ],
+    )
+}
+
+/// It is started twice before anybody can tell it that it is old.
+fn put_back_and_restarted(seed: u64) -> Job {
+    let mut plan = vec![
+        (14_000, Fault::OldDisk(1, 9000, 100)),
+        (14_000, Fault::Split(0b10, 1500)),
+        (14_500, Fault::Kill(1, 100)),
+    ];
+    if seed.is_multiple_of(2) {
+        plan.push((7000, Fault::Kill(1, 100)));
+    }
+    job(
+        &Knobs {
+            safety_ms: 18_000,
+            think_ms: 150,
+            ..one_answer(seed)
+        },
+        &plan,
+    )
+}
+
+fn last_write_wins(seed: u64) -> Job {
+    let mut plan: FaultPlan = vec![(500, Fault::ClockStep(0, -2000))];
+    plan.extend((1..14).map(|round| (600 * round, Fault::Clog(round as usize % 3, 450))));
+    job(
+        &Knobs {
+            nodes: 3,
+            clients: 1,
+            other_keys: 1,
+            other_clients: 8,
+            think_ms: 40,
+            ..cluster(seed)
+        },
+        &plan,
+    )
+}
+
+fn copies(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 8000,
+            ..cluster(seed)
+        },
+        &[(3000, Fault::Copies(0b1_1111, true, 5000))],
+    )
+}
+
+fn damaged(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 3000,
+            ..cluster(seed)
+        },
+        &[(2000, Fault::Corrupt(2, seed))],
+    )
+}
+
+/// n3 dies with hints for n0, comes back when what they hold has been deleted and reaped, and is made a member again.
+fn dead_joins_again(seed: u64) -> Job {
+    let knobs = Knobs {
+        mix: DELETES,
+        keys: 30,
+        hot: 0,
+        think_ms: 150,
+        safety_ms: 20_000,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[
+            (2000, Fault::Kill(0, 1500)),
+            (3400, Fault::Bury(3, seed, 12_000)),
+            (18_000, Fault::Members(0, 0b1_1111)),
+        ],
+    )
 }

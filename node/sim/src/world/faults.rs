@@ -1,261 +1,230 @@
-//! Faults begin and end. What a fault destroys is asked of the atlas first.
+//! Faults begin, last and end.
+
+use std::rc::Rc;
 
 use dynamo_core::admission::Task;
+use dynamo_core::types::ClusterId;
+use dynamo_proto::v1::{PutRequest, request::Request};
+use futures::future::join_all;
 
-use super::members::Wanted;
-use super::{COPY_MS, Phase, World};
-use crate::atlas;
-use crate::disk::{Disk, Place};
-use crate::knobs::Durability;
-use crate::messages::NodeIx;
+use super::World;
+use super::admin::pause_task;
+use super::members::WantedMembers;
+use crate::NodeIx;
+use crate::host;
+use crate::host::disk::DiskFaults;
+use crate::host::net::{self, Obstacle};
 use crate::nemesis::Fault;
-use crate::shared::{Event, Shared};
+use crate::oracle::{computer, member};
 
 impl World {
-    pub(super) fn undo_later(&mut self, index: usize, after_ms: u64) {
-        let at_us = self.sh.now_us + after_ms * 1000;
-        self.sh.queue.push(at_us, Event::Undo(index));
-    }
-
-    pub(super) fn begin_fault(&mut self, index: usize) {
-        let (_, fault) = self.plan[index];
-        let now_us = self.sh.now_us;
-        self.sh.trace.mix(&[now_us, 5, index as u64]);
-        self.sh.trace.line(now_us, || format!("FAULT {index} {fault:?}"));
-        self.sh.stats.faults += 1;
+    /// Returns when the fault is over.
+    pub(super) async fn inflict(self: &Rc<Self>, fault: Fault) {
+        tracing::info!("FAULT {fault:?}");
+        let either = |node| move |from, to| from == node || to == node;
         match fault {
-            Fault::Kill(node, ms) => self.take_down(index, node, ms, false),
-            Fault::Power(node, ms) => self.take_down(index, node, ms, true),
+            Fault::Kill(node, ms) => self.take_down(node, false, ms).await,
+            Fault::Power(node, ms) => self.take_down(node, true, ms).await,
             Fault::PowerAll(ms) => {
-                for node in 0..self.nodes.len() {
-                    self.take_down(index, node, ms, true);
-                }
+                join_all((0..self.knobs.nodes).map(|node| self.take_down(node, true, ms))).await;
             }
-            Fault::Stop(node, ms) => {
-                if self.nodes[node].down_by.is_none() && self.nodes[node].process.is_some() {
-                    self.nodes[node].stop(&mut self.sh);
-                    self.nodes[node].dark = false;
-                    self.break_calls(node);
-                    self.nodes[node].down_by = Some(index);
-                    self.undo_later(index, ms);
-                }
-            }
+            Fault::Stop(node, ms) => self.stop(node, ms).await,
             Fault::Pause(node, ms) => {
-                let until_us = now_us + ms * 1000;
-                self.nodes[node].paused_until_us = until_us;
+                self.pause(node, ms);
+                self.lasts(ms).await;
+                self.pause(node, 0);
             }
-            Fault::Split(..) | Fault::OneWay(..) => {
-                self.each_cut(fault, |sh, from, to| sh.net.cut(from, to));
-                let (Fault::Split(_, ms) | Fault::OneWay(_, _, ms)) = fault else {
-                    return;
-                };
-                self.undo_later(index, ms);
+            Fault::Split(side, ms) => {
+                self.obstruct(Obstacle::Cut, ms, |from, to| (side >> from ^ side >> to) & 1 == 1)
+                    .await;
             }
-            Fault::Clog(node, ms) => self.sh.net.clog(node, now_us + ms * 1000),
-            Fault::SlowLink(node, by_ms, ms) => {
-                self.sh.net.slow_us[node] = by_ms * 1000;
-                self.undo_later(index, ms);
+            Fault::OneWay(node, outwards, ms) => {
+                self.obstruct(Obstacle::Cut, ms, |from, to| {
+                    node == if outwards { from } else { to }
+                })
+                .await;
             }
-            Fault::SlowDisk(node, by_ms, ms) => {
-                self.nodes[node].disk.slow_us = by_ms * 1000;
-                self.nodes[node].hints.slow_us = by_ms * 1000;
-                self.undo_later(index, ms);
+            Fault::Clog(node, ms) => self.obstruct(Obstacle::Hold, ms, |from, _| from == node).await,
+            Fault::SlowLink(node, by_ms, ms) => self.obstruct(Obstacle::Slow(by_ms), ms, either(node)).await,
+            Fault::Deafen(node, ms) => self.obstruct(Obstacle::HoldCalls, ms, either(node)).await,
+            Fault::Lag(node, bits, ms) => {
+                self.obstruct(Obstacle::HoldReplicas, ms, |from, to| {
+                    from == node && bits >> to & 1 == 1
+                })
+                .await;
             }
             Fault::DiskStall(node, ms) => {
-                let until_us = now_us + ms * 1000;
-                self.nodes[node].disk.stalled_until_us = until_us;
-                self.nodes[node].hints.stalled_until_us = until_us;
+                let until_ms = host::now_ms() + ms;
+                self.disk(node, |disk| disk.stalled_until_ms = until_ms);
+            }
+            Fault::SlowDisk(node, by_ms, ms) => {
+                self.disk(node, |disk| disk.write_ms += by_ms);
+                self.lasts(ms).await;
+                self.disk(node, |disk| disk.write_ms -= by_ms);
             }
             Fault::DiskFull(node, ms) => {
-                self.nodes[node].disk.full = true;
-                self.nodes[node].hints.full = true;
-                self.undo_later(index, ms);
+                self.disk(node, |disk| disk.full = true);
+                self.lasts(ms).await;
+                self.disk(node, |disk| disk.full = false);
             }
-            Fault::FailSync(node, _) => self.nodes[node].disk.fail_sync = true,
+            Fault::FailSync(node) => {
+                self.volume(node).data.faults().fail_sync = true;
+                self.lasts(u64::MAX).await;
+                self.volume(node).data.faults().fail_sync = false;
+            }
             Fault::ReadError(node, ms) => {
-                self.nodes[node].disk.read_errors = true;
-                self.undo_later(index, ms);
+                self.volume(node).data.faults().read_errors = true;
+                self.lasts(ms).await;
+                self.volume(node).data.faults().read_errors = false;
             }
             Fault::Corrupt(node, random) => self.corrupt(node, random),
-            Fault::EmptyDisk(node, ms) => self.empty(index, node, ms),
-            Fault::OldDisk(node, back_ms, ms) => self.put_back(index, node, back_ms, ms),
-            Fault::LoseDisk(node, ms) => self.lose(index, node, ms),
-            Fault::OldDisks(apart_ms, ms) => self.put_all_back(index, apart_ms, ms),
-            Fault::ClockStep(node, ms) => {
-                let skew_ms = &mut self.nodes[node].clock.skew_ms;
-                *skew_ms = skew_ms
-                    .saturating_add(ms)
-                    .clamp(-400_000_000_000, 400_000_000_000);
+            Fault::EmptyDisk(node, ms) => self.empty(node, false, ms).await,
+            Fault::LoseDisk(node, ms) => self.empty(node, true, ms).await,
+            Fault::OldDisk(node, back_ms, ms) => self.put_back(node, back_ms, ms).await,
+            Fault::OldDisks(apart_ms, ms) => self.put_all_back(apart_ms, ms).await,
+            Fault::Ghost(node, back_ms) => self.ghost(node, back_ms).await,
+            Fault::Copies(bits, reach, ms) => self.start_copies(bits, reach, ms).await,
+            Fault::ClockStep(..) if self.disk_put_back.get() => self.spare(),
+            Fault::ClockStep(node, by_ms) => {
+                self.clock_stepped.set(true);
+                host::step_clock(computer(node), by_ms);
             }
-            Fault::Deafen(node, ms) => self.sh.deaf_until_us[node] = now_us + ms * 1000,
-            Fault::Commit(node, random) => self.commit(node, Wanted::Any(random)),
-            Fault::Members(node, bits) => self.commit(node, Wanted::These(bits)),
-            Fault::Bury(node, _, back_ms) => self.bury(index, node, back_ms),
-            Fault::Swap(one, other, ms) => self.swap(index, one, other, ms),
-            Fault::Stranger(node, ms) => {
-                self.sh.net.at[node] = None;
-                self.undo_later(index, ms);
+            Fault::ClockDrift(node, rate) => host::set_clock_rate(computer(node), rate),
+            Fault::Commit(node, random) => self.commit(node, WantedMembers::Any(random)).await,
+            Fault::Members(node, bits) => self.commit(node, WantedMembers::These(bits)).await,
+            Fault::Bury(node, random, back_ms) => self.bury(node, random, back_ms).await,
+            Fault::Swap(one, other, ms) => {
+                futures::join!(self.redirect(one, other, ms), self.redirect(other, one, ms));
             }
+            Fault::Stranger(node, ms) => self.stranger(node, ms).await,
             Fault::PauseTask(node, task, ms) => {
-                self.pause_task(node, task, true);
-                self.undo_later(index, ms);
+                futures::join!(pause_task(node, Task::ALL[task], true), self.lasts(ms));
+                pause_task(node, Task::ALL[task], false).await;
             }
-            Fault::Copies(bits, reach, ms) => self.start_copies(index, bits, reach, ms),
-            Fault::Ghost(back_ms) => self.ghost(back_ms),
-            Fault::ClockDrift(node, rate) => {
-                // A running process would see its monotonic clock jump.
-                if self.nodes[node].process.is_none() {
-                    self.nodes[node].clock.rate = rate;
+            Fault::Replicas(n) => {
+                while !self.set_buckets(0, n, n / 2 + 1, n / 2 + 1).await {
+                    host::sleep(100).await;
                 }
+                let mut oracle = self.oracle();
+                (oracle.replicas, oracle.replicas_max) = (n, oracle.replicas_max.max(n));
             }
         }
+        tracing::info!("OVER {fault:?}");
     }
 
-    /// A process that is started anew has forgotten it, as the real one has.
-    fn pause_task(&mut self, node: NodeIx, task: Task, paused: bool) {
-        let process = self.nodes[node].process.as_mut();
-        if let Some(admission) = process.and_then(|process| process.admission.as_mut()) {
-            admission.pause(task, paused);
+    /// Leaves a fault out.
+    pub(super) fn spare(&self) {
+        tracing::info!("SPARED");
+        self.oracle().stats.spared += 1;
+    }
+
+    /// Ends a node's process, and keeps it from being started. False: another fault does that already.
+    pub(super) fn crash(&self, node: NodeIx, power: bool) -> bool {
+        if std::mem::replace(&mut self.process(node).held_down, true) {
+            return false;
         }
-    }
-
-    pub(super) fn take_down(&mut self, index: usize, node: NodeIx, ms: u64, power: bool) {
-        if self.nodes[node].down_by.is_some() {
-            return;
-        }
-        self.excused |= power && self.sh.knobs.durability != Durability::Every;
-        self.crash(node, power);
-        self.nodes[node].down_by = Some(index);
-        self.undo_later(index, ms);
-    }
-
-    fn corrupt(&mut self, node: NodeIx, random: u64) {
-        let Some(key) = atlas::nth_record(&self.nodes[node].disk, random) else {
-            return;
-        };
-        if atlas::may_corrupt(&self.sh, self.members(), node, key) {
-            self.nodes[node].disk.corrupt(Place::Data(key));
-            self.sh.stats.amnesias += 1;
-            let now_us = self.sh.now_us;
-            self.sh
-                .trace
-                .line(now_us, || format!("n{node}: key {key} is damaged"));
+        if power {
+            self.oracle().excused |= self.knobs.sync_interval_ms.is_some();
+            host::power_off(computer(node));
+            for store in self.volume(node).stores() {
+                store.lose_power();
+            }
         } else {
-            self.sh.stats.spared += 1;
+            host::kill(computer(node));
+        }
+        true
+    }
+
+    pub(super) async fn restart_after(self: &Rc<Self>, node: NodeIx, ms: u64) {
+        self.lasts(ms).await;
+        self.process(node).held_down = false;
+        if !host::runs(computer(node)) {
+            self.start(node);
         }
     }
 
-    fn empty(&mut self, index: usize, node: NodeIx, ms: u64) {
-        if self.nodes[node].down_by.is_some() {
-            return;
-        }
-        if !atlas::may_empty(&self.sh, self.members(), node) {
-            self.sh.stats.spared += 1;
-            return;
-        }
-        self.take_down(index, node, ms, true);
-        self.sh.stats.amnesias += 1;
-        self.sh.old[node] = None;
-        self.nodes[node].disk = Disk::default();
-        self.nodes[node].unwhole = true;
-        self.nodes[node].hints = Disk::default();
-        let now_us = self.sh.now_us;
-        self.sh.trace.line(now_us, || {
-            format!("n{node}: the disk is replaced by an empty one")
-        });
+    fn pause(&self, node: NodeIx, ms: u64) {
+        let steady_since_ms = &mut self.process(node).steady_since_ms;
+        *steady_since_ms = steady_since_ms.map(|_| host::now_ms() + ms);
+        host::pause(computer(node), ms);
     }
 
-    /// The disk is replaced by a copy of what it held that long ago.
-    fn put_back(&mut self, index: usize, node: NodeIx, back_ms: u64, ms: u64) {
-        let wanted_us = self.sh.now_us.saturating_sub(back_ms * 1000);
-        let copy = self.copies[node]
-            .iter()
-            .rev()
-            .find(|(at_us, ..)| *at_us <= wanted_us);
-        let Some((_, disk, hints)) = copy.cloned() else {
-            return;
+    async fn take_down(self: &Rc<Self>, node: NodeIx, power: bool, ms: u64) {
+        if self.crash(node, power) {
+            self.restart_after(node, ms).await;
+        }
+    }
+
+    async fn stop(self: &Rc<Self>, node: NodeIx, ms: u64) {
+        if !std::mem::replace(&mut self.process(node).held_down, true) {
+            self.process(node).steady_since_ms = None;
+            self.process(node).stop.notify_one();
+            self.restart_after(node, ms).await;
+        }
+    }
+
+    /// Puts an obstacle into the directions between the cluster's nodes that `between` chooses.
+    async fn obstruct(&self, obstacle: Obstacle, ms: u64, between: impl Fn(NodeIx, NodeIx) -> bool) {
+        let nodes = 0..self.knobs.nodes;
+        let all = nodes
+            .clone()
+            .flat_map(|from| nodes.clone().map(move |to| (from, to)));
+        let chosen: Vec<_> = all
+            .filter(|(from, to)| from != to && between(*from, *to))
+            .collect();
+        for (from, to) in &chosen {
+            net::obstruct(computer(*from), computer(*to), obstacle);
+        }
+        self.lasts(ms).await;
+        for (from, to) in chosen {
+            net::clear(computer(from), computer(to), obstacle);
+        }
+    }
+
+    fn disk(&self, node: NodeIx, change: impl Fn(&mut DiskFaults)) {
+        for store in self.volume(node).stores() {
+            change(&mut store.faults());
+        }
+    }
+
+    /// A node's address leads to another one.
+    async fn redirect(&self, node: NodeIx, to: NodeIx, ms: u64) {
+        net::point(&member(node), computer(to));
+        self.lasts(ms).await;
+        net::point(&member(node), computer(node));
+    }
+
+    /// The stranger's ring has the same members at the same addresses, so it sends them what it is given.
+    async fn stranger(self: &Rc<Self>, node: NodeIx, ms: u64) {
+        let Ok(stranger) = self.add_node(&format!("n{node}-of-others")) else {
+            return self.spare();
         };
-        if self.nodes[node].down_by.is_some() || !atlas::may_put_back(&self.sh, self.members(), node, &disk) {
-            self.sh.stats.spared += 1;
-            return;
-        }
-        self.take_down(index, node, ms, true);
-        self.sh.stats.amnesias += 1;
-        self.sh.old[node] = Some(0);
-        self.nodes[node].disk = disk;
-        self.nodes[node].unwhole = true;
-        self.nodes[node].hints = hints;
-        let now_us = self.sh.now_us;
-        self.sh.trace.line(now_us, || {
-            format!("n{node}: the disk is put back by {back_ms} ms")
-        });
-    }
-
-    /// Keeps copies of the disks, for faults that put one back.
-    pub(super) fn keep_copies(&mut self) {
-        for (node, copies) in self.nodes.iter().zip(&mut self.copies) {
-            copies.push((self.sh.now_us, node.disk.snapshot(), node.hints.snapshot()));
-        }
-        let at_us = self.sh.now_us + COPY_MS * 1000;
-        if self.phase == Phase::Safety {
-            self.sh.queue.push(at_us, Event::Copy);
-        }
-    }
-
-    pub(super) fn undo_fault(&mut self, index: usize) {
-        let (_, fault) = self.plan[index];
-        let (now_us, late) = (self.sh.now_us, self.phase != Phase::Safety);
-        self.sh.trace.mix(&[now_us, 6, index as u64]);
-        self.sh
-            .trace
-            .line(now_us, || format!("end of fault {index} {fault:?}"));
-        match fault {
-            Fault::Split(..) | Fault::OneWay(..) if self.phase == Phase::Safety => {
-                self.each_cut(fault, |sh, from, to| sh.net.mend(from, to));
-            }
-            Fault::SlowLink(node, ..) => self.sh.net.slow_us[node] = 0,
-            Fault::SlowDisk(node, ..) => {
-                self.nodes[node].disk.slow_us = 0;
-                self.nodes[node].hints.slow_us = 0;
-            }
-            Fault::DiskFull(node, _) => {
-                self.nodes[node].disk.full = false;
-                self.nodes[node].hints.full = false;
-            }
-            Fault::ReadError(node, _) => self.nodes[node].disk.read_errors = false,
-            Fault::Swap(one, other, _) => {
-                self.sh.net.at[one] = Some(one);
-                self.sh.net.at[other] = Some(other);
-            }
-            Fault::Stranger(node, _) => self.sh.net.at[node] = Some(node),
-            Fault::Copies(..) => self.stop_copies(),
-            Fault::PauseTask(node, task, _) => self.pause_task(node, task, false),
-            _ => {}
-        }
-        for node in 0..self.nodes.len() {
-            if self.nodes[node].down_by == Some(index) && !(late && self.is_waited_for(node)) {
-                self.nodes[node].down_by = None;
-                self.nodes[node].dark = false;
-                self.nodes[node].start(&mut self.sh);
-            }
-        }
-    }
-
-    pub(super) fn each_cut(&mut self, fault: Fault, change: impl Fn(&mut Shared, NodeIx, NodeIx)) {
-        let count = self.nodes.len();
-        for from in 0..count {
-            for to in (0..count).filter(|to| *to != from) {
-                let cut = match fault {
-                    Fault::Split(side, _) => (side >> from & 1) != (side >> to & 1),
-                    Fault::OneWay(node, outwards, _) => {
-                        (outwards && from == node) || (!outwards && to == node)
-                    }
-                    _ => false,
+        self.oracle().strangers.insert(stranger);
+        self.start(stranger);
+        let writes = async {
+            self.found_cluster(stranger, node, ClusterId([9; 16]))
+                .await
+                .ok()?;
+            for key in (0..self.knobs.keys).cycle() {
+                let place = self.oracle().keys.get(key).place.clone();
+                let put = PutRequest {
+                    bucket: place.bucket().to_owned(),
+                    key: place.key(),
+                    value: "of another cluster".into(),
+                    ..PutRequest::default()
                 };
-                if cut {
-                    change(&mut self.sh, from, to);
-                }
+                let _ = futures::join!(
+                    self.streams.ask(stranger, Request::Put(put), 100, 100),
+                    host::sleep(100)
+                );
             }
+            Some(())
+        };
+        tokio::select! {
+            biased;
+            () = self.redirect(node, stranger, ms) => {}
+            () = async { writes.await; std::future::pending().await } => {}
         }
+        host::kill(computer(stranger));
     }
 }

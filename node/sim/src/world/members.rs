@@ -1,30 +1,25 @@
-//! An administrator has other members serve: a walk through rings.
+//! An administrator has other members serve, and declares those dead that are gone for good. What only these held is lost,
+//! and nothing more; should one come back after all, it has no part any more.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::rc::Rc;
 
-use dynamo_core::ring::{DesiredRing, Member, Ring, plan};
-use dynamo_core::types::MemberId;
+use dynamo_core::ring::Ring;
+use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
 
 use super::World;
-use crate::messages::NodeIx;
-use crate::mistakes::Mistake;
-use crate::node::Node;
+use super::admin::admin;
+use crate::NodeIx;
+use crate::host;
+use crate::oracle::{Oracle, computer, member, members_of, node_of};
 use crate::rng::Rng;
 
 /// Q is not doubled beyond that.
-const PARTITIONS_MOST: u32 = 32;
+const PARTITIONS_MAX: u32 = 32;
+/// An administrator looks so often whether a ring that names the dead is on its way.
+const DECLARE_MS: u64 = 700;
 
-/// Whether a node in a transition reads from the next ring already.
-fn reads_next(node: &Node) -> Option<bool> {
-    let transition = node.process.as_ref()?.view.transition()?;
-    let next = transition.next()?;
-    Some(transition.read() == Some(&next.ring))
-}
-
-/// Whom an administrator wants.
 #[derive(Clone, Copy)]
-pub(super) enum Wanted {
+pub(super) enum WantedMembers {
     /// Whom this number says, more or less like now.
     Any(u64),
     /// Those whose bit is set.
@@ -33,139 +28,154 @@ pub(super) enum Wanted {
 
 impl World {
     /// Asks the node to have another ring follow, and if it may not, the others one after the other.
-    pub(super) fn commit(&mut self, first: NodeIx, wanted: Wanted) {
-        let count = self.nodes.len();
-        let (mut asked, now_us) = (false, self.sh.now_us);
-        let provoked = self.sh.knobs.mistake == Some(Mistake::ProposesAlthoughItReads);
-        let changing = self.nodes.iter().any(|node| reads_next(node).is_some());
+    pub(super) async fn commit(&self, first: NodeIx, wanted: WantedMembers) {
+        let count = self.knobs.nodes;
         for node in (first..first + count).map(|node| node % count) {
-            // The mistake shows where one that reads already is asked.
-            let reads = reads_next(&self.nodes[node]) == Some(true);
-            if self.nodes[node].paused_until_us > now_us || (provoked && changing && !reads) {
-                continue;
-            }
-            let Some(ring) = self.planned(node, wanted) else {
-                continue;
-            };
-            let dead: BTreeSet<MemberId> = self.dead_of(node).collect();
-            let Some(mut live) = self.nodes[node].live(&mut self.sh) else {
-                continue;
-            };
-            let result = live.propose(Arc::clone(&ring), dead.clone());
-            self.sh.trace.line(now_us, || {
-                let members: Vec<&str> = ring.members().iter().map(|member| member.id.as_str()).collect();
-                let (version, partitions) = (ring.version(), ring.partitions());
-                format!("n{node} is asked for ring {version:?} of {members:?}, {partitions} partitions, dead {dead:?}: {result:?}")
-            });
-            asked = result.is_ok();
-            self.after(node);
-            if asked {
-                break;
-            }
-        }
-        self.sh.stats.proposed += u64::from(asked);
-        self.sh.stats.not_proposed += u64::from(!asked);
-    }
-
-    /// The ring, as the node would work it out.
-    fn planned(&self, node: NodeIx, wanted: Wanted) -> Option<Arc<Ring>> {
-        let process = self.nodes[node].process.as_ref()?;
-        let newest = process.view.transition()?.newest();
-        let placement = &process.rings.as_ref()?.base().placement;
-        let base = placement.ring();
-        let target = match wanted {
-            Wanted::Any(random) => self.target(base, &mut Rng::new(random, "target")),
-            Wanted::These(bits) => DesiredRing {
-                members: (0..)
-                    .zip(self.sh.knobs.members())
-                    .filter(|(node, _)| bits >> node & 1 == 1)
-                    .map(|(_, member)| member)
-                    .collect(),
-                replaces: BTreeMap::new(),
-                partitions: base.partitions(),
-            },
-        };
-        Some(plan(placement, newest.epoch + 1, &target).ok()?.ring)
-    }
-
-    /// Whom it shall have: one more, one less, one in another's place, any others, the same, or twice as many partitions.
-    fn target(&self, base: &Ring, rng: &mut Rng) -> DesiredRing {
-        let dead: Vec<&MemberId> = self
-            .sh
-            .buried
-            .iter()
-            .map(|node| &self.sh.members[*node])
-            .collect();
-        let lives = |member: &Member| !dead.contains(&&member.id);
-        let all: Vec<Member> = self.sh.knobs.members().filter(lives).collect();
-        let mut members: Vec<Member> = base
-            .members()
-            .iter()
-            .filter(|member| lives(member))
-            .cloned()
-            .collect();
-        let mut outside: Vec<Member> = all
-            .iter()
-            .filter(|member| base.index_of(&member.id).is_none())
-            .cloned()
-            .collect();
-        let mut target = DesiredRing {
-            members: Vec::new(),
-            replaces: BTreeMap::new(),
-            partitions: base.partitions(),
-        };
-        let factor = self.sh.knobs.n as usize;
-        let mut come = |members: &mut Vec<Member>, rng: &mut Rng| {
-            if !outside.is_empty() {
-                members.push(outside.swap_remove(rng.index(outside.len())));
-            }
-        };
-        let go = |members: &mut Vec<Member>, rng: &mut Rng| {
-            (members.len() > factor).then(|| members.swap_remove(rng.index(members.len())))
-        };
-        while members.len() < factor {
-            come(&mut members, rng);
-        }
-        match rng.index(12) {
-            0..3 => come(&mut members, rng),
-            3..5 => drop(go(&mut members, rng)),
-            5..8 => {
-                come(&mut members, rng);
-                let gone = go(&mut members, rng);
-                let new = members.iter().find(|member| base.index_of(&member.id).is_none());
-                if let (Some(gone), Some(new)) = (gone, new)
-                    && rng.coin()
-                    && base.index_of(&gone.id).is_some()
-                    && (&gone.zone, gone.weight) == (&new.zone, new.weight)
-                {
-                    target.replaces.insert(new.id.clone(), gone.id);
+            let request = request(&self.oracle(), node, wanted);
+            if let Some(request) = request.filter(|_| self.has_run_since(node, host::now_ms())) {
+                let answer = admin(node).commit(request).await.map(tonic::Response::into_inner);
+                tracing::info!(
+                    "n{node} is asked for a ring: {:?}",
+                    answer.as_ref().map_err(tonic::Status::message)
+                );
+                if answer.is_ok() {
+                    return;
                 }
             }
-            8 => {
-                members = all;
-                while members.len() > factor && rng.index(3) > 0 {
-                    members.swap_remove(rng.index(members.len()));
-                }
-            }
-            9 => {
-                let member = rng.index(members.len());
-                members[member].weight = rng.between(1, 3) as u32;
-            }
-            10 if base.partitions() < PARTITIONS_MOST => target.partitions *= 2,
-            // Nobody else: what was to follow is called off.
-            _ => {}
         }
-        let gone = base.members().iter().find(|member| dead.contains(&&member.id));
-        let new = members.iter().find(|new| {
-            let alike = gone.is_some_and(|gone| (&gone.zone, gone.weight) == (&new.zone, new.weight));
-            alike && base.index_of(&new.id).is_none() && !target.replaces.contains_key(&new.id)
+    }
+
+    pub(super) async fn bury(self: &Rc<Self>, node: NodeIx, random: u64, back_ms: u64) {
+        let may = self.oracle().may_bury(node);
+        if !may || !self.crash(node, true) {
+            return self.spare();
+        }
+        self.oracle().forfeit_what_only(node);
+        self.oracle().stats.dead += 1;
+        self.mark_dead(node);
+        let back = async {
+            self.lasts(back_ms).await;
+            // After the time of faults the others have to do without it.
+            while self.phase.get() != super::RunPhase::Safety && self.oracle().lists(node) {
+                host::sleep(DECLARE_MS).await;
+            }
+            self.restart_after(node, 1).await;
+        };
+        futures::join!(back, self.declare(node, random));
+    }
+
+    /// It counts as dead until it has given up its store.
+    pub(super) fn mark_dead(self: &Rc<Self>, node: NodeIx) {
+        self.oracle().ledger.set_gone(node, true);
+        self.oracle().nodes[node].buried = true;
+        let (world, given_up) = (Rc::clone(self), self.volume(node).given_up);
+        let before = given_up.lock().len();
+        tokio::task::spawn_local(async move {
+            while given_up.lock().len() == before {
+                host::sleep(100).await;
+            }
+            let mut oracle = world.oracle();
+            oracle.ledger.set_gone(node, false);
+            let facts = &mut oracle.nodes[node];
+            (facts.buried, facts.unaware_since_ms) = (false, None);
         });
-        if let (Some(gone), Some(new)) = (gone, new)
-            && rng.coin()
-        {
-            target.replaces.insert(new.id.clone(), gone.id.clone());
+    }
+
+    /// Asks for a ring without the member, until one serves.
+    async fn declare(&self, dead: NodeIx, random: u64) {
+        while self.oracle().lists(dead) && self.oracle().nodes[dead].buried {
+            let proposed = {
+                let oracle = self.oracle();
+                let mut next = oracle
+                    .living()
+                    .filter_map(|node| oracle.nodes[node].transition()?.next());
+                next.any(|next| next.dead.iter().any(|one| one.as_str() == member(dead)))
+            };
+            if !proposed {
+                // Each time somebody else, and others: not every wish makes a ring.
+                let random = random.wrapping_add(host::now_ms());
+                self.commit(random as NodeIx % self.knobs.nodes, WantedMembers::Any(random))
+                    .await;
+            }
+            host::sleep(DECLARE_MS).await;
         }
-        target.members = members;
-        target
+    }
+}
+
+/// What to ask of a node, by the rings that it knows.
+fn request(oracle: &Oracle, node: NodeIx, wanted: WantedMembers) -> Option<CommitRequest> {
+    let transition = oracle.nodes[node]
+        .transition()
+        .filter(|_| !oracle.nodes[node].buried && host::runs(computer(node)))?;
+    let mut target = match wanted {
+        WantedMembers::Any(random) => any_target(oracle, transition.base(), &mut Rng::new(random, "target")),
+        WantedMembers::These(bits) => RingTarget {
+            members: (0..oracle.knobs.nodes)
+                .filter(|node| bits >> node & 1 == 1)
+                .map(|node| listed(oracle, node))
+                .collect(),
+            ..RingTarget::default()
+        },
+    };
+    let members = transition.written().flat_map(|ring| members_of(ring));
+    target.dead = members
+        .filter(|node| oracle.nodes[*node].buried)
+        .map(member)
+        .collect();
+    Some(CommitRequest {
+        target: Some(target),
+        expected_epoch: transition.newest().epoch,
+        expected_hash: 0,
+    })
+}
+
+fn listed(oracle: &Oracle, node: NodeIx) -> TargetMember {
+    TargetMember {
+        member_id: member(node),
+        zone: oracle.knobs.zone(node),
+        ..TargetMember::default()
+    }
+}
+
+/// One more, one less, one in another's place, any others, other weights, twice as many partitions, or the same.
+fn any_target(oracle: &Oracle, base: &Ring, rng: &mut Rng) -> RingTarget {
+    let (now, factor) = (members_of(base), oracle.knobs.n as usize);
+    let (mut nodes, mut outside): (Vec<NodeIx>, Vec<NodeIx>) =
+        oracle.living().partition(|node| now.contains(node));
+    let kind = rng.index(12);
+    let (come, go) = match kind {
+        0..3 => (1, 0),
+        3..5 => (0, 1),
+        5..8 => (1, 1),
+        8 => (outside.len(), rng.index(oracle.knobs.nodes)),
+        _ => (0, 0),
+    };
+    for _ in 0..(come + factor.saturating_sub(nodes.len())).min(outside.len()) {
+        nodes.push(outside.swap_remove(rng.index(outside.len())));
+    }
+    for _ in 0..go.min(nodes.len().saturating_sub(factor)) {
+        nodes.swap_remove(rng.index(nodes.len()));
+    }
+    let mut members: Vec<TargetMember> = nodes.iter().map(|node| listed(oracle, *node)).collect();
+    if kind == 9 {
+        members[rng.index(nodes.len())].weight = rng.between(1, 3) as u32;
+    }
+    let is = |id: &str, among: &[NodeIx]| node_of(id).is_some_and(|node| among.contains(&node));
+    if let Some(gone) = base
+        .members()
+        .iter()
+        .find(|one| !is(one.id.as_str(), &nodes) && one.weight == 1)
+        && let Some(new) = members
+            .iter_mut()
+            .find(|one| !is(&one.member_id, &now) && one.zone == gone.zone.as_str())
+        && rng.coin()
+    {
+        new.replaces = gone.id.to_string();
+    }
+    let doubles = kind == 10 && base.partitions() < PARTITIONS_MAX;
+    RingTarget {
+        members,
+        dead: Vec::new(),
+        partitions: base.partitions() << u32::from(doubles),
     }
 }

@@ -1,130 +1,119 @@
-//! Quiescence: hints drain, stores become whole, replicas become equal, within a bounded time.
+//! The end of a run: hints drain, stores become whole, replicas become equal, within a bounded time.
 
-use dynamo_core::transition::{RingSync, Transition};
+use dynamo_core::admission::Task;
+use dynamo_core::types::PartitionId;
+use dynamo_node::storage::Store as _;
+use dynamo_node::storage::keys::meta;
+use dynamo_proto::admin::{AcceptLossRequest, MerkleRootRequest, StatusRequest};
+use dynamo_proto::v1::replicas::{Amount, Level};
+use dynamo_proto::v1::request::Request;
+use dynamo_proto::v1::{GetRequest, Replicas};
+use futures::future::join_all;
 
-use super::{Phase, QUIET_WITHIN_MS, World};
-use crate::disk::Place;
-use crate::invariants::{self, i10_rings_only_grow};
-use crate::messages::NodeIx;
-use crate::node::Node;
-use crate::node::writer::Writer;
+use super::World;
+use super::admin::{admin, pause_task};
+use crate::invariants::end;
+use crate::{NodeIx, host};
+
+const QUIET_WITHIN_MS: u64 = 120_000;
+const LOOK_MS: u64 = 500;
 
 impl World {
-    pub(super) fn look_for_quiet(&mut self) {
-        let waited_ms = (self.sh.now_us - self.quiet_since_us) / 1000;
-        self.ask_a_person();
-        match self.unquiet() {
-            None => {
-                self.sh.stats.quiet_after_ms = waited_ms;
-                let members = &self.nodes[..self.sh.knobs.nodes];
-                invariants::at_end(&mut self.sh, members, !self.excused);
-                self.phase = Phase::Done;
-            }
-            Some(what) if waited_ms > QUIET_WITHIN_MS => {
-                self.sh.violated(
-                    "I13",
-                    format!("not quiet {waited_ms} ms after all faults: {what}"),
-                );
-                self.phase = Phase::Done;
-            }
-            Some(_) => {}
+    pub(super) async fn become_quiet(&self) {
+        let (nodes, began_ms) = (0..self.knobs.nodes, host::now_ms());
+        if !self.knobs.anti_entropy {
+            join_all(nodes.clone().map(|node| pause_task(node, Task::Exchange, false))).await;
         }
-    }
-
-    /// What is still under way.
-    fn unquiet(&self) -> Option<String> {
-        if let Some(client) = self.clients.iter().find(|client| !client.idle()) {
-            return Some(format!("a client waits, idle {}", client.idle()));
-        }
-        for node in self.members() {
-            let me = node.me;
-            let Some(process) = &node.process else {
-                return Some(format!("n{me} is down"));
+        // What clients have given up may still be on its way.
+        host::sleep(self.knobs.call_timeout_ms).await;
+        loop {
+            let down = nodes
+                .clone()
+                .find(|node| !self.has_run_since(*node, host::now_ms()));
+            let down = down.map(|node| ("I13", format!("n{node} is down")));
+            let Some((invariant, what)) = down.or_else(|| end::unquiet(&self.oracle())) else {
+                break;
             };
-            if node.hints.iter().next().is_some() {
-                return Some(format!("n{me} holds hints"));
+            if host::now_ms() - began_ms > QUIET_WITHIN_MS {
+                return self
+                    .oracle()
+                    .violated(invariant, format!("two minutes after all faults {what}"));
             }
-            if process.recovery.is_some() {
-                return Some(format!("n{me} is suspect"));
-            }
-            if process
-                .view
-                .transition()
-                .is_some_and(|transition| transition.next().is_some())
-            {
-                let waits = process.view.transition().and_then(Transition::waits_for);
-                let held_up: Vec<String> = self.members().iter().filter_map(Self::held_up).collect();
-                return Some(format!("n{me} waits for a ring: {waits:?}; {held_up:?}"));
-            }
-            if process.strays.count() > 0 || process.pending.is_some() {
-                return Some(format!("n{me} has yet to give something away"));
-            }
-            if node.disk.corrupted().next().is_some() {
-                return Some(format!("n{me} has unreadable records"));
-            }
-            if !process.puts.is_empty() || !process.gets.is_empty() || process.reap.is_some() {
-                return Some(format!("n{me} is at work"));
-            }
-            if process.trees.next_rebuild().is_some() || !process.writers.iter().all(Writer::idle) {
-                return Some(format!("n{me} folds or writes"));
-            }
+            self.read_damaged().await;
+            self.accept_losses().await;
+            host::sleep(LOOK_MS).await;
         }
-        i10_rings_only_grow::behind(self.members())
-            .or_else(|| self.strays())
-            .or_else(|| self.unequal())
+        self.quiet_after_ms.set(host::now_ms() - began_ms);
+        end::acknowledged_survive(&mut self.oracle());
+        join_all(nodes.map(|node| self.check_trees(node))).await;
     }
 
-    /// What may keep a node from its next step.
-    fn held_up(node: &Node) -> Option<String> {
-        let process = node.process.as_ref()?;
-        let transition = process.view.transition()?;
-        let sync = process
-            .sync
+    /// A node finds a damaged record only when it reads it.
+    async fn read_damaged(&self) {
+        for node in 0..self.knobs.nodes {
+            let damaged = self.oracle().nodes[node].damaged();
+            for place in damaged {
+                let get = GetRequest {
+                    bucket: place.bucket().to_owned(),
+                    key: place.key(),
+                    r: Some(Replicas {
+                        amount: Some(Amount::Level(Level::All.into())),
+                    }),
+                    ..GetRequest::default()
+                };
+                let _ = self.streams.ask(node, Request::Get(get), LOOK_MS, LOOK_MS).await;
+            }
+        }
+    }
+
+    /// A person looks whether members say that they wait for each other, and tells them to go on.
+    async fn accept_losses(&self) {
+        for node in 0..self.knobs.nodes {
+            if !self.oracle().nodes[node].has(meta::SUSPECT) {
+                continue;
+            }
+            let mut admin = admin(node);
+            let status = admin
+                .status(StatusRequest {})
+                .await
+                .map(tonic::Response::into_inner);
+            let data = status.ok().and_then(|status| status.data).unwrap_or_default();
+            if data.stuck.iter().any(|bits| *bits != 0) {
+                tracing::info!("ACCEPTING A LOSS at n{node}");
+                self.oracle().stats.accepted_losses += 1;
+                let request = AcceptLossRequest {
+                    partitions: Vec::new(),
+                    everywhere: true,
+                };
+                let _ = admin.accept_loss(request).await;
+            }
+        }
+    }
+
+    async fn check_trees(&self, node: NodeIx) {
+        let (mut admin, store) = (admin(node), self.volume(node).data);
+        let partitions = self
+            .oracle()
+            .serving
             .as_ref()
-            .map(|sync| (sync.ring().epoch, sync.progress()));
-        let idle =
-            process.recovery.is_none() && process.under_way.is_empty() && node.hints.iter().next().is_none();
-        let done = process.sync.as_ref().is_none_or(RingSync::is_done);
-        if idle && done && transition.remembers() && process.trust.is_compared() {
-            return None;
-        }
-        Some(format!(
-            "n{} base {} newest {:?} sync {sync:?} suspect {} unheard {:?} hints {} under way {} pending {} confirmed {}",
-            node.me,
-            transition.base().epoch(),
-            transition.newest().epoch,
-            process.recovery.is_some(),
-            transition.unheard(),
-            node.hints.iter().count(),
-            process.under_way.len(),
-            process.pending.is_some(),
-            process.trust.is_compared()
-        ))
-    }
-
-    /// Records that nobody should hold.
-    fn strays(&self) -> Option<String> {
-        for node in self.members() {
-            for (place, _) in node.disk.iter() {
-                if let Place::Data(key) = place
-                    && !self.sh.is_primary(*key, node.me)
-                {
-                    return Some(format!("n{} still holds key {key}", node.me));
-                }
+            .map_or(0, |serving| serving.ring().partitions());
+        for partition in 0..partitions {
+            let sequence = store.sequence();
+            let Ok(tree) = admin
+                .merkle_root(MerkleRootRequest { partition })
+                .await
+                .map(tonic::Response::into_inner)
+            else {
+                continue;
+            };
+            let oracle = &mut self.oracle();
+            let is_fold = end::root(oracle, node, PartitionId(partition)) == Some(tree.root);
+            if !is_fold && !tree.rebuilding && store.sequence() == sequence {
+                oracle.violated(
+                    "I13",
+                    format!("the tree of n{node} for partition {partition} is not what it stores"),
+                );
             }
         }
-        None
-    }
-
-    fn unequal(&self) -> Option<String> {
-        for key in self.sh.keys.all() {
-            let primaries = &self.sh.preference_of(key).0;
-            let of = |node: &NodeIx| self.nodes[*node].disk.peek(Place::Data(key));
-            let first = primaries.first().and_then(of);
-            if let Some(other) = primaries.iter().find(|node| of(node) != first) {
-                return Some(format!("n{} and n{other} differ in key {key}", primaries[0]));
-            }
-        }
-        None
     }
 }

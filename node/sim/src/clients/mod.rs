@@ -1,0 +1,390 @@
+//! Clients: get, then put or delete with the context; blind writers; updaters of data types. Each has one operation under
+//! way at a time. A write that times out is unknown, not failed: it may show up or not.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use dynamo_core::bucket::Conflict;
+use dynamo_core::version::{Context, Seen};
+use dynamo_proto::v1::replicas::{Amount, Level};
+use dynamo_proto::v1::request::Request;
+use dynamo_proto::v1::response::Response;
+use dynamo_proto::v1::write_outcome::State;
+use dynamo_proto::v1::{DeleteRequest, GetRequest, GetResponse, PutRequest, Replicas, UpdateRequest};
+use tonic::Code;
+
+use crate::invariants::replies::{self, Reading};
+use crate::keys::KeyIx;
+use crate::ledger::{LedgerWrite, WriteStatus};
+use crate::nemesis::FaultClass;
+use crate::oracle::node_of;
+use crate::rng::Rng;
+use crate::world::{CLUSTER, RunPhase, SWEEP_MS, World};
+use crate::{NodeIx, host, operations};
+
+pub mod streams;
+
+use streams::NoResponse;
+
+/// Attempts at one request while there are faults.
+const ATTEMPTS: u32 = 3;
+/// An operation that begins in the liveness phase must succeed within so many milliseconds.
+const LIVE_WITHIN_MS: u64 = 6000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum OperationKind {
+    Read,
+    Register,
+    Delete,
+    Blind,
+    Expiring,
+    /// On a value of a data type.
+    Typed,
+}
+
+/// The number of the write, with which its value and its operation id begin.
+pub fn number_in(bytes: &[u8]) -> Option<u32> {
+    bytes.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+pub struct SimulatedClient {
+    world: Rc<World>,
+    me: usize,
+    rng: Rng,
+    /// Its last acknowledged write where the last one wins, and the names that all primaries held when it began.
+    last: Option<(u32, Seen)>,
+    /// Of the operation under way.
+    key: KeyIx,
+    must_succeed_by_ms: Option<u64>,
+}
+
+impl SimulatedClient {
+    pub fn new(world: Rc<World>, me: usize) -> Self {
+        let rng = Rng::new(world.knobs.seed, &format!("client {me}"));
+        Self {
+            world,
+            me,
+            rng,
+            last: None,
+            key: 0,
+            must_succeed_by_ms: None,
+        }
+    }
+
+    /// Works until the quiet phase.
+    pub async fn run(mut self) {
+        loop {
+            host::sleep(1 + self.rng.exponential(self.world.knobs.think_ms)).await;
+            let phase = self.world.phase.get();
+            if phase == RunPhase::Quiet {
+                return;
+            }
+            self.must_succeed_by_ms = (phase == RunPhase::Liveness).then(|| host::now_ms() + LIVE_WITHIN_MS);
+            let done = self.operate().await;
+            let stats = &mut self.world.oracle().stats;
+            stats.operations += 1;
+            stats.failed += u64::from(done.is_none());
+        }
+    }
+
+    async fn operate(&mut self) -> Option<()> {
+        let kind = self.draw();
+        if kind == OperationKind::Blind || (kind == OperationKind::Typed && self.rng.coin()) {
+            return self.write(kind, Bytes::new(), Seen::new()).await;
+        }
+        let (found, past) = self.read().await?;
+        match kind {
+            OperationKind::Read => Some(()),
+            OperationKind::Delete if found.versions.is_empty() && self.rng.coin() => Some(()),
+            OperationKind::Delete if found.versions.is_empty() => {
+                self.write(OperationKind::Register, found.context, past).await
+            }
+            _ => self.write(kind, found.context, past).await,
+        }
+    }
+
+    /// Chooses a key, and what to do with it.
+    fn draw(&mut self) -> OperationKind {
+        use OperationKind::{Blind, Delete, Expiring, Read, Register, Typed};
+        let knobs = &self.world.knobs;
+        if self.me >= knobs.clients {
+            self.key = knobs.keys + self.rng.index(knobs.other_keys);
+            let typed = self.world.oracle().keys.get(self.key).conflict != Conflict::Lww;
+            let kinds = if typed {
+                [Typed, Typed, Typed, Read]
+            } else {
+                [Register, Blind, Delete, Read]
+            };
+            return kinds[self.rng.index(4)];
+        }
+        self.key = if self.rng.per_mille(knobs.hot) {
+            0
+        } else {
+            self.rng.index(knobs.keys)
+        };
+        let mix = knobs.mix;
+        let shares = [
+            (Register, mix.register),
+            (Delete, mix.delete),
+            (Blind, mix.blind),
+            (Read, mix.read),
+            (Expiring, mix.expiring),
+        ];
+        let pick = self.rng.below(shares.iter().map(|(_, share)| share).sum());
+        let mut kinds = shares
+            .into_iter()
+            .flat_map(|(kind, share)| std::iter::repeat_n(kind, share as usize));
+        kinds.nth(pick as usize).unwrap_or(Read)
+    }
+
+    /// Gives what the node has answered, and what the client has truly seen with that.
+    async fn read(&mut self) -> Option<(GetResponse, Seen)> {
+        let key = self.key;
+        let place = self.world.oracle().keys.get(key).place.clone();
+        let get = GetRequest {
+            bucket: place.bucket().to_owned(),
+            key: place.key(),
+            pr: self.primaries(self.world.knobs.r),
+            ..GetRequest::default()
+        };
+        for attempt in 1.. {
+            let promised = self.world.oracle().ledger.keys[key].promised.clone();
+            let found = match self.ask(Request::Get(get.clone())).await {
+                Some(Response::Get(found)) => found,
+                Some(Response::Error(error)) if error.code == Code::NotFound as i32 => GetResponse {
+                    context: error.not_found.unwrap_or_default().context,
+                    ..GetResponse::default()
+                },
+                _ if self.tries_again(attempt).await => continue,
+                _ => break,
+            };
+            let reading = Reading {
+                writes: found
+                    .versions
+                    .iter()
+                    .map(|one| number_in(&one.value).unwrap_or(u32::MAX))
+                    .collect(),
+                typed: found.typed.clone().and_then(operations::from_proto),
+                context: self.seen_in(&found.context),
+            };
+            tracing::debug!("c{} reads key {key}: {reading:?}", self.me);
+            let oracle = &mut self.world.oracle();
+            oracle.stats.reads += 1;
+            if let Some((own, before)) = &self.last {
+                replies::is_not_hidden(oracle, key, &reading, *own, before);
+            }
+            return Some((found, replies::read(oracle, key, &reading, &promised)));
+        }
+        None
+    }
+
+    async fn write(&mut self, kind: OperationKind, context: Bytes, past: Seen) -> Option<()> {
+        let (key, began_ms) = (self.key, host::now_ms());
+        let (number, before) = self.begin_write(kind, past);
+        let mut unknown = false;
+        let mut status = WriteStatus::Unknown;
+        for attempt in 1.. {
+            let request = self.request(number, attempt, &context);
+            let (context, outcome, info) = match self.ask(request).await {
+                Some(Response::Put(reply)) => (reply.context, reply.outcome, reply.info),
+                Some(Response::Delete(reply)) => (reply.context, reply.outcome, reply.info),
+                Some(Response::Update(reply)) => (reply.context, reply.outcome, reply.info),
+                other => {
+                    unknown |= !self.was_not_applied(other);
+                    if self.tries_again(attempt).await {
+                        continue;
+                    }
+                    status = if unknown {
+                        WriteStatus::Unknown
+                    } else {
+                        WriteStatus::NotApplied
+                    };
+                    break;
+                }
+            };
+            let (outcome, info, context) = (outcome?, info?, self.seen_in(&context));
+            tracing::debug!(
+                "c{} write {number} of key {key}: by {}, {outcome:?}",
+                self.me,
+                info.coordinator
+            );
+            let oracle = &mut self.world.oracle();
+            oracle.stats.acked += 1;
+            oracle.stats.sloppy += u64::from(outcome.fallbacks_counted > 0);
+            replies::acknowledged(
+                oracle,
+                number,
+                node_of(&info.coordinator)?,
+                &outcome,
+                &context,
+                info.quorum?.w,
+            );
+            status = WriteStatus::Acked;
+            break;
+        }
+        if self.world.phase.get() == RunPhase::Safety {
+            self.world.put_ms.borrow_mut().push(host::now_ms() - began_ms);
+        }
+        let ledger = &mut self.world.oracle().ledger;
+        ledger.writes[number as usize].status = status;
+        ledger.keys[key].loose += u64::from(unknown && kind != OperationKind::Blind);
+        (status == WriteStatus::Acked).then(|| self.last = before.map(|before| (number, before)))
+    }
+
+    /// Enters a write into the ledger. Where the last one wins, also gives the names that all primaries hold now.
+    fn begin_write(&mut self, kind: OperationKind, past: Seen) -> (u32, Option<Seen>) {
+        let (key, oracle) = (self.key, &mut self.world.oracle());
+        let number = oracle.ledger.writes.len() as u32;
+        let conflict = oracle.keys.get(key).conflict;
+        let draw = |data_type| operations::draw(&mut self.rng, data_type, number, !past.is_empty());
+        let operation = conflict.data_type().map(draw);
+        let has_value = !matches!(kind, OperationKind::Typed | OperationKind::Delete);
+        oracle.ledger.keys[key].loose += u64::from(kind == OperationKind::Blind);
+        oracle.ledger.begin(LedgerWrite {
+            key,
+            value: has_value.then(|| Bytes::copy_from_slice(&number.to_be_bytes())),
+            operation,
+            past,
+            dots: Vec::new(),
+            status: WriteStatus::UnderWay,
+            has_op_id: self.rng.per_mille(800),
+            expires: kind == OperationKind::Expiring,
+        });
+        let held_by_all = || oracle.ledger.keys[key].synced_by_all(&oracle.primaries(key));
+        (number, (conflict == Conflict::Lww).then(held_by_all))
+    }
+
+    fn request(&mut self, number: u32, attempt: u32, context: &Bytes) -> Request {
+        let oracle = self.world.oracle();
+        let (write, place) = (oracle.ledger.write(number), &oracle.keys.get(self.key).place);
+        // The oracle knows a delete or an update by its id. One that is to have none has another one in each attempt.
+        let id = [number, if write.has_op_id { 0 } else { attempt }, 0, 1].map(u32::to_be_bytes);
+        let op_id = Bytes::copy_from_slice(id.as_flattened());
+        let (bucket, key, context) = (place.bucket().to_owned(), place.key(), context.clone());
+        let pw = self.primaries(self.world.knobs.w);
+        match (&write.value, &write.operation) {
+            (Some(value), _) => Request::Put(PutRequest {
+                value: value.clone(),
+                op_id: if write.has_op_id { op_id } else { Bytes::new() },
+                ttl_ms: if write.expires {
+                    self.rng.between(500, 5000)
+                } else {
+                    0
+                },
+                bucket,
+                key,
+                context,
+                pw,
+                ..PutRequest::default()
+            }),
+            (None, Some(operation)) => Request::Update(UpdateRequest {
+                operation: Some(operations::to_proto(operation)),
+                bucket,
+                key,
+                context,
+                op_id,
+                pw,
+                ..UpdateRequest::default()
+            }),
+            (None, None) => Request::Delete(DeleteRequest {
+                bucket,
+                key,
+                context,
+                op_id,
+                pw,
+                ..DeleteRequest::default()
+            }),
+        }
+    }
+
+    /// How many primaries a request asks for. A majority is named as such, so that it follows the bucket's replicas.
+    fn primaries(&self, quorum: u32) -> Option<Replicas> {
+        let knobs = &self.world.knobs;
+        let is_majority = quorum == knobs.n / 2 + 1;
+        let amount = if is_majority {
+            Amount::Level(Level::Quorum.into())
+        } else {
+            Amount::Count(quorum)
+        };
+        knobs.strict.then_some(Replicas { amount: Some(amount) })
+    }
+
+    fn was_not_applied(&self, response: Option<Response>) -> bool {
+        let Some(Response::Error(error)) = response else {
+            return false;
+        };
+        if error.reason == "TOO_MANY_SIBLINGS" {
+            let stats = &mut self.world.oracle().stats;
+            stats.capped += 1;
+            stats.capped_keys |= 1 << (self.key % 64);
+        }
+        error
+            .outcome
+            .is_some_and(|outcome| outcome.state() == State::NotApplied)
+    }
+
+    fn seen_in(&self, context: &Bytes) -> Seen {
+        let hash = self.world.oracle().keys.get(self.key).place.hash();
+        Context::decode(context, CLUSTER, hash).unwrap_or_default().seen
+    }
+
+    /// I15, second half: with a minority broken, who asks the others is served.
+    async fn tries_again(&mut self, attempt: u32) -> bool {
+        let siblings_full = self.world.oracle().stats.capped_keys >> (self.key % 64) & 1 == 1;
+        let by_ms = self
+            .must_succeed_by_ms
+            .filter(|_| self.world.phase.get() == RunPhase::Liveness && !siblings_full);
+        let Some(by_ms) = by_ms else {
+            return attempt < ATTEMPTS && self.rng.coin();
+        };
+        if host::now_ms() > by_ms {
+            let what = format!(
+                "client {} is not served for key {} with a minority broken",
+                self.me, self.key
+            );
+            self.world.oracle().violated("I15", what);
+            return false;
+        }
+        host::sleep(50).await;
+        true
+    }
+
+    /// Sends a request to some node, mostly a primary.
+    async fn ask(&mut self, request: Request) -> Option<Response> {
+        let (world, key) = (&self.world, self.key);
+        let mut among: Vec<NodeIx> = world.oracle().primaries(key);
+        among.retain(|node| !world.broken.borrow().contains(node) && world.knobs.avoid != Some(*node));
+        if among.is_empty() || (self.rng.per_mille(400) && world.knobs.avoid.is_none()) {
+            among = (0..world.knobs.nodes)
+                .filter(|node| !world.broken.borrow().contains(node))
+                .collect();
+        }
+        let node = among[self.rng.index(among.len())];
+        let timeout_ms = world.knobs.timeout_ms;
+        let drift_ms = if world.knobs.classes.contains(&FaultClass::ClockDrift) {
+            timeout_ms / 4
+        } else {
+            0
+        };
+        // To connect, for the request and the response, and for a sweep.
+        let patience_ms = timeout_ms + drift_ms + 6 * host::net::CLIENT_DELAY_MS_MAX + SWEEP_MS;
+        // The stream may wait to connect again, if the node had no power before.
+        let since_ms = host::now_ms().saturating_sub(host::net::SYN_AGAIN_MS);
+        let response = world.streams.ask(node, request, timeout_ms, patience_ms).await;
+        match &response {
+            Ok(Response::Error(error)) => {
+                tracing::debug!("c{} asks n{node} of key {key}: {}", self.me, error.message);
+            }
+            // I11: nothing is answered after its deadline. Paper: §2.2 (the promise is about time).
+            Err(NoResponse::Silent) if world.has_run_since(node, since_ms) => {
+                world.oracle().violated(
+                    "I11",
+                    format!("n{node} has not answered a request of key {key} by its deadline"),
+                );
+            }
+            Err(why) => tracing::debug!("c{} asks n{node} of key {key}: {why:?}", self.me),
+            Ok(_) => {}
+        }
+        response.ok()
+    }
+}

@@ -1,0 +1,220 @@
+//! A store in memory that takes time to write, fails on demand, and tells an observer what is written and synced.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamo_core::replica::CoordinatedWrite;
+use dynamo_node::storage::keys::RecordLocation;
+use dynamo_node::storage::memory::{MemoryStore, Simulation};
+use dynamo_node::storage::set_aside::StoreKind;
+use dynamo_node::storage::writer::Intent;
+use dynamo_node::storage::{
+    Batch, Cached, Disk, Estimate, Health, KeyRange, Page, ScanLimit, Space, Store, StoreError,
+};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use super::rare::RarePath;
+use super::{ComputerIx, with};
+
+/// Sees what all stores of a run do.
+pub trait StoreObserver {
+    /// A coordinator has given a write its name. Nothing of it has been stored or sent yet.
+    fn named(&self, computer: ComputerIx, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite);
+    /// The store still holds what it held before this batch.
+    fn writes(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
+    fn synced(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
+}
+
+thread_local! {
+    static OBSERVER: RefCell<Option<Rc<dyn StoreObserver>>> = const { RefCell::new(None) };
+}
+
+pub fn observe(observer: Option<Rc<dyn StoreObserver>>) {
+    OBSERVER.set(observer);
+}
+
+fn tell(what: impl FnOnce(&dyn StoreObserver)) {
+    if let Some(observer) = OBSERVER.with_borrow(Option::clone) {
+        what(&*observer);
+    }
+}
+
+/// What is wrong with a store's disk.
+#[derive(Default)]
+pub struct DiskFaults {
+    /// What each write takes.
+    pub write_ms: u64,
+    pub stalled_until_ms: u64,
+    pub full: bool,
+    /// The next sync fails.
+    pub fail_sync: bool,
+    /// Records cannot be read.
+    pub read_errors: bool,
+}
+
+#[derive(Default)]
+struct StoreState {
+    memory: MemoryStore,
+    unsynced: Vec<Batch>,
+    faults: DiskFaults,
+}
+
+/// A clone is another handle to the same store.
+#[derive(Clone)]
+pub struct SimulatedStore {
+    computer: ComputerIx,
+    kind: StoreKind,
+    state: Arc<Mutex<StoreState>>,
+}
+
+impl SimulatedStore {
+    pub fn new(computer: ComputerIx, kind: StoreKind) -> Self {
+        let state = Arc::default();
+        Self {
+            computer,
+            kind,
+            state,
+        }
+    }
+
+    pub fn faults(&self) -> MappedMutexGuard<'_, DiskFaults> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.faults)
+    }
+
+    /// What it holds, past all faults and the observer.
+    pub fn memory(&self) -> MemoryStore {
+        self.state.lock().memory.clone()
+    }
+
+    /// Has it hold something else.
+    pub fn replace(&self, memory: MemoryStore) {
+        let mut state = self.state.lock();
+        state.memory = memory;
+        state.unsynced.clear();
+    }
+
+    /// Keeps a random prefix of what is not synced.
+    pub fn lose_power(&self) {
+        let memory = self.memory();
+        let kept = with(|scheduler| scheduler.random.index(memory.unsynced() + 1));
+        memory.crash_keeping(kept);
+        self.state.lock().unsynced.truncate(kept);
+        self.settle();
+    }
+
+    /// Makes durable what is written; this cannot fail.
+    pub(super) fn settle(&self) {
+        let _ = self.memory().sync();
+        let batches = std::mem::take(&mut self.state.lock().unsynced);
+        for batch in batches {
+            tell(|observer| observer.synced(self.computer, self.kind, &batch));
+        }
+    }
+
+    fn readable(&self, space: Space) -> Result<MemoryStore, StoreError> {
+        let state = self.state.lock();
+        if state.faults.read_errors && space == Space::Data {
+            return Err(io_error("reading"));
+        }
+        Ok(state.memory.clone())
+    }
+}
+
+fn io_error(attempted: &str) -> StoreError {
+    StoreError::Io {
+        attempted: attempted.to_owned(),
+        reason: "simulated input/output error".to_owned(),
+    }
+}
+
+impl Store for SimulatedStore {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.readable(space)?.get(space, key)
+    }
+
+    fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError> {
+        self.get(space, key).map(Cached::Known)
+    }
+
+    fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {
+        if sync && std::mem::take(&mut self.faults().fail_sync) {
+            self.lose_power();
+            return Err(io_error("syncing"));
+        }
+        tell(|observer| observer.writes(self.computer, self.kind, &batch));
+        self.memory().write(batch.clone(), false)?;
+        self.state.lock().unsynced.push(batch);
+        if sync {
+            self.settle();
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
+        self.write(Batch::new(), true)
+    }
+
+    fn scan(&self, space: Space, range: KeyRange<'_>, mut limit: ScanLimit) -> Result<Page, StoreError> {
+        if with(|scheduler| scheduler.rare.takes(RarePath::ShortPage)) {
+            limit.entries = 1;
+        }
+        self.readable(space)?.scan(space, range, limit)
+    }
+
+    fn get_sorted(
+        &self,
+        space: Space,
+        keys: &[Bytes],
+        bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.readable(space)?.get_sorted(space, keys, bytes)
+    }
+
+    fn estimate(&self) -> Result<Estimate, StoreError> {
+        self.memory().estimate()
+    }
+
+    fn health(&self) -> Result<Health, StoreError> {
+        let disk = self.faults().full.then_some(Disk {
+            free_bytes: 0,
+            total_bytes: 1 << 30,
+        });
+        Ok(Health {
+            disk,
+            ..Health::default()
+        })
+    }
+
+    fn sequence(&self) -> u64 {
+        self.memory().sequence()
+    }
+
+    fn blocks(&self) -> bool {
+        false
+    }
+
+    fn simulation(&self) -> Option<&dyn Simulation> {
+        Some(self)
+    }
+}
+
+impl Simulation for SimulatedStore {
+    fn write_time(&self) -> Duration {
+        let faults = self.faults();
+        with(|scheduler| {
+            let stall_ms = faults.stalled_until_ms.saturating_sub(scheduler.now_ms);
+            let ms = stall_ms + faults.write_ms + 100 * u64::from(scheduler.rare.takes(RarePath::LongWrite));
+            if ms > 0 {
+                scheduler.wake_after(ms);
+            }
+            Duration::from_millis(ms)
+        })
+    }
+
+    fn named(&self, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite) {
+        tell(|observer| observer.named(self.computer, place, intent, write));
+    }
+}

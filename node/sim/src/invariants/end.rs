@@ -1,0 +1,89 @@
+//! All faults are over and the clients have stopped.
+
+use dynamo_core::entropy::{Tree, TreeShape, record_hash};
+use dynamo_core::types::PartitionId;
+use dynamo_core::version::KeyState;
+use dynamo_node::storage::keys::meta;
+use dynamo_node::storage::set_aside::StoreKind;
+use dynamo_node::storage::{DataKey, Space};
+
+use super::short;
+use crate::NodeIx;
+use crate::ledger::WriteStatus;
+use crate::oracle::Oracle;
+
+/// What is still under way, and the invariant that is broken if it stays so. I8: no hint is left (§4.6). I10: one ring
+/// serves everywhere (§4.8.1). I13: stores are whole and replicas equal (§4.7).
+pub fn unquiet(oracle: &Oracle) -> Option<(&'static str, String)> {
+    let serving = oracle.serving.as_ref()?.ring();
+    for (node, facts) in oracle.nodes[..oracle.knobs.nodes].iter().enumerate() {
+        let transition = facts.transition();
+        if transition.is_none_or(|one| one.next().is_some() || one.base().version() != serving.version()) {
+            let waits = transition.map(|one| (one.base().epoch(), one.waits_for(), one.unheard()));
+            return Some(("I10", format!("n{node} waits for a ring: {waits:?}")));
+        } else if !facts.entries(StoreKind::Hints).is_empty() {
+            return Some(("I8", format!("n{node} holds hints")));
+        } else if oracle.lists(node) && (facts.has(meta::SUSPECT) || facts.unaware_since_ms.is_some()) {
+            return Some(("I13", format!("n{node} is not whole")));
+        } else if facts.has_damage() {
+            return Some(("I13", format!("n{node} has a damaged record")));
+        }
+    }
+    oracle.keys.all().find_map(|key| {
+        let primaries = oracle.primaries(key);
+        let first = oracle.record(primaries[0], key);
+        if let Some(other) = primaries.iter().find(|node| oracle.record(**node, key) != first) {
+            return Some((
+                "I13",
+                format!("n{} and n{other} differ in key {key}", primaries[0]),
+            ));
+        }
+        let mut strays = (0..oracle.knobs.nodes).filter(|node| !primaries.contains(node));
+        let stray = strays.find(|node| oracle.record(*node, key).is_some())?;
+        (oracle.replicas == oracle.replicas_max).then(|| ("I13", format!("n{stray} still holds key {key}")))
+    })
+}
+
+/// I1: an acknowledged write, or one that truly superseded it, is in the final siblings. Paper: §2.3, §4.4 ("an update is
+/// never lost"). But for what only members had whose last copy was destroyed on purpose.
+pub fn acknowledged_survive(oracle: &mut Oracle) {
+    for key in oracle.keys.all() {
+        let state = oracle
+            .primaries(key)
+            .first()
+            .and_then(|node| oracle.record(*node, key));
+        let there = oracle.ledger.accounted(key, &state);
+        let entry = &oracle.ledger.keys[key];
+        let lost = entry.writes.iter().find(|number| {
+            let acked = oracle.ledger.write(**number).status == WriteStatus::Acked;
+            acked && !entry.forfeited.contains(number) && !oracle.ledger.is_in(**number, &there)
+        });
+        if let Some(number) = lost.filter(|_| !oracle.excused) {
+            let state = short(oracle, key, state.as_ref());
+            oracle.violated(
+                "I1",
+                format!(
+                    "write {number} of key {key} was acknowledged and is lost; the final state is {state}"
+                ),
+            );
+        }
+    }
+}
+
+/// I13: the root that a node's Merkle tree of a partition must have: the fold of what is stored. Paper: §4.7.
+pub fn root(oracle: &Oracle, node: NodeIx, partition: PartitionId) -> Option<u64> {
+    let (ring, facts) = (oracle.serving.as_ref()?.ring(), &oracle.nodes[node]);
+    let mut tree = Tree::new(TreeShape::for_partitions(ring.partitions()));
+    for (place, value) in facts.entries(StoreKind::Data) {
+        let hash = DataKey::parse(place.clone()).ok()?.hash();
+        let marked = facts.stored(StoreKind::Data, Space::Marks, &place).is_some();
+        if ring.partition_of(hash) == partition && !marked {
+            tree.update(
+                hash,
+                None,
+                Some(record_hash(&place, &KeyState::decode(value).ok()?.encode())),
+            );
+        }
+    }
+    Some(tree.root())
+}

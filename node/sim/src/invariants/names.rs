@@ -1,0 +1,95 @@
+//! A coordinator has given a write its name.
+
+use dynamo_core::replica::CoordinatedWrite;
+use dynamo_core::version::{Content, Dot, KeyState, Stamp};
+use dynamo_node::storage::writer::Intent;
+
+use crate::NodeIx;
+use crate::clients::number_in;
+use crate::keys::KeyIx;
+use crate::ledger::Built;
+use crate::oracle::{Oracle, member};
+
+pub fn given(oracle: &mut Oracle, node: NodeIx, key: KeyIx, intent: &Intent, write: &CoordinatedWrite) {
+    let dot = write.dot;
+    let number = match intent {
+        Intent::Siblings(update) | Intent::Lww { update, .. } => match &update.content {
+            Content::Value(value) => number_in(value),
+            Content::Tombstone => update.op_id.and_then(|op_id| number_in(&op_id)),
+        },
+        Intent::Typed { update, .. } => update.op_id.and_then(|op_id| number_in(&op_id)),
+    };
+    // A delete or an update that has lost its id cannot be told from others; I2 then meets it.
+    let Some(number) = number else { return };
+    tracing::debug!("key {key}: write {number} is named {dot}");
+    // I3: no dot is ever given to two writes. Paper: §4.4; what goes wrong otherwise is Riak's "amnesia".
+    if let Some(first) = oracle.ledger.keys[key].dots.get(&dot) {
+        return oracle.violated(
+            "I3",
+            format!("{dot} of key {key} names both write {first} and write {number}"),
+        );
+    }
+    oracle.ledger.named(number, dot);
+    if is_known_dead(oracle, node) {
+        oracle.outlawed.insert((key, dot));
+    }
+    if let Some(own) = write.delta.siblings().get(&dot)
+        && !matches!(intent, Intent::Siblings(_))
+    {
+        let upon = write.delta.seen().without(&std::iter::once(dot).collect());
+        oracle.ledger.built(
+            key,
+            dot,
+            Built {
+                stamp: own.stamp,
+                upon,
+            },
+        );
+        if let Intent::Lww { wall_ms, .. } = intent {
+            supersedes_only_earlier(oracle, key, number, dot);
+            is_not_hidden(oracle, &write.state, own.stamp, *wall_ms);
+        }
+    }
+}
+
+fn is_known_dead(oracle: &Oracle, node: NodeIx) -> bool {
+    let has_dropped = |other: NodeIx| {
+        let transition = oracle.nodes[other].transition();
+        let lists = |ring: &std::sync::Arc<dynamo_core::ring::Ring>| {
+            ring.members().iter().any(|one| one.id.as_str() == member(node))
+        };
+        transition.is_some_and(|transition| !transition.written().any(lists))
+    };
+    oracle.nodes[node].buried && oracle.living().all(has_dropped)
+}
+
+/// I17: where the last write wins, a write supersedes what its client had seen and, unseen, only what has a smaller stamp,
+/// or one of a wrong clock. Paper: §4.4.
+fn supersedes_only_earlier(oracle: &mut Oracle, key: KeyIx, number: u32, dot: Dot) {
+    let all = &oracle.ledger.keys[key].built;
+    let own = &all[&dot];
+    let mut may = oracle.ledger.write(number).past.clone();
+    let older = |stamp: Stamp| stamp < own.stamp || !stamp.is_plausible(own.stamp.ms());
+    for (older, built) in all.iter().filter(|(_, built)| older(built.stamp)) {
+        may.insert(*older);
+        may.union(&built.upon);
+    }
+    if !may.descends(&own.upon) {
+        let what = format!(
+            "{dot}, write {number}, supersedes later writes: {:?}",
+            own.upon.without(&may)
+        );
+        oracle.violated("I17", what);
+    }
+}
+
+/// I17: what a coordinator holds and takes for a write of the past does not hide the write that it makes now.
+fn is_not_hidden(oracle: &mut Oracle, state: &KeyState, own: Stamp, wall_ms: u64) {
+    let mut siblings = state.siblings().iter();
+    if let Some((dot, _)) = siblings.find(|(_, one)| one.stamp > own && one.stamp.is_plausible(wall_ms)) {
+        oracle.violated(
+            "I17",
+            format!("a fresh write with stamp {own:?} is hidden by {dot}, which its coordinator held"),
+        );
+    }
+}

@@ -1,0 +1,181 @@
+//! A store writes or removes a record or a hint.
+
+use std::collections::BTreeSet;
+
+use dynamo_core::bucket::Conflict;
+use dynamo_core::types::MemberId;
+use dynamo_core::version::{KeyState, Seen};
+
+use super::short;
+use crate::NodeIx;
+use crate::keys::KeyIx;
+use crate::ledger::{NodeSet, WriteStatus};
+use crate::oracle::{Oracle, node_of};
+
+type RecordCheck = fn(&Oracle, NodeIx, KeyIx, &KeyState) -> Option<String>;
+
+pub fn written(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &KeyState) {
+    let checks: [(&str, RecordCheck); 5] = [
+        ("I2", invented),
+        ("I5", not_concurrent),
+        ("I5", too_many),
+        ("I7", came_back),
+        ("I19", of_the_dead),
+    ];
+    for (invariant, check) in checks {
+        if let Some(what) = check(oracle, node, key, state) {
+            let state = short(oracle, key, Some(state));
+            oracle.violated(invariant, format!("n{node} holds {state} of key {key}: {what}"));
+        }
+    }
+    oracle.stats.siblings_max = oracle.stats.siblings_max.max(writes_in(oracle, key, state));
+}
+
+/// I2: nothing appears that was never written, or that was refused as not applied. Paper: §4.4.
+fn invented(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
+    state
+        .siblings()
+        .iter()
+        .find_map(|(dot, sibling)| match oracle.ledger.owner(key, dot) {
+            None => Some(format!("no write bears {dot}")),
+            Some(write) if write.operation.is_none() && write.value.as_ref() != sibling.value() => {
+                Some(format!("another value was written as {dot}"))
+            }
+            Some(write) if write.status == WriteStatus::NotApplied => {
+                Some(format!("{dot} was reported as not applied"))
+            }
+            Some(_) => None,
+        })
+}
+
+/// I5: of two siblings neither was written with knowledge of the other. Paper: §4.4.
+fn not_concurrent(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
+    // What a blind write has superseded where the last one wins, its recognised retry need not repeat: for a moment both
+    // are there, and the same one wins.
+    let built_counts = oracle.keys.get(key).conflict != Conflict::Lww;
+    let mut superseded = Seen::new();
+    for dot in state.siblings().keys() {
+        if let Some(write) = oracle
+            .ledger
+            .owner(key, dot)
+            .filter(|write| write.operation.is_none())
+        {
+            superseded.union(&write.past);
+        }
+        if let Some(built) = oracle.ledger.keys[key].built.get(dot).filter(|_| built_counts) {
+            superseded.union(&built.upon);
+        }
+    }
+    let dot = state.siblings().keys().find(|dot| superseded.contains(dot))?;
+    Some(format!("the writer of a sibling had seen {dot}"))
+}
+
+fn writes_in(oracle: &Oracle, key: KeyIx, state: &KeyState) -> u64 {
+    let dots = &oracle.ledger.keys[key].dots;
+    let writes: BTreeSet<_> = state.siblings().keys().filter_map(|dot| dots.get(dot)).collect();
+    writes.len() as u64
+}
+
+/// I5: where a client's read knows its last write, each client has one write in a record at most, and those that it has
+/// given up or that were blind.
+fn too_many(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
+    let entry = &oracle.ledger.keys[key];
+    let most = oracle.knobs.clients as u64 + entry.loose;
+    let bounded = oracle.knobs.reads_meet_writes()
+        && oracle.keys.get(key).conflict == Conflict::Siblings
+        && entry.unpromised.is_empty();
+    (bounded && writes_in(oracle, key, state) > most).then(|| format!("there were {most} concurrent writers"))
+}
+
+/// I7: what was deleted and reaped never comes back. A tombstone may: it hides what it hid before. The dead take each
+/// other's data until they hear of their death, and an old store has its own.
+fn came_back(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
+    let reaped = &oracle.ledger.keys[key].reaped;
+    let mut values = state
+        .siblings()
+        .iter()
+        .filter(|(_, one)| one.value().is_some() && one.expires_at_ms.is_none());
+    let (dot, _) = values.find(|(dot, _)| reaped.contains(dot))?;
+    let excused = oracle.nodes[node].buried || oracle.nodes[node].old;
+    (!excused).then(|| format!("{dot} was superseded by something that is reaped"))
+}
+
+/// I19: who knows that a member is dead takes no data from it. Paper: §4.8.1.
+fn of_the_dead(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
+    let dot = state
+        .siblings()
+        .keys()
+        .find(|dot| oracle.outlawed.contains(&(key, **dot)))?;
+    (!oracle.nodes[node].buried).then(|| format!("{dot} comes from a member that all knew to be dead"))
+}
+
+/// I9: a hint goes only once its owner has synced it, or, where rings change, somebody else. Paper: §4.6; Riak's handoff
+/// lost data by believing what was only in the receiver's memory.
+pub fn hint_deleted(oracle: &mut Oracle, node: NodeIx, owner: &MemberId, key: KeyIx, hint: &KeyState) {
+    oracle.stats.hints_delivered += 1;
+    let Some(owner) = node_of(owner.as_str()).filter(|owner| *owner != node && !oracle.nodes[node].old)
+    else {
+        return;
+    };
+    let one_holder = oracle.proposals.is_empty() && oracle.nodes.len() == oracle.knobs.nodes;
+    let receivers: NodeSet = if one_holder { 1 << owner } else { !(1 << node) };
+    let entry = &oracle.ledger.keys[key];
+    let mut dots = hint.siblings().keys();
+    let missing = dots.find(|dot| entry.holders(dot) & receivers == 0);
+    if let Some(dot) = missing.filter(|_| one_holder || oracle.record(node, key).is_none()) {
+        oracle.violated(
+            "I9",
+            format!("n{node} deletes its hint of key {key}; n{owner} has never synced {dot}"),
+        );
+    }
+}
+
+/// A record goes because its node holds it by no ring any more, or else because it is reaped.
+pub fn removed(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &KeyState) {
+    let Some(base) = &oracle.nodes[node].base else {
+        return;
+    };
+    let owners = oracle.primaries_by(base, key);
+    if !owners.contains(&node) {
+        return released(oracle, node, &owners, key, state);
+    }
+    oracle.stats.reaped += 1;
+    if state
+        .siblings()
+        .values()
+        .any(|one| one.value().is_some() && one.expires_at_ms.is_none())
+    {
+        let state = short(oracle, key, Some(state));
+        oracle.violated(
+            "I1",
+            format!("n{node} removes {state} of key {key}, which is not deleted"),
+        );
+    }
+    let gone = oracle.ledger.truly_seen(key, state);
+    oracle.ledger.keys[key].reaped.union(&gone);
+}
+
+/// I9: a former holder erases a record only once each owner has synced it. But for what it has only pulled from one
+/// owner while it handed over.
+fn released(oracle: &mut Oracle, node: NodeIx, owners: &[NodeIx], key: KeyIx, state: &KeyState) {
+    oracle.stats.released += 1;
+    // What an owner holds equal may have come by a write that it has not synced yet, where that is allowed.
+    if oracle.knobs.sync_interval_ms.is_some() {
+        return;
+    }
+    let (entry, passing) = (&oracle.ledger.keys[key], oracle.nodes[node].passing.get(&key));
+    let missing = state
+        .siblings()
+        .keys()
+        .filter(|dot| !entry.reaped.contains(dot) && !passing.is_some_and(|passing| passing.contains(dot)))
+        .find_map(|dot| {
+            let lacks = |owner: &&NodeIx| entry.holders(dot) >> **owner & 1 == 0;
+            Some((*owners.iter().find(lacks)?, *dot))
+        });
+    if let Some((owner, dot)) = missing {
+        oracle.violated(
+            "I9",
+            format!("n{node} erases key {key}, which it holds no more; n{owner} has never synced {dot}"),
+        );
+    }
+}

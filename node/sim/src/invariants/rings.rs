@@ -1,0 +1,75 @@
+//! A node writes down what it knows of members and rings.
+
+use std::sync::Arc;
+
+use dynamo_core::membership::{RingVersion, View};
+use dynamo_core::ring::{Placement, Ring};
+
+use crate::NodeIx;
+use crate::oracle::{Oracle, members_of};
+
+pub fn view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
+    let before = oracle.nodes[node].view.as_ref().and_then(View::ring).cloned();
+    if let Some(transition) = view.transition() {
+        let base = RingVersion::from(transition.base().as_ref());
+        let proposals = &transition.followers().proposals;
+        for proposal in proposals {
+            let version = RingVersion::from(proposal.ring.as_ref());
+            if !oracle.proposals.contains_key(&version) {
+                tracing::info!(
+                    "PROPOSED {version:?} of {:?}, dead {:?}",
+                    members_of(&proposal.ring),
+                    proposal.dead
+                );
+                oracle.stats.proposed += 1;
+                oracle.stats.changes_of_mind += u64::from(proposals.len() > 1);
+                oracle.proposals.insert(version, base);
+            }
+        }
+    }
+    let (old, new) = (
+        before.as_deref().map(Ring::version),
+        view.ring().map(|ring| ring.version()),
+    );
+    if old > new {
+        // I10: no node ever goes back to an earlier ring. Paper: §4.8.1.
+        oracle.violated("I10", format!("n{node} goes back from ring {old:?} to {new:?}"));
+    } else if let Some(ring) = view.ring().filter(|_| old < new) {
+        follows(oracle, node, before.as_deref(), ring);
+    }
+    oracle.nodes[node].set_view(Some(view));
+}
+
+/// I18: two nodes never serve by different rings of one epoch, and a ring gives way only to one that was proposed upon it.
+/// Everything that reads and writes rely on in a transition follows from that.
+fn follows(oracle: &mut Oracle, node: NodeIx, before: Option<&Ring>, ring: &Arc<Ring>) {
+    let epoch = ring.epoch();
+    if *oracle.bases.entry(epoch).or_insert(ring.hash()) != ring.hash() {
+        oracle.violated(
+            "I18",
+            format!("epoch {epoch} has two base rings; n{node} serves by the second"),
+        );
+    }
+    if oracle
+        .serving
+        .as_ref()
+        .is_none_or(|serving| serving.ring().epoch() < epoch)
+    {
+        tracing::info!("SERVING ring {epoch} of {:?}", members_of(ring));
+        oracle.stats.transitions += u64::from(oracle.serving.is_some());
+        oracle.serving = Some(Placement::new(Arc::clone(ring)));
+    }
+    let Some(before) = before.map(RingVersion::from) else {
+        return;
+    };
+    // Whoever was away may have missed some in between.
+    let mut bases = std::iter::successors(Some(RingVersion::from(ring.as_ref())), |version| {
+        oracle.proposals.get(version).copied()
+    });
+    if !bases.any(|base| base == before) {
+        oracle.violated(
+            "I18",
+            format!("n{node} goes from {before:?} to ring {epoch}, which does not follow it"),
+        );
+    }
+}

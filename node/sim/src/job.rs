@@ -1,0 +1,79 @@
+//! One run as plain data, and how it gets a process of its own.
+//!
+//! Tokio seeds the order of `select!` from a counter that all runtimes of a process share, and only unstable builds
+//! of it take another seed. So a run is the same twice only as the first one of its process.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+use serde::{Deserialize, Serialize};
+use tracing_subscriber::fmt::format::Writer;
+
+use crate::nemesis::{FaultPlan, plan};
+use crate::{Knobs, Report, host, world};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Job {
+    pub knobs: Knobs,
+    pub plan: FaultPlan,
+    /// Prints the logs of all nodes, and what clients, disks and faults do, to standard error.
+    pub trace: bool,
+}
+
+impl Job {
+    /// With the faults that the seed of the knobs decides.
+    pub fn new(knobs: Knobs) -> Self {
+        let plan = plan(&knobs);
+        Self {
+            knobs,
+            plan,
+            trace: false,
+        }
+    }
+
+    /// Has a new process of `program`, which is `dynamo-sim`, run the job.
+    pub fn run(&self, mut program: Command) -> anyhow::Result<Report> {
+        // A killed node may leave its data directory behind.
+        let directories = tempfile::tempdir()?;
+        let mut child = program
+            .env("TMPDIR", directories.path())
+            .arg("--job")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot start the process of a run")?;
+        let mut input = child.stdin.take().context("the process has no input")?;
+        input.write_all(&serde_json::to_vec(self)?)?;
+        drop(input);
+        let output = child.wait_with_output()?;
+        ensure!(
+            output.status.success(),
+            "seed {}: {}",
+            self.knobs.seed,
+            output.status
+        );
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+
+    /// What that process does.
+    pub fn serve() -> anyhow::Result<()> {
+        let job: Self = serde_json::from_reader(std::io::stdin().lock())?;
+        if job.trace {
+            let when: fn(&mut Writer<'_>) -> std::fmt::Result =
+                |line| write!(line, "{:>6} {:<6}", host::now_ms(), host::name());
+            tracing_subscriber::fmt()
+                .with_env_filter("dynamo=debug")
+                .with_timer(when)
+                .with_target(false)
+                .with_ansi(false)
+                .with_writer(std::io::stderr)
+                .init();
+        }
+        dynamo_seeded::seed(job.knobs.seed);
+        // A new thread draws the keys of its hash maps anew, and tokio's seeds follow from these.
+        let running = std::thread::spawn(|| world::run(job.knobs, job.plan));
+        let report = running.join().ok().context("the simulator has panicked")?;
+        Ok(std::io::stdout().write_all(&serde_json::to_vec(&report)?)?)
+    }
+}

@@ -1,0 +1,148 @@
+//! Reads what nodes have on their disks.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::Unbounded;
+
+use bytes::Bytes;
+use dynamo_core::membership::View;
+use dynamo_core::ring::Placement;
+use dynamo_core::transition::Transition;
+use dynamo_core::types::KeyHash;
+use dynamo_core::version::KeyState;
+use dynamo_node::storage::keys::meta;
+use dynamo_node::storage::memory::MemoryStore;
+use dynamo_node::storage::set_aside::StoreKind;
+use dynamo_node::storage::{DataKey, ScanLimit, Space, Store as _, format};
+
+use super::{NodeFacts, Oracle, node_of};
+use crate::NodeIx;
+use crate::host::node::Volume;
+use crate::keys::KeyIx;
+
+pub fn view_in(record: &Bytes) -> Option<View> {
+    View::decode(
+        format::open(u8::MAX, meta::VIEW, record, String::new)
+            .ok()?
+            .payload,
+    )
+    .ok()
+}
+
+pub fn named(store: &MemoryStore, name: &[u8]) -> Option<Bytes> {
+    store.get(Space::Meta, name).ok()?
+}
+
+impl NodeFacts {
+    pub fn new(volume: Volume) -> Self {
+        Self {
+            volume,
+            view: None,
+            base: None,
+            unwhole: false,
+            old: false,
+            unaware_since_ms: None,
+            passing: BTreeMap::new(),
+            buried: false,
+        }
+    }
+
+    fn memory(&self, kind: StoreKind) -> MemoryStore {
+        match kind {
+            StoreKind::Data => self.volume.data.memory(),
+            StoreKind::Hints => self.volume.hints.memory(),
+        }
+    }
+
+    pub fn stored(&self, kind: StoreKind, space: Space, key: &[u8]) -> Option<Bytes> {
+        self.memory(kind).get(space, key).ok()?
+    }
+
+    /// Whether the store of data has a named record.
+    pub fn has(&self, name: &[u8]) -> bool {
+        named(&self.volume.data.memory(), name).is_some()
+    }
+
+    /// All records of a store, as they are stored.
+    pub fn entries(&self, kind: StoreKind) -> Vec<(Bytes, Bytes)> {
+        let all = ScanLimit {
+            entries: usize::MAX,
+            bytes: usize::MAX,
+        };
+        let page = self.memory(kind).scan(Space::Data, (Unbounded, Unbounded), all);
+        page.unwrap_or_default().entries
+    }
+
+    pub fn damaged(&self) -> Vec<DataKey> {
+        let records = self.entries(StoreKind::Data).into_iter();
+        let damaged = records.filter(|(_, value)| KeyState::decode(value.clone()).is_err());
+        damaged
+            .filter_map(|(place, _)| DataKey::parse(place).ok())
+            .collect()
+    }
+
+    pub fn has_damage(&self) -> bool {
+        !self.damaged().is_empty()
+    }
+
+    /// Nothing of it is suspect, or yet to be found so.
+    pub fn is_whole(&self) -> bool {
+        !self.unwhole && !self.has(meta::SUSPECT)
+    }
+
+    pub fn transition(&self) -> Option<&Transition> {
+        self.view.as_ref()?.transition()
+    }
+
+    /// By the base ring on its disk.
+    pub fn is_primary_of(&self, hash: KeyHash) -> bool {
+        let is_primary = |view: &View| {
+            let ring = view.ring()?;
+            let me = ring.index_of(&view.me().member)?;
+            Some(self.base.as_ref()?.holds(ring.partition_of(hash), me))
+        };
+        self.view.as_ref().and_then(is_primary) == Some(true)
+    }
+
+    pub fn set_view(&mut self, view: Option<View>) {
+        let ring = view.as_ref().and_then(View::ring);
+        if ring.map(|ring| ring.version()) != self.base.as_ref().map(|base| base.ring().version()) {
+            self.base = ring.cloned().map(Placement::new);
+            self.passing.clear();
+        }
+        self.view = view;
+    }
+
+    /// Its disk has changed behind the oracle's back.
+    pub fn read_view(&mut self) {
+        self.set_view(named(&self.volume.data.memory(), meta::VIEW).and_then(|record| view_in(&record)));
+    }
+}
+
+impl Oracle {
+    /// A node's record of a key, unless it is damaged.
+    pub fn record(&self, node: NodeIx, key: KeyIx) -> Option<KeyState> {
+        let stored =
+            self.nodes[node].stored(StoreKind::Data, Space::Data, self.keys.get(key).place.as_bytes());
+        KeyState::decode(stored?).ok()
+    }
+
+    /// A node's hints of a key, and whom they are for.
+    pub fn hints(&self, node: NodeIx, key: KeyIx) -> Vec<(NodeIx, KeyState)> {
+        let hint = |(place, value): (Bytes, Bytes)| {
+            let (of, owner) = self.key_at(StoreKind::Hints, &place)?;
+            let owner = node_of(owner.filter(|_| of == key)?.as_str())?;
+            Some((owner, KeyState::decode(value).ok()?))
+        };
+        self.nodes[node]
+            .entries(StoreKind::Hints)
+            .into_iter()
+            .filter_map(hint)
+            .collect()
+    }
+
+    /// Its record and its hints of a key.
+    pub fn held(&self, node: NodeIx, key: KeyIx) -> impl Iterator<Item = KeyState> + use<> {
+        let hints = self.hints(node, key).into_iter().map(|(_, state)| state);
+        hints.chain(self.record(node, key))
+    }
+}

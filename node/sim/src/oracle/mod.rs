@@ -1,0 +1,285 @@
+//! Knows the truth about a run. It sees every name that a coordinator gives and every batch that a store writes, keeps the
+//! [ledger](crate::ledger), and has the [invariants](crate::invariants) checked. It reads the nodes' disks, never their memory.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use dynamo_core::membership::{RingVersion, View};
+use dynamo_core::replica::CoordinatedWrite;
+use dynamo_core::ring::{Placement, Ring};
+use dynamo_core::types::MemberId;
+use dynamo_core::version::{Dot, KeyState, Seen};
+use dynamo_node::storage::keys::{RecordLocation, meta};
+use dynamo_node::storage::set_aside::StoreKind;
+use dynamo_node::storage::writer::Intent;
+use dynamo_node::storage::{Batch, DataKey, KeyChange, Space};
+
+use crate::host::disk::StoreObserver;
+use crate::host::node::Volume;
+use crate::host::{self, ComputerIx};
+use crate::invariants::{self, names, records, rings};
+use crate::keys::{KeyIx, SimulatedKeys};
+use crate::ledger::WriteLedger;
+use crate::report::{Stats, Violation};
+use crate::{Knobs, NodeIx};
+
+pub mod atlas;
+pub mod disks;
+
+/// Violations that a run reports at most.
+const VIOLATIONS_MAX: usize = 5;
+
+/// What the oracle knows of a node, or of a copy of one.
+pub struct NodeFacts {
+    pub volume: Volume,
+    /// As its disk has it.
+    pub view: Option<View>,
+    /// By the base ring of that view.
+    pub base: Option<Placement>,
+    /// Its disk was emptied or put back, and has not been trusted since.
+    pub unwhole: bool,
+    /// Its disk was put back, and may still be set aside with all that it holds.
+    pub old: bool,
+    /// Its disk was put back, and it has run since that time without finding out.
+    pub unaware_since_ms: Option<u64>,
+    /// Names that came to it, since its base ring last changed, for keys of which it is no primary by that ring.
+    pub passing: BTreeMap<KeyIx, Seen>,
+    /// Gone for good, whatever it says when it is back.
+    pub buried: bool,
+}
+
+pub struct Oracle {
+    pub knobs: Knobs,
+    pub keys: SimulatedKeys,
+    pub ledger: WriteLedger,
+    /// The cluster's nodes, and after them whatever else runs.
+    pub nodes: Vec<NodeFacts>,
+    /// Nodes of another cluster.
+    pub strangers: BTreeSet<NodeIx>,
+    /// By the newest ring that any node serves by.
+    pub serving: Option<Placement>,
+    /// Of all buckets: now, and the most that they have had.
+    pub replicas: u32,
+    pub replicas_max: u32,
+    /// The hash of the base ring of each epoch.
+    pub bases: BTreeMap<u64, u64>,
+    /// Each ring that was proposed, and upon which.
+    pub proposals: BTreeMap<RingVersion, RingVersion>,
+    /// Writes that the dead named when all others knew them to be dead.
+    pub outlawed: BTreeSet<(KeyIx, Dot)>,
+    /// Acknowledged writes may be gone by the rules of the mode of durability.
+    pub excused: bool,
+    /// Until then a read may have counted a store that was put back and had reached nobody.
+    pub old_reads_until_ms: u64,
+    pub stats: Stats,
+    pub violations: Vec<Violation>,
+}
+
+pub fn computer(node: NodeIx) -> ComputerIx {
+    node + 1
+}
+
+pub fn member(node: NodeIx) -> String {
+    format!("n{node}")
+}
+
+pub fn node_of(member: &str) -> Option<NodeIx> {
+    member.strip_prefix('n')?.parse().ok()
+}
+
+pub fn members_of(ring: &Ring) -> Vec<NodeIx> {
+    let mut nodes: Vec<NodeIx> = ring
+        .members()
+        .iter()
+        .filter_map(|one| node_of(one.id.as_str()))
+        .collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+impl Oracle {
+    pub fn new(knobs: Knobs) -> Self {
+        let keys = SimulatedKeys::new(&knobs);
+        Self {
+            ledger: WriteLedger::new(keys.all().len()),
+            replicas: knobs.n,
+            replicas_max: knobs.n,
+            knobs,
+            keys,
+            nodes: Vec::new(),
+            strangers: BTreeSet::new(),
+            serving: None,
+            bases: BTreeMap::new(),
+            proposals: BTreeMap::new(),
+            outlawed: BTreeSet::new(),
+            excused: false,
+            old_reads_until_ms: 0,
+            stats: Stats::default(),
+            violations: Vec::new(),
+        }
+    }
+
+    pub fn violated(&mut self, invariant: &str, what: String) {
+        tracing::error!("VIOLATED {invariant}: {what}");
+        if self.violations.len() < VIOLATIONS_MAX {
+            let (invariant, at_ms) = (invariant.to_owned(), host::now_ms());
+            self.violations.push(Violation {
+                invariant,
+                at_ms,
+                what,
+            });
+        }
+    }
+
+    /// The cluster's nodes that are not gone for good.
+    pub fn living(&self) -> impl Iterator<Item = NodeIx> {
+        (0..self.knobs.nodes).filter(|node| !self.nodes[*node].buried)
+    }
+
+    /// Whether the ring that serves lists a node.
+    pub fn lists(&self, node: NodeIx) -> bool {
+        let ring = self.serving.as_ref().map(Placement::ring);
+        ring.is_some_and(|ring| members_of(ring).contains(&node))
+    }
+
+    /// By the ring that serves.
+    pub fn primaries(&self, key: KeyIx) -> Vec<NodeIx> {
+        let serving = self.serving.as_ref();
+        serving.map_or_else(Vec::new, |serving| self.primaries_by(serving, key))
+    }
+
+    pub fn primaries_by(&self, placement: &Placement, key: KeyIx) -> Vec<NodeIx> {
+        let members = placement.ring().members();
+        let primaries = placement.primaries_of(self.keys.get(key).place.hash()).iter();
+        let node = |index: &u16| node_of(members[usize::from(*index)].id.as_str());
+        primaries.take(self.replicas as usize).filter_map(node).collect()
+    }
+
+    /// The key of a record or of a hint, and whom the hint is for.
+    fn key_at(&self, kind: StoreKind, place: &Bytes) -> Option<(KeyIx, Option<MemberId>)> {
+        let (owner, key) = match kind {
+            StoreKind::Data => (None, DataKey::parse(place.clone()).ok()?),
+            StoreKind::Hints => RecordLocation::parse_hint(place)
+                .map(|(owner, key)| (Some(owner), key))
+                .ok()?,
+        };
+        Some((self.keys.find(&key)?, owner))
+    }
+
+    fn record_changes(&mut self, node: NodeIx, kind: StoreKind, change: &KeyChange) {
+        let Some((key, owner)) = self.key_at(kind, &change.key) else {
+            return;
+        };
+        let stored = self.nodes[node].stored(kind, Space::Data, &change.key);
+        let before = stored.map(KeyState::decode);
+        self.stats.refetched += u64::from(matches!(before, Some(Err(_))));
+        let before = before.and_then(Result::ok);
+        let after = change
+            .value
+            .clone()
+            .and_then(|value| KeyState::decode(value).ok());
+        tracing::debug!(
+            "key {key}, hint for {owner:?}: {}",
+            invariants::short(self, key, after.as_ref())
+        );
+        if let Some(after) = &after {
+            records::written(self, node, key, after);
+            if owner.is_none() && !self.nodes[node].is_primary_of(self.keys.get(key).place.hash()) {
+                let known = before
+                    .as_ref()
+                    .map(|before| before.seen().clone())
+                    .unwrap_or_default();
+                self.nodes[node]
+                    .passing
+                    .entry(key)
+                    .or_default()
+                    .union(&after.seen().without(&known));
+            }
+        }
+        let marked = self.nodes[node].stored(kind, Space::Marks, &change.key).is_some();
+        match (owner, before, after) {
+            (Some(_), None, Some(_)) => self.stats.hints_kept += 1,
+            (Some(owner), Some(hint), None) => records::hint_deleted(self, node, &owner, key, &hint),
+            (None, None, Some(_)) => self.stats.pulled += u64::from(!self.primaries(key).contains(&node)),
+            (None, Some(before), None) => records::removed(self, node, key, &before),
+            (None, Some(before), Some(after)) if marked && !after.seen().descends(before.seen()) => {
+                self.stats.truncated += 1;
+                self.ledger.keys[key]
+                    .reaped
+                    .union(&before.seen().without(after.seen()));
+            }
+            _ => {}
+        }
+    }
+
+    fn meta_changes(&mut self, node: NodeIx, change: &KeyChange) {
+        match (&change.key[..], &change.value) {
+            (meta::VIEW, Some(value)) => {
+                if let Some(view) = disks::view_in(value) {
+                    rings::view_written(self, node, view);
+                }
+            }
+            (meta::SUSPECT, Some(_)) => {
+                if self.may_be_believed(node) {
+                    self.old_reads_until_ms = host::now_ms() + self.knobs.message_life_ms();
+                }
+                self.nodes[node].unaware_since_ms = None;
+            }
+            (meta::SUSPECT, None) if self.nodes[node].has(meta::SUSPECT) => {
+                (self.nodes[node].unwhole, self.nodes[node].old) = (false, false);
+                self.stats.recovered += 1;
+            }
+            (meta::COPY, Some(_)) => self.stats.copies_wait += u64::from(!self.nodes[node].has(meta::COPY)),
+            _ => {}
+        }
+    }
+
+    /// A store that was put back, and reaches nobody for three seconds, answers reads: it may be all there is (ADR 6).
+    pub fn may_be_believed(&self, node: NodeIx) -> bool {
+        /// Three seconds by the fastest clock.
+        const PATIENCE_MS: u64 = 2500;
+        let since_ms = self.nodes[node].unaware_since_ms;
+        since_ms.is_some_and(|since_ms| host::now_ms() >= since_ms.saturating_add(PATIENCE_MS))
+    }
+}
+
+impl StoreObserver for RefCell<Oracle> {
+    fn named(&self, computer: ComputerIx, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite) {
+        let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
+        if let Some(key) = oracle.keys.find(&place.data_key())
+            && !oracle.strangers.contains(&node)
+            && !write.replayed
+        {
+            names::given(oracle, node, key, intent, write);
+        }
+    }
+
+    fn writes(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch) {
+        let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
+        for change in batch.changes() {
+            match change.space {
+                _ if oracle.strangers.contains(&node) => {}
+                Space::Data => oracle.record_changes(node, kind, change),
+                Space::Meta if kind == StoreKind::Data => oracle.meta_changes(node, change),
+                _ => {}
+            }
+        }
+    }
+
+    fn synced(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch) {
+        let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
+        for change in batch
+            .changes()
+            .iter()
+            .filter(|change| change.space == Space::Data)
+        {
+            if let Some((key, _)) = oracle.key_at(kind, &change.key)
+                && let Some(Ok(state)) = change.value.clone().map(KeyState::decode)
+                && !oracle.strangers.contains(&node)
+            {
+                oracle.ledger.synced(key, &state, node);
+            }
+        }
+    }
+}

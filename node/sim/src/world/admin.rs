@@ -1,0 +1,168 @@
+//! What an administrator or the operator does to make a cluster and keep it running, through the nodes' API.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use dynamo_core::admission::Task;
+use dynamo_core::bucket::Conflict;
+use dynamo_core::coordinator::ReadRepair;
+use dynamo_core::types::ClusterId;
+use dynamo_node::storage::keys::meta;
+use dynamo_proto::admin::admin_client::AdminClient;
+use dynamo_proto::admin::{
+    BootstrapRequest, Bucket, JoinRequest, Member, PauseTaskRequest, SetBucketRequest, StatusRequest, bucket,
+};
+use tonic::transport::{Channel, Endpoint};
+
+use super::{CLUSTER, RunPhase, World};
+use crate::NodeIx;
+use crate::host::{self, net};
+use crate::oracle::{computer, member};
+
+/// A new cluster serves within so long.
+const BOOTSTRAP_MS: u64 = 10_000;
+const AGAIN_MS: u64 = 50;
+
+/// On a connection of its own.
+pub(super) fn admin(node: NodeIx) -> AdminClient<Channel> {
+    let limit = Duration::from_secs(3);
+    let endpoint = Endpoint::from_static("http://node:7702")
+        .connect_timeout(limit)
+        .timeout(limit);
+    AdminClient::new(net::channel(computer(node), &endpoint))
+}
+
+impl World {
+    pub(super) async fn bootstrap(self: &Rc<Self>) -> anyhow::Result<()> {
+        let listed = self.knobs.nodes - self.knobs.outside;
+        self.process(0).held_down = true;
+        self.start(0);
+        self.found_cluster(0, 0, CLUSTER).await?;
+        self.process(0).held_down = false;
+        (1..self.knobs.nodes).for_each(|node| self.start(node));
+        let knows_all = |node: NodeIx| {
+            let facts = &self.oracle().nodes[node];
+            let known = facts.view.as_ref().map_or(0, |view| view.members().len());
+            known == self.knobs.nodes && (node >= listed || facts.has(meta::CONFIRMED))
+        };
+        while let Some(node) = (0..self.knobs.nodes).find(|node| !knows_all(*node)) {
+            ensure!(host::now_ms() < BOOTSTRAP_MS, "n{node} has not met all others");
+            host::sleep(AGAIN_MS).await;
+        }
+        while !self
+            .set_buckets(0, self.knobs.n, self.knobs.r, self.knobs.w)
+            .await
+        {
+            ensure!(host::now_ms() < BOOTSTRAP_MS, "the buckets cannot be set");
+            host::sleep(AGAIN_MS).await;
+        }
+        for node in 0..listed {
+            let mut admin = admin(node);
+            while let reason = admin
+                .status(StatusRequest {})
+                .await?
+                .into_inner()
+                .not_ready_reason
+                && !reason.is_empty()
+            {
+                ensure!(host::now_ms() < BOOTSTRAP_MS, "n{node} is not ready: {reason}");
+                host::sleep(AGAIN_MS).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has `node` begin a cluster of the run's first members, as the member `as_member`.
+    pub(super) async fn found_cluster(
+        &self,
+        node: NodeIx,
+        as_member: NodeIx,
+        cluster: ClusterId,
+    ) -> anyhow::Result<()> {
+        let listed = |node| Member {
+            member_id: member(node),
+            zone: self.knobs.zone(node),
+            weight: 1,
+            peer_address: format!("{}:7701", member(node)),
+        };
+        let request = BootstrapRequest {
+            cluster_id: Bytes::copy_from_slice(&cluster.0),
+            member_id: member(as_member),
+            members: (0..self.knobs.nodes - self.knobs.outside).map(listed).collect(),
+            partitions: self.knobs.partitions,
+            factor: self.knobs.n,
+            upgrade_finished: true,
+        };
+        admin(node)
+            .bootstrap(request)
+            .await
+            .map(drop)
+            .context("bootstrap")
+    }
+
+    /// Tells a node that has started empty who it is, and pauses its exchanges if the run has none.
+    pub(super) async fn set_up(self: Rc<Self>, node: NodeIx) {
+        let join = JoinRequest {
+            cluster_id: Bytes::copy_from_slice(&CLUSTER.0),
+            member_id: member(node),
+            zone: self.knobs.zone(node),
+            weight: 1,
+            seeds: self.knobs.config("n").seeds,
+        };
+        let wants = || node < self.knobs.nodes && host::runs(computer(node));
+        while wants() && !self.process(node).held_down && !self.oracle().nodes[node].has(meta::IDENTITY) {
+            if admin(node).join(join.clone()).await.is_err() {
+                host::sleep(AGAIN_MS).await;
+            }
+        }
+        if wants() && !self.knobs.anti_entropy && self.phase.get() != RunPhase::Quiet {
+            pause_task(node, Task::Exchange, true).await;
+        }
+    }
+
+    /// Gives the buckets of all keys their policies. False: not all of them.
+    pub(super) async fn set_buckets(&self, node: NodeIx, n: u32, r: u32, w: u32) -> bool {
+        let buckets: BTreeMap<String, Conflict> = {
+            let keys = &self.oracle().keys;
+            keys.all()
+                .map(|key| (keys.get(key).place.bucket().to_owned(), keys.get(key).conflict))
+                .collect()
+        };
+        let read_repair = match self.knobs.read_repair {
+            ReadRepair::Off => bucket::ReadRepair::Off,
+            ReadRepair::Async => bucket::ReadRepair::Async,
+            ReadRepair::Blocking => bucket::ReadRepair::Blocking,
+        };
+        let mut admin = admin(node);
+        for (name, conflict) in buckets {
+            let conflict = bucket::Conflict::from_str_name(&format!("CONFLICT_{conflict:?}").to_uppercase());
+            let bucket = Some(Bucket {
+                name,
+                conflict: conflict.unwrap_or_default().into(),
+                replicas: n,
+                read_quorum: r,
+                write_quorum: w,
+                read_repair: read_repair.into(),
+                ..Bucket::default()
+            });
+            if admin.set_bucket(SetBucketRequest { bucket }).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Asks until the node has done it, or does not run: a process that is started anew has forgotten a pause.
+pub(super) async fn pause_task(node: NodeIx, task: Task, paused: bool) {
+    let request = PauseTaskRequest {
+        name: task.name().to_owned(),
+        paused,
+    };
+    while host::runs(computer(node)) && admin(node).pause_task(request.clone()).await.is_err() {
+        host::sleep(AGAIN_MS).await;
+    }
+}

@@ -1,0 +1,373 @@
+//! One run: its phases, and the processes of its nodes.
+//!
+//! ```text
+//!   safety      faults of the plan, clients at work
+//!   liveness    the rest heals, a minority stays broken; whoever asks the others must be answered
+//!   quiet       all heal, clients stop: hints drain, replicas become equal, within a bounded time
+//!   end         every acknowledged write is there
+//! ```
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use dynamo_core::coordinator::ReadRepair;
+use dynamo_core::types::ClusterId;
+use dynamo_node::End;
+use dynamo_node::storage::memory::MemoryStore;
+use dynamo_node::storage::set_aside::Disposal;
+use futures::future::join_all;
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio_util::sync::CancellationToken;
+
+use crate::clients::SimulatedClient;
+use crate::clients::streams::NodeStreams;
+use crate::host::net::{self, NetworkQuality};
+use crate::host::node::Volume;
+use crate::host::{self, disk, rare};
+use crate::nemesis::{Fault, FaultPlan};
+use crate::oracle::{NodeFacts, Oracle, computer, member, members_of};
+use crate::report::Stats;
+use crate::rng::Rng;
+use crate::{Knobs, NodeIx, Report};
+
+mod admin;
+mod faults;
+mod members;
+mod quiet;
+mod volumes;
+
+pub const CLUSTER: ClusterId = ClusterId([7; 16]);
+/// What a timer of a node sends leaves so much later at most.
+pub const SWEEP_MS: u64 = 10;
+/// Nodes connect anew and learn what is broken; then operations must succeed.
+const LIVENESS_GRACE_MS: u64 = 1500;
+/// Between two snapshots of the volumes.
+const SNAPSHOT_MS: u64 = 1000;
+/// I12: tasks and connections that a node may have for each other node and client, whatever fails.
+const TASKS_EACH_MAX: usize = 60;
+const CONNECTIONS_EACH_MAX: usize = 20;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RunPhase {
+    Safety,
+    /// Between the two, and where the cluster has too little left to promise answers.
+    Settling,
+    Liveness,
+    Quiet,
+}
+
+/// What the world knows of a node's process.
+#[derive(Default)]
+struct NodeProcess {
+    /// A fault keeps it from being started.
+    held_down: bool,
+    /// It has run without a pause since then. None: it is down, or stops.
+    steady_since_ms: Option<u64>,
+    stop: Rc<Notify>,
+    runtime: Option<tokio::runtime::Handle>,
+    /// When each was taken.
+    snapshots: Vec<(u64, [MemoryStore; 2])>,
+}
+
+pub struct World {
+    pub knobs: Knobs,
+    pub phase: Cell<RunPhase>,
+    pub streams: NodeStreams,
+    /// The minority that stays broken in the liveness phase.
+    pub broken: RefCell<Vec<NodeIx>>,
+    pub put_ms: RefCell<Vec<u64>>,
+    oracle: Rc<RefCell<Oracle>>,
+    processes: RefCell<Vec<NodeProcess>>,
+    /// Cancelled to end the faults that were begun before.
+    healed: RefCell<CancellationToken>,
+    /// A wall clock was moved, or a disk put back. With both, deleted keys may come back (ADR 6).
+    clock_stepped: Cell<bool>,
+    disk_put_back: Cell<bool>,
+    timeline: RefCell<Vec<Stats>>,
+    quiet_after_ms: Cell<u64>,
+}
+
+/// Runs a seed's knobs with a plan, to the end or to the first violation.
+pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
+    let world = Rc::new(World {
+        oracle: Rc::new(RefCell::new(Oracle::new(knobs.clone()))),
+        knobs,
+        phase: Cell::new(RunPhase::Safety),
+        streams: NodeStreams::default(),
+        broken: RefCell::default(),
+        put_ms: RefCell::default(),
+        processes: RefCell::default(),
+        healed: RefCell::default(),
+        clock_stepped: Cell::new(false),
+        disk_put_back: Cell::new(false),
+        timeline: RefCell::default(),
+        quiet_after_ms: Cell::new(0),
+    });
+    disk::observe(Some(Rc::<RefCell<Oracle>>::clone(&world.oracle)));
+    let running = Rc::clone(&world);
+    let ended = host::run(world.knobs.seed, SWEEP_MS, async move {
+        Box::pin(running.begin()).await?;
+        tokio::select! {
+            biased;
+            () = running.watch() => {}
+            () = Box::pin(running.phases(plan)) => {}
+        }
+        anyhow::Ok(())
+    });
+    match ended {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => world.oracle().violated("start", format!("{error:#}")),
+        Err(panic) => world.oracle().violated("panic", panic),
+    }
+    world.report()
+}
+
+impl World {
+    pub fn oracle(&self) -> RefMut<'_, Oracle> {
+        self.oracle.borrow_mut()
+    }
+
+    /// Whether a node's process has run since then, and has neither stood still nor been asked to stop.
+    pub fn has_run_since(&self, node: NodeIx, since_ms: u64) -> bool {
+        let steady_ms = self.process(node).steady_since_ms;
+        host::runs(computer(node)) && steady_ms.is_some_and(|steady_ms| steady_ms < since_ms)
+    }
+
+    fn process(&self, node: NodeIx) -> RefMut<'_, NodeProcess> {
+        RefMut::map(self.processes.borrow_mut(), |processes| &mut processes[node])
+    }
+
+    fn volume(&self, node: NodeIx) -> Volume {
+        self.oracle().nodes[node].volume.clone()
+    }
+
+    /// Adds a computer with an empty volume.
+    fn add_node(&self, name: &str) -> anyhow::Result<NodeIx> {
+        let volume = Volume::new(host::add(name)).context("cannot make a data directory")?;
+        for store in volume.stores() {
+            store.faults().write_ms = self.knobs.write_ms;
+        }
+        self.processes.borrow_mut().push(NodeProcess::default());
+        let nodes = &mut self.oracle().nodes;
+        nodes.push(NodeFacts::new(volume));
+        Ok(nodes.len() - 1)
+    }
+
+    fn start(self: &Rc<Self>, node: NodeIx) {
+        let (world, volume, stop) = (Rc::clone(self), self.volume(node), Rc::new(Notify::new()));
+        self.process(node).stop = Rc::clone(&stop);
+        self.process(node).steady_since_ms = Some(host::now_ms());
+        {
+            let mut oracle = self.oracle();
+            oracle.stats.starts += 1;
+            let facts = &mut oracle.nodes[node];
+            facts.read_view();
+            facts.unaware_since_ms = facts
+                .unaware_since_ms
+                .map(|since_ms| since_ms.min(host::now_ms()));
+        }
+        host::start(computer(node), async move {
+            world.process(node).runtime = Some(tokio::runtime::Handle::current());
+            let end = volume.serve(world.knobs.config(&host::name()), &stop).await;
+            tracing::info!("ENDS: {end:?}");
+            let oracle = &mut world.oracle();
+            match end {
+                Ok(End::Stopped) => {}
+                Ok(End::StorageFailed(_)) => oracle.excused |= world.knobs.sync_interval_ms.is_some(),
+                Err(error) if format!("{error:#}").contains("simulated") => {}
+                Err(error) => oracle.violated("start", format!("n{node}: {error:#}")),
+            }
+        });
+        spawn_local(Rc::clone(self).set_up(node));
+    }
+
+    /// Makes the cluster, and waits until it serves.
+    async fn begin(self: &Rc<Self>) -> anyhow::Result<()> {
+        for node in 0..self.knobs.nodes {
+            self.add_node(&member(node))?;
+        }
+        self.bootstrap().await?;
+        net::set_quality(self.knobs.quality);
+        rare::turn(self.knobs.rare_paths);
+        Ok(())
+    }
+
+    /// Starts nodes that have ended, as Kubernetes does, keeps counts and snapshots, and returns at the first violation.
+    async fn watch(self: &Rc<Self>) {
+        for tick in 0.. {
+            let stats = self.oracle().stats;
+            self.timeline.borrow_mut().push(stats);
+            for node in 0..self.knobs.nodes {
+                if tick % (SNAPSHOT_MS / Report::TIMELINE_MS) == 0 && self.phase.get() == RunPhase::Safety {
+                    let snapshot = (host::now_ms(), self.volume(node).snapshot());
+                    self.process(node).snapshots.push(snapshot);
+                }
+                if host::runs(computer(node)) {
+                    self.check_bounds(node);
+                } else if !self.process(node).held_down {
+                    self.start(node);
+                }
+            }
+            if !self.oracle().violations.is_empty() {
+                return;
+            }
+            host::sleep(Report::TIMELINE_MS).await;
+        }
+    }
+
+    /// I12: what a node keeps for others and in memory stays within bounds. Paper: §6.5; hints that piled up have brought
+    /// down others' clusters.
+    fn check_bounds(&self, node: NodeIx) {
+        let others = self.knobs.nodes + self.knobs.clients + self.knobs.other_clients;
+        let tasks = self
+            .process(node)
+            .runtime
+            .as_ref()
+            .map(|runtime| runtime.metrics().num_alive_tasks());
+        let hints = dynamo_node::storage::Store::estimate(&self.volume(node).hints).unwrap_or_default();
+        let amounts = [
+            ("tasks", tasks.unwrap_or_default(), others * TASKS_EACH_MAX),
+            (
+                "connections",
+                net::connections(computer(node)),
+                others * CONNECTIONS_EACH_MAX,
+            ),
+            // The budget is asked with the size of a write's values, not of all that is stored with them.
+            (
+                "bytes of hints",
+                hints.bytes as usize,
+                2 * self.knobs.hint_bytes_max as usize + 2048,
+            ),
+        ];
+        for (what, amount, most) in amounts {
+            if amount > most {
+                self.oracle()
+                    .violated("I12", format!("n{node} has {amount} {what}, more than {most}"));
+            }
+        }
+    }
+
+    async fn phases(self: &Rc<Self>, plan: FaultPlan) {
+        let clients = 0..self.knobs.clients + self.knobs.other_clients;
+        let clients: Vec<_> = clients
+            .map(|me| spawn_local(SimulatedClient::new(Rc::clone(self), me).run()))
+            .collect();
+        for (at_ms, fault) in plan
+            .into_iter()
+            .filter(|(at_ms, _)| *at_ms < self.knobs.safety_ms)
+        {
+            let world = Rc::clone(self);
+            spawn_local(async move {
+                host::sleep(at_ms).await;
+                world.oracle().stats.faults += 1;
+                Box::pin(world.inflict(fault)).await;
+            });
+        }
+        host::sleep(self.knobs.safety_ms).await;
+        self.heal(RunPhase::Settling).await;
+        if self.knobs.liveness_ms > 0 {
+            self.break_minority();
+            host::sleep(LIVENESS_GRACE_MS).await;
+            if self.all_are_whole() {
+                self.phase.set(RunPhase::Liveness);
+            }
+            // An operation that is not served shows only when its time is over.
+            host::sleep(self.knobs.liveness_ms).await;
+        }
+        self.heal(RunPhase::Quiet).await;
+        join_all(clients).await;
+        self.become_quiet().await;
+    }
+
+    /// Ends all faults.
+    async fn heal(&self, next: RunPhase) {
+        tracing::info!("PHASE {next:?}");
+        self.phase.set(next);
+        self.healed.take().cancel();
+        self.broken.borrow_mut().clear();
+        rare::turn(false);
+        net::set_quality(NetworkQuality {
+            loss: 0,
+            ..self.knobs.quality
+        });
+        host::sleep(1).await;
+    }
+
+    /// Waits while a fault lasts.
+    async fn lasts(&self, ms: u64) {
+        let healed = self.healed.borrow().clone();
+        if ms > Duration::from_hours(1).as_millis() as u64 {
+            healed.cancelled().await;
+        } else {
+            healed.run_until_cancelled(host::sleep(ms)).await;
+        }
+    }
+
+    /// Nobody is dead, and no store lacks anything.
+    fn all_are_whole(&self) -> bool {
+        let oracle = self.oracle();
+        let mut nodes = oracle.nodes[..self.knobs.nodes].iter();
+        nodes.all(|node| node.is_whole() && !node.buried && !node.has_damage())
+    }
+
+    /// A minority that the others can do without stays broken: without power, or cut off in one direction.
+    fn break_minority(self: &Rc<Self>) {
+        let knobs = &self.knobs;
+        let mut most = (knobs.n - knobs.w).min(knobs.n - knobs.r).min(knobs.w - 1);
+        if knobs.read_repair == ReadRepair::Blocking {
+            most = most.min(knobs.r - 1);
+        }
+        // While a ring changes, a node may stand for two replicas of a key, and all others wait for its steps.
+        let changing = self
+            .oracle()
+            .nodes
+            .iter()
+            .filter_map(NodeFacts::transition)
+            .any(|one| one.next().is_some());
+        if !self.all_are_whole() || changing {
+            return;
+        }
+        let mut rng = Rng::new(knobs.seed, "minority");
+        for _ in 0..rng.below(u64::from(most) + 1) {
+            let node = rng.index(knobs.nodes);
+            let fault = [
+                Fault::Power(node, u64::MAX),
+                Fault::OneWay(node, rng.coin(), u64::MAX),
+            ][rng.index(2)];
+            self.broken.borrow_mut().push(node);
+            let world = Rc::clone(self);
+            spawn_local(async move { Box::pin(world.inflict(fault)).await });
+        }
+    }
+
+    fn report(&self) -> Report {
+        let mut oracle = self.oracle();
+        let given_up: Vec<Disposal> = oracle
+            .nodes
+            .iter()
+            .flat_map(|node| node.volume.given_up.lock().clone())
+            .collect();
+        oracle.stats.erased = given_up.iter().filter(|one| **one == Disposal::Erased).count() as u64;
+        oracle.stats.set_aside = given_up.len() as u64 - oracle.stats.erased;
+        let mut put_ms = self.put_ms.take();
+        put_ms.sort_unstable();
+        Report {
+            violations: oracle.violations.clone(),
+            chain: net::chain(),
+            stats: oracle.stats,
+            timeline: self.timeline.take(),
+            simulated_ms: host::now_ms(),
+            quiet_after_ms: self.quiet_after_ms.get(),
+            members: oracle
+                .serving
+                .as_ref()
+                .map(|serving| members_of(serving.ring()))
+                .unwrap_or_default(),
+            rare: rare::taken(),
+            put_p99_ms: put_ms.get(put_ms.len() * 99 / 100).copied().unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Copies of members' disks that are started beside the cluster, before it or after it: they harm nothing.
+
+use dynamo_history::explored;
+use dynamo_sim::nemesis::{Fault, FaultPlan};
+use dynamo_sim::{Knobs, Report};
+
+use crate::support::{DELETES, cluster, holds};
+
+const ALL: u32 = 0b1_1111;
+/// Longer than any run.
+const FOR_EVER: u64 = 1_000_000;
+
+/// No store was set aside or emptied: each node went on with what it had.
+fn unharmed(report: &Report) {
+    let stats = &report.stats;
+    assert_eq!((stats.recovered, stats.set_aside), (0, 0), "{stats:?}");
+}
+
+#[test]
+fn copies_beside_a_running_cluster_wait() {
+    for seed in 1..=explored(5, 1) {
+        for copied in [ALL, 1, 0b110] {
+            let knobs = Knobs {
+                mix: DELETES,
+                ..cluster(seed)
+            };
+            let report = holds(&knobs, &[(3000, Fault::Copies(copied, true, FOR_EVER))]);
+            unharmed(&report);
+            assert_eq!(report.stats.copies_wait, u64::from(copied.count_ones()));
+        }
+    }
+}
+
+/// All nodes are restarted, one after the other and all at once, while the copies run.
+#[test]
+fn copies_that_wait_stay_copies_whoever_is_down() {
+    for seed in 1..=explored(5, 1) {
+        let mut plan: FaultPlan = vec![(1500, Fault::Copies(ALL, true, FOR_EVER))];
+        plan.extend((0..5).map(|node| (3000 + 700 * node as u64, Fault::Stop(node, 400))));
+        plan.push((8300, Fault::PowerAll(800)));
+        let report = holds(&cluster(seed), &plan);
+        // What was not synced is gone with the power, and nothing else.
+        assert_eq!(report.stats.recovered, 0, "{:?}", report.stats);
+        assert_eq!(report.stats.copies_wait, 5);
+    }
+}
+
+/// The whole cluster is down when its copies start: they find each other, and take it that all have moved.
+/// Then the originals are back, and whoever of them goes down later is not replaced by a copy.
+#[test]
+fn copies_that_were_there_first_do_not_reach_into_the_cluster() {
+    for seed in 1..=explored(5, 1) {
+        for reach in [true, false] {
+            let mut plan: FaultPlan = (0..5).map(|node| (2000, Fault::Stop(node, 3000))).collect();
+            plan.push((2500, Fault::Copies(ALL, reach, FOR_EVER)));
+            plan.push((8000, Fault::Kill(seed as usize % 5, 900)));
+            let report = holds(&cluster(seed), &plan);
+            unharmed(&report);
+            assert_eq!(report.stats.copies_wait, 0, "they go on, among themselves");
+        }
+    }
+}
+
+/// A member's copy starts while the member is down: it looks as if that had moved. When the original is back
+/// it waits, and goes on once the copy is taken away; the others have everything.
+#[test]
+fn a_copy_that_takes_the_place_of_one_member_costs_no_data() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            safety_ms: 14_000,
+            strict: true,
+            ..cluster(seed)
+        };
+        let plan: FaultPlan = vec![
+            (2000, Fault::Stop(1, 3000)),
+            (2500, Fault::Copies(1 << 1, true, 6000)),
+        ];
+        holds(&knobs, &plan);
+    }
+}

@@ -1,0 +1,17 @@
+//! Runs of the simulator: fixed seeds, and scripted plans of faults. Every run ends with all invariants checked: nothing
+//! acknowledged is lost, all replicas are equal, and no hint is left.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod plans;
+
+mod support;
+
+mod copies;
+
+mod members;
+
+mod people;
+
+mod scenarios;
+
+mod seeds;

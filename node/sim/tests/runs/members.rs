@@ -1,0 +1,412 @@
+//! Scripted runs in which members join, leave and are declared dead while others fail: scenarios 18 to 21 and
+//! guarantees 14 and 15 of `scenarios.rs`, and D64 (a dead member is replaced).
+
+use dynamo_core::coordinator::ReadRepair;
+use dynamo_history::{explored, is_whole};
+use dynamo_sim::knobs::Mix;
+use dynamo_sim::nemesis::{Fault, FaultPlan};
+use dynamo_sim::report::Stats;
+use dynamo_sim::{Knobs, Report};
+
+use crate::support::{DELETES, cluster, holds};
+
+const FIVE: u32 = 0b1_1111;
+const SIX: u32 = FIVE | 1 << 5;
+
+/// Five members and one more node, in three zones; only primaries count, so that a read meets every acknowledged write.
+fn six(seed: u64) -> Knobs {
+    Knobs {
+        nodes: 6,
+        outside: 1,
+        strict: true,
+        partitions: 16,
+        keys: 120,
+        hot: 0,
+        safety_ms: 12_000,
+        ..cluster(seed)
+    }
+}
+
+/// The receiver is killed when half of what moves has arrived: it goes on, and no read misses anything meanwhile (I15).
+#[test]
+fn c1_18_receiver_killed_at_half_of_the_handoff() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            write_ms: 20,
+            ..six(seed)
+        };
+        let mut plan: FaultPlan = vec![(3000, Fault::Members(0, SIX))];
+        let undisturbed = holds(&knobs, &plan);
+        let all = undisturbed.stats.pulled;
+        let killed_ms = first(&undisturbed, |stats| 2 * stats.pulled >= all);
+        assert!(undisturbed.at(killed_ms).pulled < all, "all had arrived");
+        plan.push((killed_ms, Fault::Power(5, 1500)));
+        let report = holds(&knobs, &plan);
+        let waiting = report.at(killed_ms + 1400);
+        assert_eq!((waiting.transitions, waiting.released), (0, 0), "{waiting:?}");
+        assert_eq!(
+            (report.stats.transitions, report.members.len()),
+            (1, 6),
+            "{:?}",
+            report.stats
+        );
+    }
+}
+
+/// The time of the plan from which on the counts fit.
+fn first(report: &Report, fits: impl Fn(&Stats) -> bool) -> u64 {
+    report.timeline.iter().position(fits).unwrap() as u64 * Report::TIMELINE_MS
+}
+
+/// One member is down and another one cut off: the third that is to leave waits, and keeps what it has.
+#[test]
+fn c1_19_decommission_while_one_is_down_and_one_cut_off() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = six(seed);
+        let plan = vec![
+            (2000, Fault::Kill(1, 6000)),
+            (2000, Fault::Split(1 << 2, 6000)),
+            (2500, Fault::Members(0, FIVE & !(1 << 4))),
+        ];
+        let report = holds(&knobs, &plan);
+        let waiting = report.at(7900);
+        assert_eq!(
+            (waiting.proposed, waiting.transitions, waiting.released),
+            (1, 0, 0),
+            "{waiting:?}"
+        );
+        assert_eq!(
+            (report.stats.erased, report.members),
+            (1, vec![0, 1, 2, 3]),
+            "{:?}",
+            report.stats
+        );
+    }
+}
+
+/// Two nodes are to join and one to leave, asked of three members in one moment: one ring wins, and the others are asked for
+/// again. How little moves: `d20_moves_are_close_to_the_minimum_with_a_zone_for_each_replica` (core).
+#[test]
+fn c1_20_two_joins_and_one_leave_at_once() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            nodes: 7,
+            outside: 2,
+            safety_ms: 18_000,
+            ..six(seed)
+        };
+        let asked = [FIVE | 1 << 5, FIVE | 1 << 6, FIVE & !(1 << 4)];
+        let mut plan: FaultPlan = (0..3)
+            .zip(asked)
+            .map(|(node, members)| (2000, Fault::Members(node, members)))
+            .collect();
+        plan.extend([
+            (7000, Fault::Members(0, SIX | 1 << 6)),
+            (12_000, Fault::Members(2, 0b110_1111)),
+        ]);
+        let report = holds(&knobs, &plan);
+        let first = report.at(6900);
+        assert_eq!((first.proposed, first.transitions), (3, 1), "{first:?}");
+        assert_eq!(report.members, [0, 1, 2, 3, 5, 6], "{:?}", report.stats);
+    }
+}
+
+/// One zone dark, one disk of another zone gone.
+#[test]
+fn c1_21_zone_and_disk_lost() {
+    let plan = vec![
+        (2000, Fault::Power(0, 6000)),
+        (2000, Fault::Power(3, 6000)),
+        (3000, Fault::EmptyDisk(1, 1000)),
+    ];
+    let report = holds(&cluster(21), &plan);
+    assert!(report.stats.sloppy > 0, "{:?}", report.stats);
+}
+
+/// The same, and the disk's member is declared dead. Every acknowledged write is in two zones, so none is lost; where one
+/// replica is enough for a read, reads go on.
+#[test]
+fn c1_21_zone_dark_and_a_member_of_another_zone_gone_for_good() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            r: 1,
+            clients: 12,
+            mix: Mix {
+                read: 15,
+                ..cluster(seed).mix
+            },
+            ..six(seed)
+        };
+        let plan = vec![
+            (2000, Fault::Power(0, 6000)),
+            (2000, Fault::Power(3, 6000)),
+            (2000, Fault::Bury(1, seed, 30_000)),
+        ];
+        let report = holds(&knobs, &plan);
+        let (before, dark) = (report.at(3500), report.at(7900));
+        assert!(dark.reads > before.reads + 10, "{before:?} {dark:?}");
+        assert_eq!(dark.transitions, 0, "the zone is waited for: {dark:?}");
+        nothing_forfeited(&report, 1);
+        assert!(!report.members.contains(&1), "{:?}", report.members);
+    }
+}
+
+/// So many members died, and nothing that was acknowledged with them.
+fn nothing_forfeited(report: &Report, dead: u64) {
+    let stats = &report.stats;
+    assert_eq!((stats.dead, stats.forfeited), (dead, 0), "{stats:?}");
+}
+
+/// Row 14: a member comes, goes, is replaced, or two changes are asked for at once, while each kind of fault meets those that
+/// take part.
+#[test]
+fn row_14_members_change_under_faults() {
+    let changes: [&[Fault]; 4] = [
+        &[Fault::Members(0, SIX)],
+        &[Fault::Members(0, FIVE & !(1 << 4))],
+        &[Fault::Members(0, SIX & !(1 << 4))],
+        &[Fault::Members(0, SIX), Fault::Members(2, FIVE & !(1 << 4))],
+    ];
+    let faults = |round: u64| {
+        let node = round as usize % 6;
+        [
+            Fault::Split(0b01_0101 << (round % 2), 700),
+            Fault::OneWay(node, round.is_multiple_of(2), 700),
+            Fault::Kill(node, 700),
+            Fault::Power(node, 700),
+            Fault::Pause(node, 700),
+        ]
+    };
+    for (index, change) in changes.into_iter().enumerate() {
+        for kind in (0..5).filter(|kind| is_whole() || kind % 4 == index) {
+            let knobs = six(kind as u64 + 1);
+            let mut plan: FaultPlan = (0..10)
+                .map(|round| (2100 + 900 * round, faults(round)[kind]))
+                .collect();
+            plan.extend(change.iter().map(|change| (2000, *change)));
+            let stats = holds(&knobs, &plan).stats;
+            assert!(
+                stats.transitions == 1 && stats.pulled > 0,
+                "{change:?}, {kind}: {stats:?}"
+            );
+        }
+    }
+}
+
+/// Row 15: a whole zone is cut off, or is gone with its disks and declared dead. What is acknowledged is in two zones; the others
+/// take writes all the time, and everything once they hold what the zone held.
+#[test]
+fn row_15_a_zone_is_lost_with_its_disks() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            strict: false,
+            ..six(seed)
+        };
+        let cut = vec![(3000, Fault::Split(0b00_1001, 8000))];
+        let gone = vec![
+            (3000, Fault::Bury(0, seed, 30_000)),
+            (3000, Fault::Bury(3, seed, 30_000)),
+        ];
+        for plan in [cut, gone] {
+            let report = holds(&knobs, &plan);
+            let (begin, end) = (report.at(4500), report.at(11_000));
+            assert!(end.acked > begin.acked + 50, "{begin:?} {end:?}");
+            assert_eq!(report.stats.forfeited, 0, "{:?}", report.stats);
+        }
+        // Two primaries in two zones have every acknowledged write.
+        let strict = six(seed);
+        let gone = vec![
+            (3000, Fault::Bury(0, seed, 30_000)),
+            (3000, Fault::Bury(3, seed, 30_000)),
+        ];
+        let report = holds(&strict, &gone);
+        nothing_forfeited(&report, 2);
+        assert!(
+            report.members.iter().all(|node| ![0, 3].contains(node)),
+            "{:?}",
+            report.members
+        );
+    }
+}
+
+/// D64: nobody waits for a member that is declared dead, and its place is taken, long before it could be back.
+#[test]
+fn d64_a_dead_member_is_not_waited_for() {
+    for seed in 1..=explored(10, 1) {
+        let knobs = six(seed);
+        let plan = vec![(3000, Fault::Bury(1, seed, 60_000))];
+        let report = holds(&knobs, &plan);
+        assert_eq!(report.at(11_900).transitions, 1, "{:?}", report.stats);
+        nothing_forfeited(&report, 1);
+        assert!(!report.members.contains(&1), "{:?}", report.members);
+    }
+}
+
+/// Another one is suspect when the member dies, and had counted on it for its recovery: it recovers from those that are left, and
+/// so do the new holders.
+#[test]
+fn d64_a_suspect_store_does_not_wait_for_the_dead() {
+    for seed in 1..=explored(10, 1) {
+        let knobs = six(seed);
+        let plan = vec![
+            (3000, Fault::EmptyDisk(2, 500)),
+            (3300, Fault::Bury(1, seed, 60_000)),
+        ];
+        let before = holds(&knobs, &plan).at(11_900);
+        assert_eq!((before.spared, before.dead), (0, 1), "{before:?}");
+        assert!(before.transitions == 1 && before.recovered >= 1, "{before:?}");
+    }
+}
+
+/// Records are damaged while a member is gone for good: they are fetched anew from the primaries that are left, or the new holders
+/// would wait for ever for what cannot be read.
+#[test]
+fn d64_a_damaged_record_does_not_wait_for_the_dead() {
+    let mut refetched = 0;
+    for seed in 1..=explored(10, 1) {
+        let knobs = six(seed);
+        let mut plan = vec![(3000, Fault::Bury(1, seed, 60_000))];
+        plan.extend((0..40).map(|nth| {
+            (
+                3001 + nth,
+                Fault::Corrupt([0, 2, 3, 4][nth as usize % 4], 3 * nth),
+            )
+        }));
+        let before = holds(&knobs, &plan).at(11_900);
+        assert_eq!((before.dead, before.transitions), (1, 1), "{before:?}");
+        refetched += before.refetched;
+    }
+    assert!(refetched > explored(10, 1), "{refetched}");
+}
+
+/// Two primaries take a write that the third one misses, and one of the two dies. Whoever takes its place pulls from both of the
+/// others: from either alone it may not get what was acknowledged.
+#[test]
+fn d64_new_holders_pull_from_all_that_are_left() {
+    for seed in 1..=explored(10, 1) {
+        let knobs = Knobs {
+            hint_bytes_max: 0,
+            anti_entropy: false,
+            read_repair: ReadRepair::Off,
+            ..six(seed)
+        };
+        let plan = vec![(2000, Fault::Kill(2, 2000)), (4100, Fault::Bury(1, seed, 60_000))];
+        let stats = holds(&knobs, &plan).stats;
+        assert_eq!((stats.dead, stats.forfeited), (1, 0), "{stats:?}");
+    }
+}
+
+/// Every partition has one copy, and a new member gets some of each of the others.
+fn lone(seed: u64) -> Knobs {
+    Knobs {
+        write_ms: 10,
+        n: 1,
+        r: 1,
+        w: 1,
+        partitions: 64,
+        ..six(seed)
+    }
+}
+
+/// A member dies that was the only one of a partition's primaries, but a new holder has the partition already. Another ring takes the
+/// place of the one that lists the new holder: whoever is to hold the partition now gets it from there.
+#[test]
+fn d64_what_a_holder_by_a_superseded_ring_has_is_not_lost() {
+    let mut superseded = 0;
+    for seed in 1..=explored(5, 1) {
+        let knobs = lone(seed);
+        let mut plan: FaultPlan = vec![(2000, Fault::Members(0, SIX))];
+        let undisturbed = holds(&knobs, &plan);
+        let dies_ms = first(&undisturbed, |stats| 2 * stats.pulled >= undisturbed.stats.pulled);
+        plan.extend([
+            (dies_ms, Fault::Bury(1, seed, 60_000)),
+            (dies_ms, Fault::Members(0, FIVE & !(1 << 1))),
+        ]);
+        superseded += holds(&knobs, &plan).stats.changes_of_mind;
+    }
+    assert!(superseded > explored(2, 0), "{superseded}");
+}
+
+/// One leaves, and who gets a part of what it has dies when all others read from the ring that says so: that ring serves, and the one that
+/// leaves stays, with everything, until another ring serves.
+#[test]
+fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
+    for seed in 1..=explored(3, 1) {
+        let knobs = lone(seed);
+        let leaves = (2000, Fault::Members(0, FIVE & !(1 << 4)));
+        let serves_ms = first(&holds(&knobs, &[leaves]), |stats| stats.transitions == 1);
+        // It tells that it has everything, and hears no more that all have.
+        let met = (serves_ms.saturating_sub(400).max(2000)..serves_ms)
+            .rev()
+            .step_by(10)
+            .any(|deaf_ms| {
+                let dies_ms = deaf_ms + 1000;
+                let report = holds(
+                    &knobs,
+                    &[
+                        leaves,
+                        (deaf_ms, Fault::Deafen(1, 3000)),
+                        (dies_ms, Fault::Bury(1, seed, 60_000)),
+                    ],
+                );
+                assert!(!report.members.contains(&1), "{:?}", report.members);
+                report.at(dies_ms).transitions == 0 && report.stats.transitions > 1
+            });
+        assert!(
+            met,
+            "seed {seed}: the ring that lists the dead successor never served"
+        );
+    }
+}
+
+/// One that takes writes alone, and dies: these are lost by the administrator's word, and everything else is there.
+#[test]
+fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
+    let mut forfeited = 0;
+    for seed in 1..=explored(10, 1) {
+        let knobs = Knobs {
+            r: 3,
+            w: 1,
+            // What is read before it is written needs the others.
+            mix: Mix {
+                blind: 20,
+                ..cluster(seed).mix
+            },
+            ..six(seed)
+        };
+        let plan = vec![
+            (3000, Fault::Split(1 << 1, 1000)),
+            (3900, Fault::Bury(1, seed, 60_000)),
+        ];
+        let stats = holds(&knobs, &plan).stats;
+        assert_eq!(stats.dead, 1, "{stats:?}");
+        forfeited += stats.forfeited;
+    }
+    assert!(forfeited > explored(20, 1), "{forfeited}");
+}
+
+/// A dead member comes back with its old disk, full of hints and of what was deleted and removed meanwhile: it is heard by nobody,
+/// erases what it has, and may join as one that is new.
+#[test]
+fn d64_a_dead_member_that_comes_back_has_no_part() {
+    for seed in 1..=explored(5, 1) {
+        let knobs = Knobs {
+            mix: DELETES,
+            keys: 40,
+            think_ms: 150,
+            strict: false,
+            anti_entropy: false,
+            safety_ms: 24_000,
+            ..six(seed)
+        };
+        let plan = [
+            (2000, Fault::Kill(0, 1900)),
+            (3800, Fault::Bury(1, seed, 12_000)),
+            (15_700, Fault::Deafen(1, 4000)),
+            (22_000, Fault::Members(2, SIX)),
+        ];
+        let report = holds(&knobs, &plan);
+        assert_eq!(report.stats.set_aside, 1, "{:?}", report.stats);
+        assert!(report.members.contains(&1), "{:?}", report.members);
+    }
+}

@@ -1,0 +1,115 @@
+//! The fixed set of seeds, and that a seed is a reproduction.
+
+use std::path::Path;
+use std::process::Command;
+
+use dynamo_history::explored;
+use dynamo_sim::nemesis::Fault;
+use dynamo_sim::shrink::shrink;
+use dynamo_sim::{Job, Knobs, Report};
+
+use crate::support::program;
+
+fn holds(knobs: Knobs, walk: &str) -> Report {
+    let seed = knobs.seed;
+    let report = Job::new(knobs).run(program()).unwrap();
+    assert_eq!(report.violations, [], "dynamo-sim {walk}--seed {seed}");
+    assert!(
+        report.stats.faults > 0 && report.quiet_after_ms <= 90_000,
+        "seed {seed}: {report:?}"
+    );
+    report
+}
+
+/// Rows 1 to 8 of the guarantees: nothing lost, nothing invented, all equal in the end, whatever fails.
+fn all_hold(first: u64) {
+    let count = explored(150, 5);
+    let all: Vec<_> = (first..first + count)
+        .map(|seed| holds(Knobs::of_seed(seed), "").stats)
+        .collect();
+    let sum = |of: fn(&dynamo_sim::report::Stats) -> u64| all.iter().map(of).sum::<u64>();
+    assert!(sum(|stats| stats.acked) > 100 * count, "{all:?}");
+    assert!(
+        sum(|stats| stats.starts) > 6 * count && sum(|stats| stats.hints_kept) > 5 * count,
+        "{all:?}"
+    );
+}
+
+#[test]
+fn fixed_seeds_first_half() {
+    all_hold(1);
+}
+
+#[test]
+fn fixed_seeds_second_half() {
+    all_hold(151);
+}
+
+/// Row 14: members change in each of these, under load and faults, and in half of them some are declared dead.
+#[test]
+fn walks() {
+    let count = explored(60, 3);
+    let all: Vec<_> = (1..=count)
+        .map(|seed| holds(Knobs::walk_of_seed(seed), "--walk ").stats)
+        .collect();
+    assert!(
+        all.iter().map(|stats| stats.transitions).sum::<u64>() > count,
+        "{all:?}"
+    );
+    assert!(
+        all.iter().map(|stats| stats.released).sum::<u64>() > count,
+        "{all:?}"
+    );
+}
+
+/// Row 20 (I14): every segment of the network has the same bytes at the same time, also in a run that is traced.
+#[test]
+fn the_same_seed_is_the_same_run() {
+    let mut before = None;
+    for seed in 1..=explored(20, 2) {
+        let job = Job::new(Knobs {
+            safety_ms: explored(10_000, 4000),
+            liveness_ms: 0,
+            ..Knobs::walk_of_seed(seed)
+        });
+        let first = job.run(program()).unwrap();
+        let mut quiet = program();
+        quiet.stderr(std::process::Stdio::null());
+        assert_eq!(
+            first,
+            Job { trace: true, ..job }.run(quiet).unwrap(),
+            "seed {seed}"
+        );
+        assert!(
+            first.chain.1 > 1000 && before.replace(first.chain) != Some(first.chain),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_failing_plan_is_made_shorter() {
+    let plan: Vec<_> = (0..12).map(|node| (500, Fault::Kill(node, 100))).collect();
+    let needed = [plan[3], plan[10]];
+    assert_eq!(
+        shrink(&plan, |plan| needed.iter().all(|fault| plan.contains(fault))),
+        needed
+    );
+}
+
+/// `.ci/mistakes` compiles the node again, and so runs seldom. Whoever changes a line that it needs hears of it here.
+#[test]
+fn the_patch_of_deliberate_mistakes_applies() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut git = Command::new("git");
+    let checked = git
+        .current_dir(root)
+        .args(["apply", "--check", "node/sim/mistakes.patch"])
+        .output()
+        .unwrap();
+    assert!(
+        checked.status.success(),
+        "see docs/simulation.md: {}",
+        String::from_utf8_lossy(&checked.stderr)
+    );
+}

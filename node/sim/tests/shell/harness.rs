@@ -1,0 +1,415 @@
+//! Nodes and clients as computers of the simulated host.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::Future,
+    pin::Pin,
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dynamo_node::{Config, End};
+use dynamo_proto::{
+    admin::{
+        BootstrapRequest, InspectRequest, JoinRequest, Member, PeersRequest, PreferenceListRequest,
+        ReplicaState, StatusRequest, StatusResponse, admin_client::AdminClient,
+    },
+    v1::{self, key_value_client::KeyValueClient},
+};
+use dynamo_sim::host::{
+    self, ComputerIx,
+    net::{self, Obstacle},
+    node::Volume,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    sync::Notify,
+    time::Instant,
+};
+use tonic::{
+    Status,
+    transport::{Channel, Endpoint},
+};
+
+#[path = "../../../tests/support/messages.rs"]
+mod messages;
+
+pub(crate) use messages::{count, detail, get, values, why};
+
+/// Simulated time in which a condition must come true.
+const DEADLINE: Duration = Duration::from_secs(30);
+/// Simulated time after which a run is stuck.
+const LONGEST: Duration = Duration::from_mins(5);
+/// These tests measure time-outs closely.
+const SWEEP_MS: u64 = 1;
+
+/// What a cluster is to be.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    pub(crate) nodes: usize,
+    pub(crate) configure: fn(&mut Config),
+}
+
+impl Shape {
+    pub(crate) fn new(nodes: usize) -> Self {
+        Self {
+            nodes,
+            configure: |_| (),
+        }
+    }
+}
+
+type ClientProgram = Box<dyn FnOnce(Cluster) -> Pin<Box<dyn Future<Output = ()>>>>;
+
+/// Nodes and clients that are yet to run.
+pub(crate) struct World {
+    shape: Shape,
+    seed: u64,
+    clients: Vec<(&'static str, ClientProgram)>,
+}
+
+/// The nodes, as seen by a client.
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    nodes: Rc<Vec<TestNode>>,
+}
+
+/// What of a node outlives its process.
+struct TestNode {
+    volume: Volume,
+    config: Config,
+    /// As SIGTERM.
+    stop: Notify,
+    /// How its processes ended that were not killed.
+    ends: RefCell<Vec<End>>,
+}
+
+impl World {
+    pub(crate) fn new(shape: Shape, seed: u64) -> Self {
+        Self {
+            shape,
+            seed,
+            clients: Vec::new(),
+        }
+    }
+
+    /// Adds a computer that runs a client; the run ends when all clients have.
+    pub(crate) fn client<F: Future<Output = ()> + 'static>(
+        &mut self,
+        name: &'static str,
+        client: impl FnOnce(Cluster) -> F + 'static,
+    ) {
+        self.clients
+            .push((name, Box::new(|cluster| Box::pin(client(cluster)))));
+    }
+
+    pub(crate) fn run(self) {
+        let Self { shape, seed, clients } = self;
+        let ended = host::run(seed, SWEEP_MS, async move {
+            let cluster = Cluster {
+                nodes: Rc::new(
+                    (0..shape.nodes)
+                        .map(|index| TestNode::new(shape, index))
+                        .collect(),
+                ),
+            };
+            (0..shape.nodes).for_each(|index| cluster.start(index));
+            let left = Rc::new(Cell::new(clients.len()));
+            for (name, client) in clients {
+                let (client, left) = (client(cluster.clone()), Rc::clone(&left));
+                host::start(host::add(name), async move {
+                    client.await;
+                    left.update(|left| left - 1);
+                });
+            }
+            let begun = Instant::now();
+            while left.get() > 0 {
+                assert!(begun.elapsed() < LONGEST, "the run is stuck");
+                host::sleep(10).await;
+            }
+        });
+        ended.unwrap_or_else(|panic| panic!("seed {seed}: {panic}"));
+    }
+}
+
+/// A cluster that has been assigned and serves, with one client on the computer `user`.
+pub(crate) fn run<F: Future<Output = ()> + 'static>(
+    shape: Shape,
+    seed: u64,
+    test: impl FnOnce(Cluster) -> F + 'static,
+) {
+    let mut world = World::new(shape, seed);
+    world.client("user", |cluster| async move {
+        cluster.assign().await;
+        test(cluster).await;
+    });
+    world.run();
+}
+
+impl TestNode {
+    fn new(shape: Shape, index: usize) -> Self {
+        let mut config = Config {
+            advertise_host: id(index),
+            ..Config::default()
+        };
+        quick(&mut config);
+        (shape.configure)(&mut config);
+        Self {
+            volume: Volume::new(host::add(&id(index))).unwrap(),
+            config,
+            stop: Notify::new(),
+            ends: RefCell::default(),
+        }
+    }
+}
+
+pub(crate) fn computer(name: impl AsRef<str>) -> ComputerIx {
+    net::resolve(name.as_ref()).unwrap()
+}
+
+/// Puts an obstacle into both directions between two computers.
+pub(crate) fn obstruct(one: impl AsRef<str>, other: impl AsRef<str>, obstacle: Obstacle) {
+    net::obstruct(computer(&one), computer(&other), obstacle);
+    net::obstruct(computer(other), computer(one), obstacle);
+}
+
+pub(crate) fn clear(one: impl AsRef<str>, other: impl AsRef<str>, obstacle: Obstacle) {
+    net::clear(computer(&one), computer(&other), obstacle);
+    net::clear(computer(other), computer(one), obstacle);
+}
+
+/// That a node has open.
+pub(crate) fn connections_of(index: usize) -> usize {
+    net::connections(computer(id(index)))
+}
+
+/// Short times of background work.
+fn quick(config: &mut Config) {
+    let background = &mut config.background;
+    background.hints_interval_ms = 500;
+    background.exchange_interval_ms = 1000;
+    background.reap_interval_ms = 1000;
+    background.reap_grace_ms = 60_000;
+    background.recovery_delay_ms = 500;
+    background.p99_target_ms = 30_000;
+    config.shutdown_grace_s = 10;
+    config.leave_s = 0;
+}
+
+pub(crate) fn id(index: usize) -> String {
+    format!("node-{index}")
+}
+
+#[allow(clippy::unused_self, reason = "nodes are asked of their cluster")]
+impl Cluster {
+    pub(crate) fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Makes the nodes a cluster and waits until all serve.
+    pub(crate) async fn assign(&self) {
+        let member = |index| Member {
+            member_id: id(index),
+            zone: String::new(),
+            weight: 1,
+            peer_address: format!("{}:7701", id(index)),
+        };
+        let cluster_id = Bytes::from_static(&[7; 16]);
+        let bootstrap = BootstrapRequest {
+            cluster_id: cluster_id.clone(),
+            member_id: id(0),
+            members: (0..self.len()).map(member).collect(),
+            partitions: 16,
+            factor: 3,
+            ..BootstrapRequest::default()
+        };
+        self.admin(0).bootstrap(bootstrap).await.unwrap();
+        for index in 1..self.len() {
+            let join = JoinRequest {
+                cluster_id: cluster_id.clone(),
+                member_id: id(index),
+                zone: String::new(),
+                weight: 1,
+                seeds: vec![format!("{}:7701", id(0))],
+            };
+            self.admin(index).join(join).await.unwrap();
+        }
+        self.all_well().await;
+    }
+
+    /// Waits until all nodes serve, and know and reach each other.
+    pub(crate) async fn all_well(&self) {
+        for index in 0..self.len() {
+            let what = format!("{} serves and reaches all others", id(index));
+            until(&what, || async { self.is_well(index).await.unwrap_or(false) }).await;
+        }
+    }
+
+    async fn is_well(&self, index: usize) -> Result<bool, Status> {
+        let ready = self.status(index).await?.not_ready_reason.is_empty();
+        let request = within(Duration::from_secs(1), PeersRequest {});
+        let peers = self.admin(index).peers(request).await?.into_inner().peers;
+        let reached = peers
+            .iter()
+            .filter(|peer| peer.member_id != id(index) && peer.reachable && !peer.peer_address.is_empty());
+        Ok(ready && reached.count() == self.len() - 1)
+    }
+
+    /// Waits until connections that are made when they are first needed have been.
+    pub(crate) async fn settled(&self) {
+        self.all_well().await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+    }
+
+    pub(crate) fn kv(&self, index: usize) -> KeyValueClient<Channel> {
+        KeyValueClient::new(channel(index, 7700))
+    }
+
+    pub(crate) fn admin(&self, index: usize) -> AdminClient<Channel> {
+        AdminClient::new(channel(index, 7702))
+    }
+
+    pub(crate) async fn status(&self, index: usize) -> Result<StatusResponse, Status> {
+        let request = within(Duration::from_secs(1), StatusRequest {});
+        Ok(self.admin(index).status(request).await?.into_inner())
+    }
+
+    /// Waits until all primaries hold the same record of a key, or none.
+    pub(crate) async fn equal(&self, key: &str) {
+        until(&format!("all primaries hold the same of {key}"), || async {
+            let request = InspectRequest {
+                bucket: String::new(),
+                key: Bytes::copy_from_slice(key.as_bytes()),
+            };
+            let replicas = self
+                .admin(0)
+                .inspect(request)
+                .await
+                .unwrap()
+                .into_inner()
+                .replicas;
+            let equals = |replica: &ReplicaState| {
+                let first = &replicas[0];
+                replica.error.is_empty() && (replica.present, replica.digest) == (first.present, first.digest)
+            };
+            replicas.len() == 3 && replicas.iter().all(equals)
+        })
+        .await;
+    }
+
+    /// The first key of a series whose primaries fit.
+    pub(crate) async fn key_with(&self, fits: impl Fn(&[usize]) -> bool) -> String {
+        for number in 0..1000 {
+            let key = format!("key-{number}");
+            let request = PreferenceListRequest {
+                bucket: String::new(),
+                key: Bytes::copy_from_slice(key.as_bytes()),
+            };
+            let list = self.admin(0).preference_list(request).await.unwrap().into_inner();
+            let primaries: Vec<usize> = list
+                .entries
+                .iter()
+                .filter(|entry| entry.primary)
+                .map(|entry| entry.member_id.strip_prefix("node-").unwrap().parse().unwrap())
+                .collect();
+            if fits(&primaries) {
+                return key;
+            }
+        }
+        panic!("no key fits");
+    }
+
+    /// The sum of all series of a metric.
+    pub(crate) async fn metric(&self, index: usize, name: &str) -> u64 {
+        let mut stream = net::connect_to(computer(id(index)), 9700).await.unwrap();
+        let request = b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
+        stream.write_all(request).await.unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await.unwrap();
+        let series = text
+            .lines()
+            .filter(|line| line.starts_with(&format!("{name}{{")) || line.starts_with(&format!("{name} ")));
+        series
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() as u64)
+            .sum()
+    }
+
+    pub(crate) async fn in_flight(&self, index: usize) -> u64 {
+        self.metric(index, "dynamo_requests_in_flight").await
+    }
+
+    /// Asks a node to stop, as SIGTERM does.
+    pub(crate) fn stop(&self, index: usize) {
+        self.nodes[index].stop.notify_one();
+    }
+
+    /// Whether it has stopped.
+    pub(crate) fn has_stopped(&self, index: usize) -> bool {
+        !self.nodes[index].ends.borrow().is_empty()
+    }
+
+    /// Waits until a node that was asked to stop has ended well.
+    pub(crate) async fn stopped(&self, index: usize) {
+        until(&format!("{} has stopped", id(index)), || async {
+            self.has_stopped(index)
+        })
+        .await;
+        assert_eq!(self.nodes[index].ends.take(), [End::Stopped]);
+    }
+
+    /// Ends a node's process at once.
+    pub(crate) fn kill(&self, index: usize) {
+        host::kill(computer(id(index)));
+    }
+
+    /// Starts a node that does not run, on what it kept.
+    pub(crate) fn start(&self, index: usize) {
+        let nodes = Rc::clone(&self.nodes);
+        host::start(computer(id(index)), async move {
+            let node = &nodes[index];
+            let end = node.volume.serve(node.config.clone(), &node.stop).await.unwrap();
+            node.ends.borrow_mut().push(end);
+        });
+    }
+}
+
+/// A put or get that a client waits for until a moment, which the request tells the node.
+pub(crate) fn within<T>(timeout: Duration, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// A blind put that w replicas must accept.
+pub(crate) fn put(key: &str, value: &str, w: u32) -> v1::PutRequest {
+    v1::PutRequest {
+        w: count(w),
+        ..messages::put(key, value, &Bytes::new())
+    }
+}
+
+/// Waits for a condition; fails with its name after the deadline.
+pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
+    let begun = Instant::now();
+    while !condition().await {
+        assert!(begun.elapsed() < DEADLINE, "not within {DEADLINE:?}: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// A channel to a port of a node that notices when it is dead.
+pub(crate) fn channel(index: usize, port: u16) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}:{port}", id(index))).unwrap();
+    connect(
+        endpoint
+            .http2_keep_alive_interval(Duration::from_secs(1))
+            .keep_alive_timeout(Duration::from_secs(1))
+            .keep_alive_while_idle(true),
+    )
+}
+
+pub(crate) fn connect(endpoint: Endpoint) -> Channel {
+    let to = computer(endpoint.uri().host().unwrap());
+    net::channel(to, &endpoint.connect_timeout(Duration::from_secs(1)))
+}
