@@ -13,7 +13,7 @@ use crate::host;
 use crate::host::net::{self, Obstacle};
 use crate::oracle::computer;
 
-type Snapshot = [MemoryStore; 2];
+type VolumeSnapshot = [MemoryStore; 2];
 
 impl World {
     pub(super) fn corrupt(&self, node: NodeIx, random: u64) {
@@ -113,7 +113,12 @@ impl World {
     }
 
     /// The newest one that is so old at least, and fits.
-    fn snapshot(&self, node: NodeIx, back_ms: u64, fits: impl Fn(&Snapshot) -> bool) -> Option<Snapshot> {
+    fn snapshot(
+        &self,
+        node: NodeIx,
+        back_ms: u64,
+        fits: impl Fn(&VolumeSnapshot) -> bool,
+    ) -> Option<VolumeSnapshot> {
         let process = self.process(node);
         let mut old = process
             .snapshots
@@ -126,9 +131,9 @@ impl World {
     }
 
     /// With a snapshot, or with an empty disk.
-    fn replace_disk(&self, node: NodeIx, snapshot: Option<&Snapshot>) {
+    fn replace_disk(&self, node: NodeIx, snapshot: Option<&VolumeSnapshot>) {
         self.volume(node)
-            .restore(snapshot.unwrap_or(&Snapshot::default()));
+            .restore(snapshot.unwrap_or(&VolumeSnapshot::default()));
         // Those of the life that has ended would take the node back once more.
         self.process(node).snapshots.clear();
         self.disk_put_back.update(|before| before || snapshot.is_some());
