@@ -228,8 +228,8 @@ async fn a_damaged_record_is_replaced_and_a_whole_one_is_merged() {
     }
     assert_eq!(
         recorder.take(),
-        [(true, true), (true, true)],
-        "the damaged bytes are known"
+        [(false, true), (false, true)],
+        "a hash tree never held the damaged bytes, so it cannot take them out"
     );
     assert_eq!(
         records::read_epoch(&store.memory, &key("record").into()).unwrap(),
