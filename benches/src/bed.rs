@@ -115,9 +115,7 @@ impl Bed {
         say(&format!("{kind}: loading {} records", bench.records));
         drive::fill(&target, &load, bench.load_tasks as usize).await?;
         let pids = servers.pids();
-        say(&format!("{kind}: warming up"));
-        let warm = warm_up(&target, &load, bench.load_tasks, &pids, bench.warm_up).await?;
-        say(&format!("{kind}: {}", told(&warm, bench.warm_up.is_some())));
+        let warm = warm(kind, &target, &load, &pids, bench).await?;
         Ok(Self {
             kind,
             shape,
@@ -135,21 +133,8 @@ impl Bed {
     /// Goes on with another workload, and warms it up if it is a new one.
     pub(crate) async fn switch_to(&mut self, workload: Workload, bench: &Bench) -> Result<()> {
         if workload != self.load.plan.workload {
-            bench.plan(workload).check()?;
             self.load = self.load.followed_by(workload);
-            self.warm = warm_up(
-                &self.target,
-                &self.load,
-                bench.load_tasks,
-                &self.pids,
-                bench.warm_up,
-            )
-            .await?;
-            say(&format!(
-                "{}: {}",
-                self.kind,
-                told(&self.warm, bench.warm_up.is_some())
-            ));
+            self.warm = warm(self.kind, &self.target, &self.load, &self.pids, bench).await?;
             sleep(bench.settle()).await;
         }
         Ok(())
@@ -368,6 +353,19 @@ impl Files {
             Self::Kept(dir) => dir,
         }
     }
+}
+
+async fn warm(
+    kind: Kind,
+    target: &Arc<dyn Target>,
+    load: &Arc<Load>,
+    pids: &[u32],
+    bench: &Bench,
+) -> Result<WarmUp> {
+    say(&format!("{kind}: warming up"));
+    let warm = warm_up(target, load, bench.load_tasks, pids, bench.warm_up).await?;
+    say(&format!("{kind}: {}", told(&warm, bench.warm_up.is_some())));
+    Ok(warm)
 }
 
 fn told(warm: &WarmUp, given: bool) -> String {
