@@ -52,9 +52,6 @@ pub(crate) use dynamo_core::admission::Task;
 
 /// How long a task waits after it has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// An idle node makes the exchanges of this many ticks in a row, which costs less than waking up for each. The
-/// schedule has a fifth of its period in reserve.
-const EXCHANGE_TICKS: u32 = 4;
 /// Reading records in a row and hashing them costs less than moving them.
 const RECORDS_PER_OPERATION: usize = 8;
 /// Records that go into a tree at a time, while writes wait.
@@ -182,15 +179,7 @@ async fn exchange_loop(node: Arc<Node>) {
             })
             .flatten();
         let Some(due) = due else {
-            let interval = Duration::from_millis(node.config.background.exchange_interval_ms);
-            let tick = node.tick();
-            let batches = node.is_idle() && tick * EXCHANGE_TICKS <= interval / 10;
-            tokio::time::sleep(clock::until_next(if batches {
-                tick * EXCHANGE_TICKS
-            } else {
-                tick
-            }))
-            .await;
+            tokio::time::sleep(clock::until_next(node.exchange_tick())).await;
             continue;
         };
         let report = exchange::run(&node, Task::Exchange, due.partition, &due.peer, schedule::MODE).await;

@@ -66,8 +66,8 @@ impl Node {
     /// # Errors
     /// If either store cannot be read.
     pub(crate) async fn read_replica(&self, key: &DataKey) -> Result<ReplicaRead, StoreError> {
-        let complete = self.complete(key).await;
-        let found = self.find(key, complete).await?;
+        let suspect = self.counts_for_no_read(key).await;
+        let found = self.find(key, suspect).await?;
         self.merged(key, found)
     }
 
@@ -80,29 +80,27 @@ impl Node {
         key: &DataKey,
         known: Option<RecordDigest>,
     ) -> Result<ReadIfChanged, StoreError> {
-        let complete = self.complete(key).await;
-        // In the order of `find`: a store can be whole by now, and not have been when it was read.
-        let suspect = self.counts_for_no_read(key, complete);
+        let suspect = self.counts_for_no_read(key).await;
         let cached = known.is_some() && self.records.cached_digest(key) == known;
         if cached && !self.trust.waits() && self.records.hints.is_empty() {
             return Ok(ReadIfChanged::Same { suspect });
         }
-        let found = self.find(key, complete).await?;
+        let found = self.find(key, suspect).await?;
         let digest = || found.stored.as_ref().map(RecordDigest::of);
         if found.hinted.is_none() && known.is_some() && digest() == known {
-            let suspect = found.suspect;
             return Ok(ReadIfChanged::Same { suspect });
         }
         self.merged(key, found).map(ReadIfChanged::Other)
     }
 
-    fn counts_for_no_read(&self, key: &DataKey, complete: bool) -> bool {
+    /// Ask this before reading the record: a store that becomes whole meanwhile was not whole when it was read.
+    async fn counts_for_no_read(&self, key: &DataKey) -> bool {
+        let complete = self.complete(key).await;
         let partition = self.rings.in_use().map(|in_use| in_use.partition_of(key));
         !complete || partition.is_some_and(|partition| self.is_suspect(partition))
     }
 
-    async fn find(&self, key: &DataKey, complete: bool) -> Result<LocalCopies, StoreError> {
-        let suspect = self.counts_for_no_read(key, complete);
+    async fn find(&self, key: &DataKey, suspect: bool) -> Result<LocalCopies, StoreError> {
         let stored = self.records.stored_record(key).await?;
         if self.trust.waits() {
             // What an old copy holds may have been removed everywhere since.

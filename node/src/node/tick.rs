@@ -8,6 +8,8 @@ use super::Node;
 
 const TICK: Duration = Duration::from_millis(250);
 const IDLE_TICK: Duration = Duration::from_secs(1);
+/// An idle node makes the exchanges of this time in a row, which costs less than waking up for each.
+const IDLE_EXCHANGE_TICK: Duration = Duration::from_secs(4);
 /// A node is idle after this time without a client's request.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
@@ -29,5 +31,14 @@ impl Node {
     /// How long a task that had nothing to do waits before it looks again.
     pub(crate) fn tick(&self) -> Duration {
         if self.is_idle() { IDLE_TICK } else { TICK }
+    }
+
+    /// The same for exchanges. They wait longer only where that fits into the reserve of their schedule.
+    pub(crate) fn exchange_tick(&self) -> Duration {
+        let reserve = Duration::from_millis(self.config.background.exchange_interval_ms) / 10;
+        match self.tick() {
+            IDLE_TICK if IDLE_EXCHANGE_TICK <= reserve => IDLE_EXCHANGE_TICK,
+            tick => tick,
+        }
     }
 }
