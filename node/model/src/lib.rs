@@ -32,7 +32,7 @@ pub mod network;
 pub mod node;
 pub mod operations;
 pub mod queue;
-pub mod rng;
+pub use dynamo_seeded::rng;
 pub mod shared;
 pub mod shrink;
 pub mod totals;

@@ -14,21 +14,21 @@
 //! [`clients`], [`ledger`], [`oracle`], [`invariants`].
 
 pub mod clients;
+pub mod data_types;
 pub mod host;
 pub mod invariants;
 pub mod job;
 pub mod keys;
 pub mod knobs;
 pub mod ledger;
-pub mod model;
 pub mod nemesis;
 pub mod operations;
 pub mod oracle;
 pub mod report;
-pub mod rng;
 pub mod shrink;
 pub mod world;
 
+pub use dynamo_seeded::rng;
 pub use job::Job;
 pub use knobs::Knobs;
 pub use report::Report;

@@ -9,7 +9,7 @@ use dynamo_proto::v1::WriteOutcome;
 
 use crate::keys::KeyIx;
 use crate::oracle::Oracle;
-use crate::{NodeIx, host, model};
+use crate::{NodeIx, data_types, host};
 
 /// What a get has shown.
 #[derive(Debug, Default)]
@@ -36,8 +36,8 @@ pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen)
         ))
     } else if let Some(data_type) = conflict.data_type() {
         // I16: a value of a data type is what the writes that its reader has seen make together; a retry counts once.
-        let expected =
-            (!frontier.is_empty()).then(|| model::expected(&oracle.ledger, key, data_type, &reading.context));
+        let expected = (!frontier.is_empty())
+            .then(|| data_types::expected(&oracle.ledger, key, data_type, &reading.context));
         (reading.typed != expected).then(|| ("I16", format!("the writes that it knows make {expected:?}")))
     } else if conflict == Conflict::Lww {
         shows_the_last(oracle, key, reading, &frontier).map(|what| ("I17", what))

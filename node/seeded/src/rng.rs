@@ -1,4 +1,4 @@
-//! The simulator's own random numbers: SplitMix64, one named stream for each purpose.
+//! The simulators' own random numbers: SplitMix64, one named stream for each purpose.
 //!
 //! A draw in one stream never shifts another, so that a change to the network leaves the clients' choices as they were.
 
@@ -10,6 +10,7 @@ pub struct Rng {
 
 impl Rng {
     /// The stream of a purpose under a seed.
+    #[must_use]
     pub fn new(seed: u64, purpose: &str) -> Self {
         let mut state = seed ^ 0x9e37_79b9_7f4a_7c15;
         for byte in purpose.bytes() {
