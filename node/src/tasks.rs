@@ -261,7 +261,7 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     let Some(cluster) = node.membership.cluster_id() else {
         return true;
     };
-    let delta = match delta_from_proto(cluster, delta) {
+    let mut delta = match delta_from_proto(cluster, delta) {
         Ok(delta) => delta,
         Err(error) => {
             tracing::warn!(%error, "a gossip message cannot be read");
@@ -271,13 +271,18 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     if copy_check::is_for_another(node, cluster, &delta).await {
         return false;
     }
+    // What peers remember of this member goes first. An emptied store that crashed with a ring on its disk, and without
+    // the mark that it is suspect, would pass for whole in its next life.
+    if let Some(own) = node.membership.me().and_then(|me| delta.take_member(&me.member)) {
+        let merged = node.membership.merge(&node.records.writer, own).await;
+        if let Some(remembered) = merged.exposed {
+            rollback::exposed(node, remembered).await;
+        }
+    }
     let before = node.membership.buckets();
     let merged = node.membership.merge(&node.records.writer, delta).await;
     node.policies_changed(&before).await;
     node.peers.signs_of_life(&merged.members);
-    if let Some(remembered) = merged.exposed {
-        rollback::exposed(node, remembered).await;
-    }
     if merged.ring {
         node.ring_changed();
     }

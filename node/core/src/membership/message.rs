@@ -64,6 +64,24 @@ pub struct Delta {
     pub policies: Vec<(String, PolicyEntry)>,
 }
 
+impl Delta {
+    /// Takes the entries of one member out, as a delta of their own; `None` if there are none.
+    pub fn take_member(&mut self, member: &MemberId) -> Option<Self> {
+        let members: Vec<_> = self
+            .members
+            .extract_if(.., |entry| entry.member == *member)
+            .collect();
+        (!members.is_empty()).then(|| Self {
+            cluster: self.cluster,
+            members,
+            ring: None,
+            followers: None,
+            log: Vec::new(),
+            policies: Vec::new(),
+        })
+    }
+}
+
 /// What a node lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeltaRequest {
