@@ -49,7 +49,6 @@ async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     // First of all, so that nothing is left behind when a start is interrupted.
     let mut signals = Signals::new().map_err(Failure::Signals)?;
     let place = cli.place()?;
-    let ctl = program("dynamoctl", cli.programs.as_deref())?;
     let settings = Settings {
         progress: show::progress,
         ..cli.settings(place.dir(), program("dynamo-node", cli.programs.as_deref())?)
@@ -64,7 +63,7 @@ async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         }
     };
     say(show::banner(&ring, began.elapsed()));
-    let code = serve(&cli, &mut ring, Ctl::new(ctl), &mut signals).await;
+    let code = serve(&cli, &mut ring, Ctl::new(cli.programs.clone()), &mut signals).await;
     let stopped = stop(ring, &place, &mut signals).await;
     drop(place);
     let code = code?;

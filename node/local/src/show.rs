@@ -48,11 +48,18 @@ pub(crate) fn banner(ring: &LocalRing, took: Duration) -> String {
             (export, flags)
         },
     );
+    let curl = if ring.credentials().is_some() {
+        String::new()
+    } else {
+        let url = format!("http://{client}/v1/carts/alice");
+        format!("\x20 curl -X PUT -d milk {url}\n\x20 curl {url}\n")
+    };
     let note = quorum_note(ring).map_or_else(String::new, |note| format!("\n{note}\n"));
     format!(
         "\n{layout}: {what}, ready after {:.1} s. Data and logs: {dir}\n\n{}\n\n\
          See it in a browser: http://{http}/\n\n\
          Talk to it from another terminal:\n\
+         {curl}\
          \x20 export PATH={programs}:$PATH\n\
          \x20 export DYNAMO_ENDPOINT={endpoints}\n\
          \x20 export DYNAMO_ADMIN={admins}{export}\n\

@@ -13,10 +13,10 @@ use tokio::{process::Command, sync::mpsc};
 
 use crate::show::{self, say};
 
-/// The program `dynamoctl`.
+/// The program `dynamoctl`. It is looked for when it is needed: the first `make run` compiles it while the ring runs.
 #[derive(Debug, Clone)]
 pub(crate) struct Ctl {
-    program: PathBuf,
+    folder: Option<PathBuf>,
 }
 
 /// What leads from one step to the next.
@@ -36,6 +36,8 @@ pub(crate) enum TourEnd {
     /// A command did not do what the tour says it does.
     #[error("the tour expected that {expected}, but {found}")]
     Unexpected { expected: String, found: String },
+    #[error("the tour needs dynamoctl, which the first `make run` compiles while the ring runs: {0}")]
+    NoCtl(Error),
     /// `dynamoctl` cannot be run.
     #[error("cannot run {program}: {source}")]
     Ctl { program: String, source: std::io::Error },
@@ -59,8 +61,8 @@ enum Victim {
 }
 
 impl Ctl {
-    pub(crate) fn new(program: PathBuf) -> Self {
-        Self { program }
+    pub(crate) fn new(folder: Option<PathBuf>) -> Self {
+        Self { folder }
     }
 
     /// What tells a program where the ring is.
@@ -277,13 +279,15 @@ impl<'a> Tour<'a> {
     }
 
     async fn quietly(&mut self, arguments: &[&str]) -> Result<Output, TourEnd> {
-        let mut command = Command::new(&self.ctl.program);
+        let program =
+            dynamo_local::program("dynamoctl", self.ctl.folder.as_deref()).map_err(TourEnd::NoCtl)?;
+        let mut command = Command::new(&program);
         command
             .args(arguments)
             .envs(self.ctl.environment(self.ring))
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        let program = self.ctl.program.display().to_string();
+        let program = program.display().to_string();
         command
             .output()
             .await
