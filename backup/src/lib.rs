@@ -1,4 +1,4 @@
-//! Backups: their format, and the places where they lie. It knows nothing of how a cluster is asked.
+//! Backups: their format, the places where they lie, and the steps of a restore.
 //!
 //! ```text
 //!   backups/42-7f3a91bc.json   a backup exists when this does: see `manifest`
@@ -10,6 +10,7 @@
 //!
 //! In reading order: [`place`] reads and writes objects, [`file`] and [`manifest`] are their formats, [`slice`]
 //! puts the files of a slice together, [`shelf`] finds backups, and deletes what no backup names.
+//! [`restore`] takes the members of a cluster through a restore.
 #![warn(missing_docs)]
 
 use std::fmt::Write as _;
@@ -18,6 +19,7 @@ pub mod error;
 pub mod file;
 pub mod manifest;
 pub mod place;
+pub mod restore;
 pub mod shelf;
 pub mod slice;
 

@@ -1,11 +1,7 @@
 //! Takes records of a backup in. Only a cluster without data does: merged into another one, old states would delete what was
 //! written since, or come back once a deleted key has been removed.
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_core::{entropy::record_hash, recovery::Recovery, version::KeyState};
 use dynamo_proto::admin::{
@@ -13,6 +9,7 @@ use dynamo_proto::admin::{
     RestoringResponse, StoredRecord, TakeInRequest, TakeInResponse, restoring_response::Stage,
 };
 use futures::future::try_join_all;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Notes, Task, broken, notes::Note, take_back};

@@ -5,15 +5,9 @@ use dynamo_backup::{
     shelf::{Shelf, Wanted},
 };
 use dynamo_core::types::digest_u64;
-use dynamo_proto::admin::{RestoringRequest, RestoringResponse, restoring_response::Stage};
-use futures::future::join_all;
+use dynamo_proto::admin::{RestoringResponse, restoring_response::Stage};
 
-use super::{
-    Reading,
-    cluster::{Cluster, Stub},
-    restore::ATTEMPTED,
-    shelf, wanted,
-};
+use super::{Reading, restore::ATTEMPTED, shelf, wanted};
 use crate::{cli::backup::BackupRestore, failure::Failure, output::Output};
 
 /// What to do.
@@ -32,29 +26,6 @@ pub(super) fn id(name: &Name) -> u64 {
     digest_u64(name.to_string().as_bytes())
 }
 
-/// What the members are restoring, or have restored; of different answers the one that needs somebody most.
-pub(super) async fn restoring(cluster: &Cluster<'_>) -> Option<(Stage, RestoringResponse)> {
-    let layout = cluster.layout();
-    let asked = layout.holders.iter().map(|holder| {
-        let send = |mut stub: Stub| async move { stub.restoring(RestoringRequest {}).await };
-        cluster.call(holder, send)
-    });
-    // Those of earlier releases do not tell.
-    let told = join_all(asked).await.into_iter().flatten();
-    let urgency = |stage| match stage {
-        Stage::Unspecified => 0,
-        Stage::Filled => 1,
-        // Who says so has heard that everything is everywhere: nothing can be given up any more.
-        Stage::Over => 2,
-        Stage::Filling => 3,
-        Stage::CalledOff => 4,
-    };
-    let told = told
-        .filter(|told| told.restore_id != 0)
-        .map(|told| (told.stage(), told));
-    told.max_by_key(|(stage, told)| (urgency(*stage), !told.backup.is_empty()))
-}
-
 /// For people.
 pub(super) fn shown(told: &RestoringResponse) -> String {
     if told.backup.is_empty() {
@@ -63,16 +34,18 @@ pub(super) fn shown(told: &RestoringResponse) -> String {
     format!("the backup {}", told.backup)
 }
 
+/// `told`: what the members are restoring, or have restored.
 pub(super) async fn choose(
-    cluster: &Cluster<'_>,
+    told: Option<RestoringResponse>,
     options: &BackupRestore,
     output: Output,
 ) -> Result<Chosen, Failure> {
     let (place, wanted) = wanted(&options.backup)?;
     let shelf = shelf(place, options.credentials, false, output).await?;
-    let Some((stage, told)) = restoring(cluster).await else {
+    let Some(told) = told else {
         return open(shelf, options, &wanted, false, output).await;
     };
+    let stage = told.stage();
     if stage == Stage::CalledOff && !options.instead {
         let cause = format!(
             "the restore of {} was cancelled, and not all members have been told",

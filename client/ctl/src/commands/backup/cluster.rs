@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use dynamo_backup::restore::{Members, Refused};
 use dynamo_proto::admin::{Holder, HoldersRequest, HoldersResponse, backup_client::BackupClient};
 use dynamo_tls::FOLDER;
 use futures::future::join_all;
@@ -14,7 +15,7 @@ use tonic::{Code, Response, Status};
 
 use crate::{
     cli::Global,
-    connect::{Admin, Way},
+    connect::{Admin, Bearer, Way},
     failure::Failure,
 };
 
@@ -94,8 +95,43 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Asks a member. If it cannot be reached or refuses, the reason in a few words.
-    pub(super) async fn call<T, F>(&self, holder: &Holder, send: impl FnOnce(Stub) -> F) -> Result<T, Refused>
+    async fn link(&self, holder: &Holder) -> Result<Stub, Refused> {
+        let known = {
+            let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+            links.get(&holder.admin_address).cloned()
+        };
+        let written = self.written();
+        match known {
+            Some(Link::Up(then, stub)) if then == written => return Ok(*stub),
+            Some(Link::Down(since, why)) if since.elapsed() < DOWN => return Err(silent(why)),
+            _ => {}
+        }
+        if holder.admin_address.is_empty() {
+            return Err(silent("its admin address is not known".to_owned()));
+        }
+        match Admin::at(&holder.admin_address, self.global).await {
+            Ok(admin) => {
+                let stub = BackupClient::new(admin.channel).max_decoding_message_size(RECEIVE_BYTES_MAX);
+                self.put(holder, Link::Up(written, Box::new(stub.clone())));
+                Ok(stub)
+            }
+            Err(failure) => {
+                self.put(holder, Link::Down(Instant::now(), failure.line()));
+                Err(silent("it does not answer".to_owned()))
+            }
+        }
+    }
+
+    fn put(&self, holder: &Holder, link: Link) {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.insert(holder.admin_address.clone(), link);
+    }
+}
+
+impl Members for Cluster<'_> {
+    type Credentials = Bearer;
+
+    async fn call<T, F>(&self, holder: &Holder, send: impl FnOnce(Stub) -> F) -> Result<T, Refused>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -104,7 +140,7 @@ impl<'a> Cluster<'a> {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        // Only a failed connection has a source; what the node itself answers has none.
+        // As in `Refused::of`: the connection has failed.
         if let Some(source) = std::error::Error::source(&status) {
             self.put(holder, Link::Down(Instant::now(), source.to_string()));
         }
@@ -116,38 +152,6 @@ impl<'a> Cluster<'a> {
             refused.may_pass = true;
         }
         Err(refused)
-    }
-
-    async fn link(&self, holder: &Holder) -> Result<Stub, Refused> {
-        let known = {
-            let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-            links.get(&holder.admin_address).cloned()
-        };
-        let written = self.written();
-        match known {
-            Some(Link::Up(then, stub)) if then == written => return Ok(*stub),
-            Some(Link::Down(since, why)) if since.elapsed() < DOWN => return Err(Refused::silent(why)),
-            _ => {}
-        }
-        if holder.admin_address.is_empty() {
-            return Err(Refused::silent("its admin address is not known".to_owned()));
-        }
-        match Admin::at(&holder.admin_address, self.global).await {
-            Ok(admin) => {
-                let stub = BackupClient::new(admin.channel).max_decoding_message_size(RECEIVE_BYTES_MAX);
-                self.put(holder, Link::Up(written, Box::new(stub.clone())));
-                Ok(stub)
-            }
-            Err(failure) => {
-                self.put(holder, Link::Down(Instant::now(), failure.line()));
-                Err(Refused::silent("it does not answer".to_owned()))
-            }
-        }
-    }
-
-    fn put(&self, holder: &Holder, link: Link) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        links.insert(holder.admin_address.clone(), link);
     }
 }
 
@@ -166,27 +170,6 @@ async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
     Ok(layout.into_inner())
 }
 
-/// Why a member did not do what it was asked.
-#[derive(Debug, Clone)]
-pub(super) struct Refused {
-    pub(super) why: String,
-    /// The same may succeed a little later.
-    pub(super) may_pass: bool,
-}
-
-impl Refused {
-    fn silent(why: String) -> Self {
-        Self { why, may_pass: true }
-    }
-
-    pub(super) fn of(status: &Status) -> Self {
-        let broken = std::error::Error::source(status).is_some();
-        let may_pass = broken || status.code() == Code::Unavailable;
-        let why = if broken {
-            "it does not answer".to_owned()
-        } else {
-            status.message().to_owned()
-        };
-        Self { why, may_pass }
-    }
+fn silent(why: String) -> Refused {
+    Refused { why, may_pass: true }
 }

@@ -7,6 +7,7 @@ use std::{
 
 use dynamo_backup::{
     Error, FileEntry, FileWriter, Fingerprint, Kind, Place, Record, Slice,
+    restore::{Members as _, Refused},
     slice::{checked_fingerprints, fingerprints},
 };
 use dynamo_proto::admin::{
@@ -16,7 +17,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    cluster::{Cluster, Refused},
+    cluster::Cluster,
     differing::{Span, questions, spans, within},
     failed,
     sources::Sources,
