@@ -102,6 +102,7 @@ fn crates_depend_on_each_other_in_one_direction() {
             "node/sim",
             (
                 &[
+                    "dynamo-backup",
                     "dynamo-core",
                     "dynamo-lane",
                     "dynamo-node",

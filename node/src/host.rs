@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use axum::serve::{Listener, ListenerExt as _, TapIo};
+use dynamo_core::formats::FORMATS;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -53,6 +54,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// Opens what the node keeps.
     fn open(&self, config: &Config) -> impl Future<Output = anyhow::Result<Stores>> + Send;
+
+    /// The newest generation of formats that the node says it reads. A simulated host may pose as an older release.
+    fn formats(&self) -> u32 {
+        FORMATS
+    }
 }
 
 /// What a node keeps: its own data, and hints for others.

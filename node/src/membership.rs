@@ -15,7 +15,6 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Buckets},
-    formats::FORMATS,
     membership::{
         Announcer, Changes, Delta, DeltaRequest, Detector, DigestReply, FORMATS_NAME, Gossip, GossipPartner,
         LogEntry, MemberEntry, RingVersion, SelfHistory, View, ViewDigest,
@@ -79,6 +78,7 @@ struct MembershipState {
     /// The view's policies, read.
     buckets: Buckets,
     seeds: Vec<String>,
+    formats_read: u32,
 }
 
 /// The view, and what is worked out of it.
@@ -128,7 +128,7 @@ impl MembershipState {
                     hash: newest.hash,
                 }
             }),
-            formats_read: FORMATS,
+            formats_read: self.formats_read,
             formats_written: view.formats().generation(),
         })
     }
@@ -172,6 +172,7 @@ impl Membership {
         started: &Started,
         addresses: Addresses,
         configured: &[String],
+        formats_read: u32,
     ) -> anyhow::Result<Self> {
         let mut seeds = configured.to_vec();
         if let Some(bytes) = &started.seeds {
@@ -192,6 +193,7 @@ impl Membership {
                     .map(|home| String::from_utf8_lossy(home).into_owned()),
                 buckets: Buckets::new(),
                 seeds: unique(seeds),
+                formats_read,
             }),
             change: tokio::sync::Mutex::default(),
             word: Notify::new(),
@@ -204,7 +206,7 @@ impl Membership {
                 None => View::new(identity.cluster, membership.entry_of(identity), None),
             };
             anyhow::ensure!(
-                view.formats().admits(FORMATS),
+                view.formats().admits(formats_read),
                 "this release ({}) is older than the one to which the upgrade of cluster {} was finished; start that one or a newer one",
                 env!("CARGO_PKG_VERSION"),
                 identity.cluster

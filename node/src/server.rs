@@ -156,7 +156,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         hints_failure,
     } = opened;
     let store = Arc::clone(&records.store);
-    let membership = Membership::new(&started, addresses, &config.seeds)?;
+    let membership = Membership::new(&started, addresses, &config.seeds, host.formats())?;
     let connect = connect_on(host, Arc::clone(&security));
     let node = Node::new(
         config,

@@ -101,6 +101,8 @@ pub struct Knobs {
     pub uneven: bool,
     /// Exchanges run; else not before everything is to become quiet.
     pub anti_entropy: bool,
+    /// The cluster's upgrade is not finished, and the plan has backups, other conflict rules and the release before.
+    pub upkeep: bool,
 }
 
 impl Knobs {
@@ -120,6 +122,7 @@ impl Knobs {
                 50
             },
             rare_paths: rng.coin(),
+            upkeep: Rng::new(seed, "whether upkeep").coin(),
             background_per_s: rng.coin().then(|| [3000, 5000][rng.index(2)]),
             ..plain
         };
@@ -288,6 +291,7 @@ impl Knobs {
             dead: 0,
             uneven: false,
             anti_entropy: true,
+            upkeep: false,
         }
     }
 

@@ -67,6 +67,8 @@ pub struct KeyLedger {
     pub writes: Vec<u32>,
     /// By node: the names that it has ever synced, or synced as superseded.
     synced: BTreeMap<NodeIx, Seen>,
+    /// Names that a node lost with its power, before it had synced them.
+    dropped: Seen,
     /// Names of writes that any read of R primaries must know from now on.
     pub promised: Seen,
     /// Writes that only members which are gone for good have: nobody owes them any more.
@@ -149,6 +151,19 @@ impl WriteLedger {
 
     pub fn synced(&mut self, key: KeyIx, state: &KeyState, node: NodeIx) {
         self.keys[key].synced.entry(node).or_default().union(state.seen());
+    }
+
+    pub fn dropped(&mut self, key: KeyIx, state: &KeyState, node: NodeIx) {
+        let key = &mut self.keys[key];
+        let unsynced = state.seen().without(key.synced.entry(node).or_default());
+        key.dropped.union(&unsynced);
+    }
+
+    /// Whether an acknowledged write is owed no more: its last copy was destroyed on purpose, or a copy that was counted on
+    /// had not been synced yet.
+    pub fn may_be_lost(&self, number: u32) -> bool {
+        let key = &self.keys[self.write(number).key];
+        key.forfeited.contains(&number) || self.is_in(number, &key.dropped)
     }
 
     /// A node is gone for good, or has begun anew with nothing.

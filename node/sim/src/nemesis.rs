@@ -3,6 +3,7 @@
 //! Drawn "swarm" style: each seed has some classes of faults and not others, so that rare mixtures come up.
 
 use dynamo_core::admission::Task;
+use dynamo_core::bucket::Conflict;
 use serde::{Deserialize, Serialize};
 
 use crate::rng::Rng;
@@ -54,12 +55,16 @@ pub enum Fault {
     SlowLink(NodeIx, u64, u64),
     /// It hears and tells no gossip, and goes on reading and writing replicas.
     Deafen(NodeIx, u64),
+    /// Its own gossip to the nodes whose bit is set is held back. It answers theirs.
+    Mute(NodeIx, u32, u64),
     /// What it sends to replicas on the nodes whose bit is set is held back, and its gossip goes on.
     Lag(NodeIx, u32, u64),
     DiskStall(NodeIx, u64),
     /// Each write takes so much longer.
     SlowDisk(NodeIx, u64, u64),
     DiskFull(NodeIx, u64),
+    /// The disk has only the room left that a node keeps for deletes.
+    DiskNearlyFull(NodeIx, u64),
     /// The next sync fails.
     FailSync(NodeIx),
     ReadError(NodeIx, u64),
@@ -97,7 +102,23 @@ pub enum Fault {
     Copies(u32, bool, u64),
     /// An administrator gives all buckets so many replicas, and majorities of them as quorums.
     Replicas(u32),
+    /// The bucket where the last write wins gets the conflict rule of this index in [`RULES`].
+    Rule(usize),
+    /// An administrator takes a backup, whose place takes so long for each partition.
+    Backup(u64),
+    /// An administrator restores the backup of this number, from 1 to 12, in place of any other. Each of its keys takes so long.
+    /// Clients wait until the first restore of a plan has begun.
+    Restore(u8, u64),
+    CancelRestore,
+    /// The node runs the release before.
+    OlderRelease(NodeIx, u64),
+    FinishUpgrade(NodeIx),
+    /// A person asks the node whether all keys can be read and written, and tries it.
+    Status(NodeIx),
 }
+
+/// A counter takes no puts, and shows the values that the bucket had before.
+pub const RULES: [Conflict; 3] = [Conflict::Lww, Conflict::Siblings, Conflict::Counter];
 
 /// When what happens, in milliseconds after the cluster has begun to serve.
 pub type FaultPlan = Vec<(u64, Fault)>;
@@ -174,8 +195,27 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
         let bury = Fault::Bury(node(&mut rng), rng.bits(), rng.between(500, 20_000));
         plan.push((rng.between(1000, knobs.safety_ms), bury));
     }
+    if knobs.upkeep {
+        plan.extend(upkeep(knobs));
+    }
     plan.sort_by_key(|(at_ms, _)| *at_ms);
     plan
+}
+
+/// What administrators do in the ordinary course of things, here among the faults.
+fn upkeep(knobs: &Knobs) -> FaultPlan {
+    let mut rng = Rng::new(knobs.seed, "upkeep");
+    let draw = |_| {
+        let node = rng.index(knobs.nodes);
+        let fault = match rng.index(6) {
+            0 | 1 => Fault::Backup(rng.below(300)),
+            2 | 3 => Fault::Rule(rng.index(RULES.len())),
+            4 => Fault::OlderRelease(node, rng.between(500, 5000)),
+            _ => Fault::FinishUpgrade(node),
+        };
+        (rng.below(knobs.safety_ms), fault)
+    };
+    (0..8).map(draw).collect()
 }
 
 fn draw(class: FaultClass, knobs: &Knobs, rng: &mut Rng) -> Fault {

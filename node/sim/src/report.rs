@@ -8,7 +8,7 @@ use crate::host::rare::RareCounts;
 /// A rule that did not hold.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I19`; `panic`; or `start`, if a node or the cluster did not.
+    /// `I1` to `I23`; `panic`; or `start`, if a node or the cluster did not.
     pub invariant: String,
     pub at_ms: u64,
     pub what: String,
@@ -22,6 +22,8 @@ pub struct Stats {
     pub failed: u64,
     pub reads: u64,
     pub acked: u64,
+    /// Of these.
+    pub deletes: u64,
     /// Acknowledged writes for which a fallback counted.
     pub sloppy: u64,
     /// Writes that were refused for too many siblings, and the keys of these as bits.
@@ -60,6 +62,19 @@ pub struct Stats {
     pub accepted_losses: u64,
     /// Copies of volumes that have found out that they are copies.
     pub copies_wait: u64,
+    /// Deleted keys that nodes have counted as come back.
+    pub returned_keys: u64,
+    /// Records in those parts of backups that missed no member, and the time of the longest backup.
+    pub backed_up: u64,
+    pub backup_ms_max: u64,
+    /// The backup that the cluster holds in the end, and how often a command had to be run again for that.
+    pub restored: u64,
+    pub restores_repeated: u64,
+    pub upgrades_finished: u64,
+    /// Starts of the release before that were refused after that.
+    pub releases_refused: u64,
+    /// How often a person asked for the status while some keys could not be read or written.
+    pub outages_told: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -79,6 +79,9 @@ impl SimulatedClient {
             if phase == RunPhase::Quiet {
                 return;
             }
+            if self.world.awaits_restore() {
+                continue;
+            }
             self.must_succeed_by_ms = (phase == RunPhase::Liveness).then(|| host::now_ms() + LIVE_WITHIN_MS);
             let done = self.operate().await;
             let stats = &mut self.world.oracle().stats;
@@ -210,6 +213,7 @@ impl SimulatedClient {
             );
             let oracle = &mut self.world.oracle();
             oracle.stats.acked += 1;
+            oracle.stats.deletes += u64::from(kind == OperationKind::Delete);
             oracle.stats.sloppy += u64::from(outcome.fallbacks_counted > 0);
             replies::acknowledged(
                 oracle,
@@ -370,8 +374,13 @@ impl SimulatedClient {
         let patience_ms = timeout_ms + drift_ms + 6 * host::net::CLIENT_DELAY_MS_MAX + SWEEP_MS;
         // The stream may wait to connect again, if the node had no power before.
         let since_ms = host::now_ms().saturating_sub(host::net::SYN_AGAIN_MS);
+        let was_dead = replies::knows_it_is_dead(&world.oracle(), node);
         let response = world.streams.ask(node, request, timeout_ms, patience_ms).await;
         match &response {
+            Ok(Response::Get(_)) if was_dead && replies::knows_it_is_dead(&world.oracle(), node) => {
+                let what = format!("n{node} reads for a client; it knows that it is dead");
+                world.oracle().violated("I19", what);
+            }
             Ok(Response::Error(error)) => {
                 tracing::debug!("c{} asks n{node} of key {key}: {}", self.me, error.message);
             }

@@ -19,6 +19,8 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use super::rare::RarePath;
 use super::{ComputerIx, with};
 
+pub const DISK_BYTES: u64 = 1 << 30;
+
 /// Sees what all stores of a run do.
 pub trait StoreObserver {
     /// A coordinator has given a write its name. Nothing of it has been stored or sent yet.
@@ -26,6 +28,8 @@ pub trait StoreObserver {
     /// The store still holds what it held before this batch.
     fn writes(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
     fn synced(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
+    /// The batch was written, and is lost with the power.
+    fn dropped(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
 }
 
 thread_local! {
@@ -48,7 +52,8 @@ pub struct DiskFaults {
     /// What each write takes.
     pub write_ms: u64,
     pub stalled_until_ms: u64,
-    pub full: bool,
+    /// None: there is plenty of room.
+    pub free_bytes: Option<u64>,
     /// The next sync fails.
     pub fail_sync: bool,
     /// Records cannot be read.
@@ -101,8 +106,14 @@ impl SimulatedStore {
         let memory = self.memory();
         let kept = with(|scheduler| scheduler.random.index(memory.unsynced() + 1));
         memory.crash_keeping(kept);
-        self.state.lock().unsynced.truncate(kept);
+        let dropped: Vec<Batch> = {
+            let unsynced = &mut self.state.lock().unsynced;
+            unsynced.split_off(kept.min(unsynced.len()))
+        };
         self.settle();
+        for batch in dropped {
+            tell(|observer| observer.dropped(self.computer, self.kind, &batch));
+        }
     }
 
     /// Makes durable what is written; this cannot fail.
@@ -178,9 +189,9 @@ impl Store for SimulatedStore {
     }
 
     fn health(&self) -> Result<Health, StoreError> {
-        let disk = self.faults().full.then_some(Disk {
-            free_bytes: 0,
-            total_bytes: 1 << 30,
+        let disk = self.faults().free_bytes.map(|free_bytes| Disk {
+            free_bytes,
+            total_bytes: DISK_BYTES,
         });
         Ok(Health {
             disk,

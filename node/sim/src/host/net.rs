@@ -42,6 +42,8 @@ pub enum Obstacle {
     Hold,
     /// They wait, but for those on which replicas are read and written: data flows, gossip does not.
     HoldCalls,
+    /// Of those, only the ones on connections that their sender has opened.
+    HoldOwnCalls,
     /// Only those wait on which replicas are read and written.
     HoldReplicas,
     /// A connection that loses a segment here brings nothing any more, as when a router has forgotten it.
@@ -56,7 +58,8 @@ enum Segment {
     Reset,
 }
 
-/// One end of a connection, with what is on the way to it. The other end's index differs in the lowest bit.
+/// One end of a connection, with what is on the way to it. The other end's index differs in the lowest bit,
+/// which is set at the end that has listened.
 #[derive(Default)]
 struct SocketState {
     computer: ComputerIx,
@@ -296,6 +299,8 @@ impl Scheduler {
             Obstacle::HoldCalls
         };
         let held = network.has(from, to, Obstacle::Hold) || network.has(from, to, of_its_kind);
+        let is_call = of_its_kind == Obstacle::HoldCalls && socket & 1 == 1;
+        let held = held || (is_call && network.has(from, to, Obstacle::HoldOwnCalls));
         if held || self.computers[to].dark {
             return None;
         }

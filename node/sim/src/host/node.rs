@@ -3,7 +3,9 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use dynamo_core::formats::FORMATS;
 use dynamo_node::storage::Store as _;
 use dynamo_node::storage::memory::MemoryStore;
 use dynamo_node::storage::set_aside::{self, Disposal, StoreKind};
@@ -23,6 +25,8 @@ pub struct Volume {
     pub hints: SimulatedStore,
     /// What became of the stores of data that the node has given up, oldest first.
     pub given_up: Arc<Mutex<Vec<Disposal>>>,
+    /// What the release reads that is started next.
+    formats: Arc<AtomicU32>,
     /// For the few files beside the stores.
     dir: Arc<TempDir>,
 }
@@ -33,12 +37,18 @@ impl Volume {
             data: SimulatedStore::new(computer, StoreKind::Data),
             hints: SimulatedStore::new(computer, StoreKind::Hints),
             given_up: Arc::default(),
+            formats: Arc::new(FORMATS.into()),
             dir: Arc::new(tempfile::tempdir()?),
         })
     }
 
     pub fn stores(&self) -> [&SimulatedStore; 2] {
         [&self.data, &self.hints]
+    }
+
+    /// From the next start on the node poses as the release that reads this generation of formats.
+    pub fn installs(&self, formats: u32) {
+        self.formats.store(formats, Relaxed);
     }
 
     /// What is synced now.
@@ -72,6 +82,10 @@ impl Host for Volume {
 
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<SimulatedSocket>> + Send + 'static {
         net::connect(address.to_owned())
+    }
+
+    fn formats(&self) -> u32 {
+        self.formats.load(Relaxed)
     }
 
     async fn open(&self, config: &Config) -> anyhow::Result<Stores> {

@@ -45,7 +45,7 @@ pub fn unquiet(oracle: &Oracle) -> Option<(&'static str, String)> {
 }
 
 /// I1: an acknowledged write, or one that truly superseded it, is in the final siblings. Paper: §2.3, §4.4 ("an update is
-/// never lost"). But for what only members had whose last copy was destroyed on purpose.
+/// never lost").
 pub fn acknowledged_survive(oracle: &mut Oracle) {
     for key in oracle.keys.all() {
         let state = oracle
@@ -56,9 +56,9 @@ pub fn acknowledged_survive(oracle: &mut Oracle) {
         let entry = &oracle.ledger.keys[key];
         let lost = entry.writes.iter().find(|number| {
             let acked = oracle.ledger.write(**number).status == WriteStatus::Acked;
-            acked && !entry.forfeited.contains(number) && !oracle.ledger.is_in(**number, &there)
+            acked && !oracle.ledger.may_be_lost(**number) && !oracle.ledger.is_in(**number, &there)
         });
-        if let Some(number) = lost.filter(|_| !oracle.excused) {
+        if let Some(number) = lost {
             let state = short(oracle, key, state.as_ref());
             oracle.violated(
                 "I1",

@@ -1,5 +1,6 @@
 //! A coordinator has given a write its name.
 
+use dynamo_core::bucket::Conflict;
 use dynamo_core::replica::CoordinatedWrite;
 use dynamo_core::version::{Content, Dot, KeyState, Stamp};
 use dynamo_node::storage::writer::Intent;
@@ -34,7 +35,7 @@ pub fn given(oracle: &mut Oracle, node: NodeIx, key: KeyIx, intent: &Intent, wri
         oracle.outlawed.insert((key, dot));
     }
     if let Some(own) = write.delta.siblings().get(&dot)
-        && !matches!(intent, Intent::Siblings(_))
+        && oracle.keys.get(key).conflict != Conflict::Siblings
     {
         let upon = write.delta.seen().without(&std::iter::once(dot).collect());
         oracle.ledger.built(

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use dynamo_core::bucket::Conflict;
 use dynamo_core::crdt::ValueView;
+use dynamo_core::transition::Transition;
 use dynamo_core::version::{Dot, Seen};
 use dynamo_proto::v1::WriteOutcome;
 
 use crate::keys::KeyIx;
-use crate::oracle::Oracle;
-use crate::{NodeIx, data_types, host};
+use crate::oracle::{Oracle, member};
+use crate::{NodeIx, data_types};
 
 /// What a get has shown.
 #[derive(Debug, Default)]
@@ -40,7 +41,10 @@ pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen)
             .then(|| data_types::expected(&oracle.ledger, key, data_type, &reading.context));
         (reading.typed != expected).then(|| ("I16", format!("the writes that it knows make {expected:?}")))
     } else if conflict == Conflict::Lww {
-        shows_the_last(oracle, key, reading, &frontier).map(|what| ("I17", what))
+        let shows_all =
+            oracle.changed_rule.is_some() && shows_the_siblings(oracle, key, reading, &frontier).is_none();
+        let wrong = shows_the_last(oracle, key, reading, &frontier);
+        wrong.filter(|_| !shows_all).map(|what| ("I17", what))
     } else {
         shows_the_siblings(oracle, key, reading, &frontier)
     };
@@ -53,8 +57,6 @@ pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen)
 /// I15: with R + W > N, and primaries alone counted, a read knows every write that was acknowledged before it began,
 /// whatever disks were lost meanwhile. Paper: §4.5.
 fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, promised: &Seen) {
-    let old_store = host::now_ms() < oracle.old_reads_until_ms
-        || (0..oracle.nodes.len()).any(|node| oracle.may_be_believed(node));
     if !oracle.knobs.reads_meet_writes() || context.descends(promised) {
         return;
     }
@@ -68,7 +70,7 @@ fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, prom
     let Some((dot, number)) = entry.dots.iter().find(unknown) else {
         return;
     };
-    if old_store {
+    if oracle.believes_old_store() {
         // Its client's next write need not supersede what it has missed.
         oracle.ledger.keys[key].loose += 1;
     } else {
@@ -77,6 +79,12 @@ fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, prom
         );
         oracle.violated("I15", what);
     }
+}
+
+/// I19: a member that knows that it was declared dead reads for no client.
+pub fn knows_it_is_dead(oracle: &Oracle, node: NodeIx) -> bool {
+    let next = oracle.nodes[node].transition().and_then(Transition::next);
+    next.is_some_and(|next| next.dead.iter().any(|dead| dead.as_str() == member(node)))
 }
 
 /// I4: a context covers no value that its reader was not shown. I5: no value is shown that another one supersedes, and a
@@ -130,6 +138,7 @@ pub fn is_not_hidden(oracle: &mut Oracle, key: KeyIx, reading: &Reading, own: u3
     let ledger = &oracle.ledger;
     let is_earlier = |number: &&u32| ledger.write(**number).dots.iter().all(|dot| before.contains(dot));
     if ledger.write(own).key == key
+        && oracle.changed_rule.is_none()
         && ledger.is_in(own, &reading.context)
         && let Some(earlier) = reading.writes.iter().find(is_earlier)
     {

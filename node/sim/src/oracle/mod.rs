@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dynamo_core::bucket::Conflict;
 use dynamo_core::membership::{RingVersion, View};
 use dynamo_core::replica::CoordinatedWrite;
 use dynamo_core::ring::{Placement, Ring};
@@ -68,8 +69,9 @@ pub struct Oracle {
     pub proposals: BTreeMap<RingVersion, RingVersion>,
     /// Writes that the dead named when all others knew them to be dead.
     pub outlawed: BTreeSet<(KeyIx, Dot)>,
-    /// Acknowledged writes may be gone by the rules of the mode of durability.
-    pub excused: bool,
+    /// The conflict rule of the bucket that began with `lww`, once an administrator has changed it. For a while nodes may
+    /// go by any rule that it has had.
+    pub changed_rule: Option<Conflict>,
     /// Until then a read may have counted a store that was put back and had reached nobody.
     pub old_reads_until_ms: u64,
     pub stats: Stats,
@@ -113,7 +115,7 @@ impl Oracle {
             bases: BTreeMap::new(),
             proposals: BTreeMap::new(),
             outlawed: BTreeSet::new(),
-            excused: false,
+            changed_rule: None,
             old_reads_until_ms: 0,
             stats: Stats::default(),
             violations: Vec::new(),
@@ -235,8 +237,25 @@ impl Oracle {
         }
     }
 
+    /// Whether a read that ends now may have counted a store that [may be believed](Self::may_be_believed).
+    pub fn believes_old_store(&self) -> bool {
+        host::now_ms() < self.old_reads_until_ms
+            || (0..self.nodes.len()).any(|node| self.may_be_believed(node))
+    }
+
+    /// The records that a batch writes, but for those of other clusters.
+    fn records_in(&self, node: NodeIx, kind: StoreKind, batch: &Batch) -> Vec<(KeyIx, KeyState)> {
+        let changes = batch.changes().iter();
+        let own = changes.filter(|change| change.space == Space::Data && !self.strangers.contains(&node));
+        let record = |change: &KeyChange| {
+            let (key, _) = self.key_at(kind, &change.key)?;
+            Some((key, KeyState::decode(change.value.clone()?).ok()?))
+        };
+        own.filter_map(record).collect()
+    }
+
     /// A store that was put back, and reaches nobody for three seconds, answers reads: it may be all there is (ADR 6).
-    pub fn may_be_believed(&self, node: NodeIx) -> bool {
+    fn may_be_believed(&self, node: NodeIx) -> bool {
         /// Three seconds by the fastest clock.
         const PATIENCE_MS: u64 = 2500;
         let since_ms = self.nodes[node].unaware_since_ms;
@@ -269,16 +288,17 @@ impl StoreObserver for RefCell<Oracle> {
 
     fn synced(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch) {
         let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
-        for change in batch
-            .changes()
-            .iter()
-            .filter(|change| change.space == Space::Data)
-        {
-            if let Some((key, _)) = oracle.key_at(kind, &change.key)
-                && let Some(Ok(state)) = change.value.clone().map(KeyState::decode)
-                && !oracle.strangers.contains(&node)
-            {
-                oracle.ledger.synced(key, &state, node);
+        for (key, state) in oracle.records_in(node, kind, batch) {
+            oracle.ledger.synced(key, &state, node);
+        }
+    }
+
+    fn dropped(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch) {
+        let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
+        // In the other mode nothing is acknowledged before it is synced.
+        if oracle.knobs.sync_interval_ms.is_some() {
+            for (key, state) in oracle.records_in(node, kind, batch) {
+                oracle.ledger.dropped(key, &state, node);
             }
         }
     }

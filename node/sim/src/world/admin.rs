@@ -18,21 +18,27 @@ use dynamo_proto::admin::{
 use tonic::transport::{Channel, Endpoint};
 
 use super::{CLUSTER, RunPhase, World};
-use crate::NodeIx;
 use crate::host::{self, net};
+use crate::keys::KeyInfo;
 use crate::oracle::{computer, member};
+use crate::{Knobs, NodeIx};
 
 /// A new cluster serves within so long.
 const BOOTSTRAP_MS: u64 = 10_000;
 const AGAIN_MS: u64 = 50;
+const RULE_ATTEMPTS: usize = 40;
 
-/// On a connection of its own.
 pub(super) fn admin(node: NodeIx) -> AdminClient<Channel> {
+    AdminClient::new(admin_channel(node))
+}
+
+/// A connection of its own.
+pub(super) fn admin_channel(node: NodeIx) -> Channel {
     let limit = Duration::from_secs(3);
     let endpoint = Endpoint::from_static("http://node:7702")
         .connect_timeout(limit)
         .timeout(limit);
-    AdminClient::new(net::channel(computer(node), &endpoint))
+    net::channel(computer(node), &endpoint)
 }
 
 impl World {
@@ -94,7 +100,7 @@ impl World {
             members: (0..self.knobs.nodes - self.knobs.outside).map(listed).collect(),
             partitions: self.knobs.partitions,
             factor: self.knobs.n,
-            upgrade_finished: true,
+            upgrade_finished: !self.knobs.upkeep,
         };
         admin(node)
             .bootstrap(request)
@@ -123,13 +129,33 @@ impl World {
         }
     }
 
+    /// Asks one member after the other to give the bucket that began with `lww` this rule, until one has.
+    pub(super) async fn change_rule(&self, rule: Conflict) {
+        self.oracle().changed_rule = Some(rule);
+        let Knobs { n, r, w, nodes, .. } = self.knobs;
+        for node in (0..nodes)
+            .cycle()
+            .skip(host::now_ms() as usize % nodes)
+            .take(RULE_ATTEMPTS)
+        {
+            let is_member = self.oracle().lists(node) && !self.oracle().nodes[node].buried;
+            if is_member && self.set_buckets(node, n, r, w).await {
+                return;
+            }
+            host::sleep(AGAIN_MS).await;
+        }
+    }
+
     /// Gives the buckets of all keys their policies. False: not all of them.
     pub(super) async fn set_buckets(&self, node: NodeIx, n: u32, r: u32, w: u32) -> bool {
         let buckets: BTreeMap<String, Conflict> = {
-            let keys = &self.oracle().keys;
-            keys.all()
-                .map(|key| (keys.get(key).place.bucket().to_owned(), keys.get(key).conflict))
-                .collect()
+            let oracle = self.oracle();
+            let bucket = |key| {
+                let KeyInfo { place, conflict } = oracle.keys.get(key);
+                let changed = oracle.changed_rule.filter(|_| *conflict == Conflict::Lww);
+                (place.bucket().to_owned(), changed.unwrap_or(*conflict))
+            };
+            oracle.keys.all().map(bucket).collect()
         };
         let read_repair = match self.knobs.read_repair {
             ReadRepair::Off => bucket::ReadRepair::Off,

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use dynamo_core::admission::Task;
 use dynamo_core::types::ClusterId;
+use dynamo_node::storage::writer::free_bytes_min;
 use dynamo_proto::v1::{PutRequest, request::Request};
 use futures::future::join_all;
 
@@ -12,9 +13,9 @@ use super::admin::pause_task;
 use super::members::WantedMembers;
 use crate::NodeIx;
 use crate::host;
-use crate::host::disk::DiskFaults;
+use crate::host::disk::{DISK_BYTES, DiskFaults};
 use crate::host::net::{self, Obstacle};
-use crate::nemesis::Fault;
+use crate::nemesis::{Fault, RULES};
 use crate::oracle::{computer, member};
 
 impl World {
@@ -47,6 +48,12 @@ impl World {
             Fault::Clog(node, ms) => self.obstruct(Obstacle::Hold, ms, |from, _| from == node).await,
             Fault::SlowLink(node, by_ms, ms) => self.obstruct(Obstacle::Slow(by_ms), ms, either(node)).await,
             Fault::Deafen(node, ms) => self.obstruct(Obstacle::HoldCalls, ms, either(node)).await,
+            Fault::Mute(node, bits, ms) => {
+                self.obstruct(Obstacle::HoldOwnCalls, ms, |from, to| {
+                    from == node && bits >> to & 1 == 1
+                })
+                .await;
+            }
             Fault::Lag(node, bits, ms) => {
                 self.obstruct(Obstacle::HoldReplicas, ms, |from, to| {
                     from == node && bits >> to & 1 == 1
@@ -62,10 +69,9 @@ impl World {
                 self.lasts(ms).await;
                 self.disk(node, |disk| disk.write_ms -= by_ms);
             }
-            Fault::DiskFull(node, ms) => {
-                self.disk(node, |disk| disk.full = true);
-                self.lasts(ms).await;
-                self.disk(node, |disk| disk.full = false);
+            Fault::DiskFull(node, ms) => self.fill_disk(node, 0, ms).await,
+            Fault::DiskNearlyFull(node, ms) => {
+                self.fill_disk(node, free_bytes_min(DISK_BYTES) - 1, ms).await;
             }
             Fault::FailSync(node) => {
                 self.volume(node).data.faults().fail_sync = true;
@@ -108,6 +114,13 @@ impl World {
                 let mut oracle = self.oracle();
                 (oracle.replicas, oracle.replicas_max) = (n, oracle.replicas_max.max(n));
             }
+            Fault::Rule(index) => self.change_rule(RULES[index]).await,
+            Fault::Backup(pause_ms) => self.back_up(pause_ms).await,
+            Fault::Restore(backup, pause_ms) => self.restore(backup, pause_ms).await,
+            Fault::CancelRestore => self.restore(0, 0).await,
+            Fault::OlderRelease(node, ms) => self.go_back(node, ms).await,
+            Fault::FinishUpgrade(node) => self.finish_upgrade(node).await,
+            Fault::Status(node) => self.check_status(node).await,
         }
         tracing::info!("OVER {fault:?}");
     }
@@ -124,7 +137,6 @@ impl World {
             return false;
         }
         if power {
-            self.oracle().excused |= self.knobs.sync_interval_ms.is_some();
             host::power_off(computer(node));
             for store in self.volume(node).stores() {
                 store.lose_power();
@@ -155,7 +167,7 @@ impl World {
         }
     }
 
-    async fn stop(self: &Rc<Self>, node: NodeIx, ms: u64) {
+    pub(super) async fn stop(self: &Rc<Self>, node: NodeIx, ms: u64) {
         if !std::mem::replace(&mut self.process(node).held_down, true) {
             self.process(node).steady_since_ms = None;
             self.process(node).stop.notify_one();
@@ -185,6 +197,12 @@ impl World {
         for store in self.volume(node).stores() {
             change(&mut store.faults());
         }
+    }
+
+    async fn fill_disk(&self, node: NodeIx, free_bytes: u64, ms: u64) {
+        self.disk(node, |disk| disk.free_bytes = Some(free_bytes));
+        self.lasts(ms).await;
+        self.disk(node, |disk| disk.free_bytes = None);
     }
 
     /// A node's address leads to another one.

@@ -12,11 +12,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use dynamo_core::bucket::Conflict;
 use dynamo_core::coordinator::ReadRepair;
+use dynamo_core::formats::FORMATS;
 use dynamo_core::types::ClusterId;
-use dynamo_node::End;
 use dynamo_node::storage::memory::MemoryStore;
 use dynamo_node::storage::set_aside::Disposal;
+use dynamo_node::{End, Host as _};
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
@@ -34,9 +36,13 @@ use crate::rng::Rng;
 use crate::{Knobs, NodeIx, Report};
 
 mod admin;
+mod backups;
 mod faults;
 mod members;
 mod quiet;
+mod releases;
+mod restores;
+mod status;
 mod volumes;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -66,6 +72,8 @@ struct NodeProcess {
     held_down: bool,
     /// It has run without a pause since then. None: it is down, or stops.
     steady_since_ms: Option<u64>,
+    /// It was started as the release before.
+    is_older: bool,
     stop: Rc<Notify>,
     runtime: Option<tokio::runtime::Handle>,
     /// When each was taken.
@@ -86,6 +94,7 @@ pub struct World {
     /// A wall clock was moved, or a disk put back. With both, deleted keys may come back (ADR 6).
     clock_stepped: Cell<bool>,
     disk_put_back: Cell<bool>,
+    restores: RefCell<restores::Restores>,
     timeline: RefCell<Vec<Stats>>,
     quiet_after_ms: Cell<u64>,
 }
@@ -103,6 +112,7 @@ pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
         healed: RefCell::default(),
         clock_stepped: Cell::new(false),
         disk_put_back: Cell::new(false),
+        restores: RefCell::default(),
         timeline: RefCell::default(),
         quiet_after_ms: Cell::new(0),
     });
@@ -136,6 +146,10 @@ impl World {
         host::runs(computer(node)) && steady_ms.is_some_and(|steady_ms| steady_ms < since_ms)
     }
 
+    pub fn awaits_restore(&self) -> bool {
+        self.restores.borrow().awaited
+    }
+
     fn process(&self, node: NodeIx) -> RefMut<'_, NodeProcess> {
         RefMut::map(self.processes.borrow_mut(), |processes| &mut processes[node])
     }
@@ -160,6 +174,7 @@ impl World {
         let (world, volume, stop) = (Rc::clone(self), self.volume(node), Rc::new(Notify::new()));
         self.process(node).stop = Rc::clone(&stop);
         self.process(node).steady_since_ms = Some(host::now_ms());
+        self.process(node).is_older = volume.formats() < FORMATS;
         {
             let mut oracle = self.oracle();
             oracle.stats.starts += 1;
@@ -175,8 +190,10 @@ impl World {
             tracing::info!("ENDS: {end:?}");
             let oracle = &mut world.oracle();
             match end {
-                Ok(End::Stopped) => {}
-                Ok(End::StorageFailed(_)) => oracle.excused |= world.knobs.sync_interval_ms.is_some(),
+                Ok(End::Stopped | End::StorageFailed(_)) => {}
+                Err(error) if format!("{error:#}").contains("is older than") => {
+                    oracle.stats.releases_refused += 1;
+                }
                 Err(error) if format!("{error:#}").contains("simulated") => {}
                 Err(error) => oracle.violated("start", format!("n{node}: {error:#}")),
             }
@@ -207,6 +224,7 @@ impl World {
                 }
                 if host::runs(computer(node)) {
                     self.check_bounds(node);
+                    self.check_release(node);
                 } else if !self.process(node).held_down {
                     self.start(node);
                 }
@@ -251,6 +269,8 @@ impl World {
     }
 
     async fn phases(self: &Rc<Self>, plan: FaultPlan) {
+        self.restores.borrow_mut().awaited =
+            plan.iter().any(|(_, fault)| matches!(fault, Fault::Restore(..)));
         let clients = 0..self.knobs.clients + self.knobs.other_clients;
         let clients: Vec<_> = clients
             .map(|me| spawn_local(SimulatedClient::new(Rc::clone(self), me).run()))
@@ -268,6 +288,9 @@ impl World {
         }
         host::sleep(self.knobs.safety_ms).await;
         self.heal(RunPhase::Settling).await;
+        if self.oracle().changed_rule.is_some() {
+            self.change_rule(Conflict::Lww).await;
+        }
         if self.knobs.liveness_ms > 0 {
             self.break_minority();
             host::sleep(LIVENESS_GRACE_MS).await;

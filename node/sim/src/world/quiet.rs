@@ -31,7 +31,9 @@ impl World {
                 .clone()
                 .find(|node| !self.has_run_since(*node, host::now_ms()));
             let down = down.map(|node| ("I13", format!("n{node} is down")));
-            let Some((invariant, what)) = down.or_else(|| end::unquiet(&self.oracle())) else {
+            let restores = self.restores.borrow().running;
+            let restores = restores.then(|| ("I22", "a restore has not ended".to_owned()));
+            let Some((invariant, what)) = down.or(restores).or_else(|| end::unquiet(&self.oracle())) else {
                 break;
             };
             if host::now_ms() - began_ms > QUIET_WITHIN_MS {
@@ -45,7 +47,11 @@ impl World {
         }
         self.quiet_after_ms.set(host::now_ms() - began_ms);
         end::acknowledged_survive(&mut self.oracle());
-        join_all(nodes.map(|node| self.check_trees(node))).await;
+        join_all(nodes.clone().map(|node| self.check_trees(node))).await;
+        self.check_restored().await;
+        if self.disk_put_back.get() {
+            join_all(nodes.map(|node| self.count_returned_keys(node))).await;
+        }
     }
 
     /// A node finds a damaged record only when it reads it.

@@ -1,0 +1,67 @@
+//! Two releases side by side. The older one is today's code that reads one generation of formats less: so this shows who
+//! is let in, and not what older code does.
+
+use std::rc::Rc;
+
+use dynamo_core::formats::FORMATS;
+use dynamo_proto::admin::FinishUpgradeRequest;
+
+use super::World;
+use super::admin::admin;
+use crate::{NodeIx, host};
+
+/// A process that must not start has ended by then.
+const REFUSED_WITHIN_MS: u64 = 200;
+
+impl World {
+    /// The node is restarted with the release before, and after that time with this one again.
+    pub(super) async fn go_back(self: &Rc<Self>, node: NodeIx, ms: u64) {
+        self.volume(node).installs(FORMATS - 1);
+        self.stop(node, 0).await;
+        self.lasts(ms).await;
+        self.volume(node).installs(FORMATS);
+        // Another fault may have kept it from being stopped, or may keep it now.
+        while self.process(node).is_older {
+            self.stop(node, 0).await;
+            host::sleep(REFUSED_WITHIN_MS).await;
+        }
+    }
+
+    /// I23, first half: an upgrade is not finished while a member runs the release before.
+    pub(super) async fn finish_upgrade(&self, node: NodeIx) {
+        if self.process(node).is_older {
+            return self.spare();
+        }
+        let began_ms = host::now_ms();
+        let answer = admin(node).finish_upgrade(FinishUpgradeRequest::default()).await;
+        if !answer.is_ok_and(|answer| !answer.get_ref().was_finished) {
+            return;
+        }
+        self.oracle().stats.upgrades_finished += 1;
+        let is_older = |other: &NodeIx| {
+            let is_older = self.process(*other).is_older;
+            is_older && self.has_run_since(*other, began_ms) && self.oracle().lists(*other)
+        };
+        let members: Vec<NodeIx> = self.oracle().living().collect();
+        if let Some(older) = members.into_iter().find(is_older) {
+            let what = format!("n{node} has finished the upgrade while n{older} runs the release before");
+            self.oracle().violated("I23", what);
+        }
+    }
+
+    /// I23, second half: afterwards that release neither starts on a member's disk, nor hears anything of the cluster.
+    pub(super) fn check_release(&self, node: NodeIx) {
+        let is_older = self.process(node).is_older;
+        if !is_older || !self.has_run_since(node, host::now_ms().saturating_sub(REFUSED_WITHIN_MS)) {
+            return;
+        }
+        let oracle = &mut self.oracle();
+        let view = oracle.nodes[node].view.as_ref();
+        if view.is_some_and(|view| view.formats().may_write(FORMATS)) {
+            oracle.violated(
+                "I23",
+                format!("n{node} runs the release before after the upgrade"),
+            );
+        }
+    }
+}

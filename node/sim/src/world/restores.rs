@@ -1,0 +1,188 @@
+//! An administrator restores backups of another cluster into this one, with the code that `dynamoctl` uses. Whenever that
+//! fails, the administrator runs it again.
+//!
+//! The backups fill a bucket of their own, of which the oracle knows nothing. So I22 is checked here.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamo_backup::Record;
+use dynamo_backup::restore::{Begun, MemberClient, Members, Refused, Restorer};
+use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
+use dynamo_node::storage::DataKey;
+use dynamo_proto::admin::backup_client::BackupClient;
+use dynamo_proto::admin::{Holder, restoring_response::Stage};
+use dynamo_proto::v1::PutRequest;
+use dynamo_proto::v1::request::Request;
+use dynamo_proto::v1::response::Response;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::World;
+use super::backups::{AGAIN_MS, channel_to};
+use crate::host;
+
+const BUCKET: &str = "restored";
+/// Backup `n` has so many keys from the key `n` on, each with the value `n`.
+const KEYS: u8 = 12;
+/// What a client puts into some of these keys meanwhile.
+const OF_A_CLIENT: u8 = 0;
+
+/// What the administrator has done so far.
+#[derive(Default)]
+pub(super) struct Restores {
+    /// The cluster is to begin with a restore, and no client may write before that has begun.
+    pub(super) awaited: bool,
+    /// Interrupts the command that runs.
+    interrupt: CancellationToken,
+    /// The last command has not ended.
+    pub(super) running: bool,
+    /// What the last command has said that the cluster holds; 0: no backup.
+    restored: Option<u8>,
+    /// The keys of the client's puts, and of those that were acknowledged.
+    tried: BTreeSet<u8>,
+    acked: BTreeSet<u8>,
+}
+
+struct SimulatedMembers;
+
+impl Members for SimulatedMembers {
+    type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+
+    async fn call<T, F>(
+        &self,
+        holder: &Holder,
+        send: impl FnOnce(MemberClient<Self>) -> F,
+    ) -> Result<T, Refused>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let answer = send(BackupClient::with_interceptor(channel_to(holder), Ok)).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| Refused::of(&status))
+    }
+}
+
+impl World {
+    /// Restores a backup in place of the one that is under way; number 0 gives that up. Each key takes `pause_ms`.
+    pub(super) async fn restore(&self, backup: u8, pause_ms: u64) {
+        let interrupt = CancellationToken::new();
+        std::mem::replace(&mut self.restores.borrow_mut().interrupt, interrupt.clone()).cancel();
+        self.restores.borrow_mut().running = true;
+        let until_it_ends = async {
+            loop {
+                match self.run_command(backup, pause_ms).await {
+                    Ok(restored) => return restored,
+                    Err(why) => tracing::info!("RESTORE of {backup}: {why}"),
+                }
+                self.oracle().stats.restores_repeated += 1;
+                host::sleep(AGAIN_MS).await;
+            }
+        };
+        if let Some(restored) = interrupt.run_until_cancelled(until_it_ends).await {
+            let restores = &mut *self.restores.borrow_mut();
+            (restores.awaited, restores.running, restores.restored) = (false, false, Some(restored));
+        }
+    }
+
+    /// Gives the backup that the cluster holds then.
+    async fn run_command(&self, backup: u8, pause_ms: u64) -> anyhow::Result<u8> {
+        let layout = self.holders().await;
+        let restorer = Restorer {
+            members: &SimulatedMembers,
+            layout: &layout.ok_or_else(|| anyhow::anyhow!("no member answers"))?,
+            patience: Duration::from_secs(2),
+            note: &|note| tracing::info!("RESTORE: {note}"),
+        };
+        let (id, told) = (u64::from(backup), restorer.restoring().await);
+        if let Some(over) = told
+            .as_ref()
+            .filter(|told| told.stage() == Stage::Over && told.restore_id != id)
+        {
+            // It is too late for another backup, or none.
+            let id = over.restore_id;
+            restorer.end(id, Begun::AtItsEnd).await?;
+            return Ok(id as u8);
+        }
+        if backup == 0 {
+            restorer.cancel().await?;
+            return Ok(0);
+        }
+        let instead = told.is_some_and(|told| told.restore_id != id || told.stage() == Stage::CalledOff);
+        let begun = restorer.begin(id, &format!("backup {backup}"), instead).await?;
+        self.restores.borrow_mut().awaited = false;
+        if matches!(begun, Begun::Now { .. }) {
+            for key in backup..backup + KEYS {
+                restorer.take_in(id, vec![record(backup, key)?]).await?;
+                futures::join!(self.put_beside(key), host::sleep(pause_ms));
+            }
+        }
+        if begun != Begun::Before {
+            restorer.end(id, begun).await?;
+        }
+        Ok(backup)
+    }
+
+    async fn put_beside(&self, key: u8) {
+        if !key.is_multiple_of(3) || !self.restores.borrow_mut().tried.insert(key) {
+            return;
+        }
+        let put = Request::Put(PutRequest {
+            bucket: BUCKET.to_owned(),
+            key: vec![key].into(),
+            value: vec![OF_A_CLIENT].into(),
+            ..PutRequest::default()
+        });
+        if let Some(Response::Put(_)) = self.ask(usize::from(key) % self.knobs.nodes, put).await {
+            self.restores.borrow_mut().acked.insert(key);
+        }
+    }
+
+    /// I22: after a restore the cluster has all of that backup, nothing of one that was given up, and what clients have
+    /// written meanwhile. With two lost disks the last may be gone.
+    pub(super) async fn check_restored(&self) {
+        let Some(backup) = self.restores.borrow().restored else {
+            return;
+        };
+        self.oracle().stats.restored = backup.into();
+        for key in 0..2 * KEYS {
+            let Some(values) = self.values_of(0, BUCKET, vec![key].into()).await else {
+                return self
+                    .oracle()
+                    .violated("I22", format!("key {key} of a backup cannot be read"));
+            };
+            let found: BTreeSet<u8> = values.into_iter().flatten().collect();
+            let restores = self.restores.borrow();
+            let mut wanted = BTreeSet::new();
+            wanted.extend((backup > 0 && (backup..backup + KEYS).contains(&key)).then_some(backup));
+            let owed = restores.acked.contains(&key) && self.oracle().stats.amnesias < 2;
+            let kept = restores.tried.contains(&key) && found.contains(&OF_A_CLIENT);
+            wanted.extend((owed || kept).then_some(OF_A_CLIENT));
+            if found != wanted {
+                let what =
+                    format!("after the restore of backup {backup} key {key} has {found:?}, not {wanted:?}");
+                self.oracle().violated("I22", what);
+            }
+        }
+    }
+}
+
+/// As a member of the other cluster has written it.
+fn record(backup: u8, key: u8) -> anyhow::Result<Record> {
+    let actor = Actor {
+        incarnation: backup.into(),
+        epoch: 1,
+    };
+    let sibling = Sibling {
+        stamp: Stamp::default(),
+        expires_at_ms: None,
+        op_id: None,
+        content: Content::Value(Bytes::from(vec![backup])),
+    };
+    Ok(Record {
+        position: Bytes::copy_from_slice(DataKey::new(BUCKET, &[key])?.as_bytes()),
+        state: KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling).encode(),
+    })
+}

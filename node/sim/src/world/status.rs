@@ -1,0 +1,78 @@
+//! A person reads what the cluster says of itself, and tries whether that is true.
+
+use bytes::Bytes;
+use dynamo_proto::admin::StatusRequest;
+use dynamo_proto::v1::request::Request;
+use dynamo_proto::v1::response::Response;
+use dynamo_proto::v1::{GetRequest, PutRequest};
+use futures::future::join_all;
+use tonic::Code;
+
+use super::World;
+use super::admin::admin;
+use crate::NodeIx;
+
+/// Keys that are tried: enough for one in each partition, mostly.
+const KEYS: u8 = 32;
+const BUCKET: &str = "tried";
+
+impl World {
+    /// I20: a node says that all keys can be read, or written, if and only if they can. Plans ask while nothing changes.
+    pub(super) async fn check_status(&self, node: NodeIx) {
+        let status = admin(node).status(StatusRequest {}).await;
+        let Some(said) = status.ok().and_then(|status| status.into_inner().availability) else {
+            return self.spare();
+        };
+        let keys = || (0..KEYS).map(|key| Bytes::from(vec![key]));
+        let gets = join_all(keys().map(|key| self.values_of(node, BUCKET, key))).await;
+        let puts = keys().map(|key| {
+            let put = PutRequest {
+                bucket: BUCKET.to_owned(),
+                key,
+                ..PutRequest::default()
+            };
+            self.ask(node, Request::Put(put))
+        });
+        let puts = join_all(puts).await;
+        let readable = gets.iter().all(Option::is_some);
+        let writable = puts.iter().all(|put| matches!(put, Some(Response::Put(_))));
+        let oracle = &mut self.oracle();
+        oracle.stats.outages_told += u64::from(!readable || !writable);
+        if (said.unreadable == 0, said.unwritable == 0) != (readable, writable) {
+            let what = format!(
+                "n{node} says {:?}; all gets work: {readable}, all puts: {writable}",
+                said.sentence
+            );
+            oracle.violated("I20", what);
+        }
+    }
+
+    /// Deleted keys that the nodes have counted as come back.
+    pub(super) async fn count_returned_keys(&self, node: NodeIx) {
+        let status = admin(node).status(StatusRequest {}).await;
+        let data = status.ok().and_then(|status| status.into_inner().data);
+        self.oracle().stats.returned_keys += data.unwrap_or_default().returned_keys;
+    }
+
+    /// What a get shows; `None` if it fails.
+    pub(super) async fn values_of(&self, node: NodeIx, bucket: &str, key: Bytes) -> Option<Vec<Bytes>> {
+        let get = GetRequest {
+            bucket: bucket.to_owned(),
+            key,
+            ..GetRequest::default()
+        };
+        match self.ask(node, Request::Get(get)).await? {
+            Response::Get(found) => Some(found.versions.into_iter().map(|one| one.value).collect()),
+            Response::Error(error) if error.code == Code::NotFound as i32 => Some(Vec::new()),
+            _ => None,
+        }
+    }
+
+    pub(super) async fn ask(&self, node: NodeIx, request: Request) -> Option<Response> {
+        let timeout_ms = self.knobs.timeout_ms;
+        self.streams
+            .ask(node, request, timeout_ms, 2 * timeout_ms)
+            .await
+            .ok()
+    }
+}
