@@ -155,8 +155,14 @@ async fn a_mark_keeps_what_it_names_while_its_owner_is_there() {
     }
 }
 
+/// Returns when a delete has looked at the marks once, and waits for its next look. A paused clock goes on only while no
+/// task can run and no file is read (<https://docs.rs/tokio/1/tokio/time/fn.pause.html#preventing-auto-advance>).
+async fn first_look() {
+    tokio::time::sleep(marks::LOOK_AGAIN / 2).await;
+}
+
 /// Large marks are seldom written.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
@@ -172,8 +178,7 @@ async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
     let alive = || shelf.place.put("alive/bb", Bytes::new());
     alive().await.unwrap();
     let (names, shows) = (shelf.names().await.unwrap(), async {
-        // As above.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        first_look().await;
         alive().await.unwrap();
     });
     let (deleted, ()) = tokio::join!(shelf.delete(&names), shows);
@@ -197,7 +202,7 @@ async fn a_mark_that_the_place_keeps_counts_until_the_next_one() {
     assert!(deleted.busy);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_writes_its_mark_again_is_there() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
@@ -207,8 +212,7 @@ async fn who_writes_its_mark_again_is_there() {
     let opened = shelf.open("bb", reading("1-aa")).await.unwrap();
     age(dir.path(), "bb", Duration::from_secs(20));
     let (names, writes) = (shelf.names().await.unwrap(), async {
-        // Somewhere between the first look at the mark and the next one, two seconds later.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        first_look().await;
         opened.save().await.unwrap();
     });
     let (deleted, ()) = tokio::join!(shelf.delete(&names), writes);
