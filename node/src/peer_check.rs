@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use dynamo_core::{
     formats::Formats,
+    membership,
     transition::Fenced,
     types::{Incarnation, MemberId},
 };
@@ -108,11 +109,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header) -> Result<(), Failur
         let message = format!("this life of {member} ({life}) is over: it has begun another one");
         return Err(Failure::new(Reason::NotAMember, message));
     }
-    let newest = header.newest.unwrap_or(RingVersion {
-        epoch: base,
-        hash: u64::MAX,
-    });
-    let newest = ring_version_from_proto(newest);
+    let newest = newest_of(header);
     if newest > in_use.newest() {
         node.upkeep.catch_up();
     }
@@ -129,6 +126,14 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header) -> Result<(), Failur
     })
 }
 
+/// The newest ring that a sender knows.
+fn newest_of(header: &Header) -> membership::RingVersion {
+    ring_version_from_proto(header.newest.unwrap_or(RingVersion {
+        epoch: header.ring_epoch,
+        hash: u64::MAX,
+    }))
+}
+
 /// A write to a node that is to join, and has not heard yet of the ring that lists it: it is taken, for it is going to be
 /// one of the key's primaries. So nobody has to wait until the news of a ring are everywhere.
 pub(crate) fn is_early(node: &Node, header: Option<&Header>) -> bool {
@@ -139,15 +144,13 @@ pub(crate) fn is_early(node: &Node, header: Option<&Header>) -> bool {
     let Some(header) = header.filter(|header| check(node, Some(*header)).is_ok()) else {
         return false;
     };
-    let early = {
-        let (membership, base) = (&node.membership, header.ring_epoch);
-        let known = membership.ring().map(|(_, ring)| ring);
-        known.is_some_and(|ring| {
-            let listed =
-                MemberId::new(&header.member_id).is_ok_and(|sender| ring.index_of(&sender).is_some());
-            base > ring.epoch() || (base == ring.epoch() && listed)
-        })
-    };
+    let known = node
+        .membership
+        .transition()
+        .zip(MemberId::new(&header.member_id).ok());
+    let early = known.is_some_and(|(known, sender)| {
+        known.takes_early_write(&sender, header.ring_epoch, newest_of(header))
+    });
     if early {
         node.upkeep.catch_up();
     }

@@ -9,6 +9,7 @@ use dynamo_core::{
     types::MemberId,
 };
 use dynamo_proto::peer::{GossipRequest, GossipResponse};
+use futures::future::BoxFuture;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -284,9 +285,22 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     node.policies_changed(&before).await;
     node.peers.signs_of_life(&merged.members);
     if merged.ring {
+        tell_before_leaving(node).await;
         node.ring_changed();
     }
     true
+}
+
+/// A leaving member ends when it takes up the retired ring. Others may not have heard of its last step, and would go on writing
+/// to it until its next start. Boxed, since gossip calls this and is called by it.
+fn tell_before_leaving(node: &Arc<Node>) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let leaves = node.rings.in_use().filter(|in_use| in_use.leaves());
+        let known = leaves.and_then(|in_use| Some((in_use, node.membership.transition()?)));
+        if known.is_some_and(|(in_use, known)| !known.lists(in_use.me())) {
+            announce_rings(node).await;
+        }
+    })
 }
 
 fn probe_unreachable(node: &Arc<Node>) {

@@ -92,6 +92,12 @@ impl RingsInUse {
         next.is_some_and(|next| next.ring().index_of(&self.me).is_none())
     }
 
+    /// Whether this node reads from a ring that does not list a member. Then the base ring may be retired at any moment.
+    pub(crate) fn is_about_to_go(&self, member: &MemberId) -> bool {
+        let next = self.layouts.reading().filter(|_| self.layouts.in_transition());
+        next.is_some_and(|next| next.ring().index_of(member).is_none())
+    }
+
     /// A destination of what goes by these rings, also if there are newer ones by now.
     pub(crate) fn stamped(&self, mut to: Destination) -> Destination {
         let stamp = (

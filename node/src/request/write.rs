@@ -118,7 +118,7 @@ async fn route(node: &Arc<Node>, mut write: ClientWrite, deadline: Deadline) -> 
         return Ok(coordinate(node, &in_use, command, None, deadline).await?);
     }
     let mut refused = None;
-    for candidate in candidates.top_reachable() {
+    for candidate in candidates.coordinators(|member| in_use.is_about_to_go(member)) {
         // Only without a primary in reach does a fallback coordinate, and keeps the write as a hint.
         if candidate.member == *in_use.me() {
             return Ok(coordinate(node, &in_use, command, None, deadline).await?);

@@ -33,6 +33,18 @@ impl Candidates {
             .collect()
     }
 
+    /// Whom a write is forwarded to, in order. Who `leaves` comes last, after the new holders: the others refuse its writes
+    /// from the moment in which its ring is retired, also those that it has begun.
+    pub fn coordinators(&self, leaves: impl Fn(&MemberId) -> bool) -> Vec<&Candidate> {
+        let top = self.top_reachable().into_iter();
+        let (leaving, mut order): (Vec<_>, Vec<_>) = top.partition(|candidate| leaves(&candidate.member));
+        if !leaving.is_empty() {
+            let partners = self.partners.iter().map(|(_, partner)| partner);
+            order.extend(partners.filter(|partner| partner.reachable).chain(leaving));
+        }
+        order
+    }
+
     /// Whether a member coordinates a write that was forwarded to it. The forwarding node may know only one
     /// of two rings: the new holders by the next one do as well.
     pub fn takes_forwarded(&self, me: &MemberId) -> bool {

@@ -507,6 +507,16 @@ impl Transition {
         self.members().any(|listed| listed == member)
     }
 
+    /// Whether this member takes a write before it serves by a ring. `base` and `newest`: the rings of the sender.
+    ///
+    /// If the sender knows no ring that may list this member, the write is late, and for a ring that the member has left.
+    /// Nobody would delete it here, and it could come back when the member joins again.
+    pub fn takes_early_write(&self, sender: &MemberId, base: u64, newest: RingVersion) -> bool {
+        let may_join = self.lists(&self.me) || newest > self.newest();
+        let epoch = self.base.epoch();
+        may_join && (base > epoch || (base == epoch && self.base.index_of(sender).is_some()))
+    }
+
     /// Whose marks count: the members of all rings that anybody may use, but for the dead.
     fn everybody(&self) -> BTreeSet<&MemberId> {
         let dead = |member: &&MemberId| self.next().is_some_and(|next| next.dead.contains(*member));

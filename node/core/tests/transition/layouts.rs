@@ -359,6 +359,26 @@ fn strays_are_not_erased_on_the_word_of_the_dead() {
 }
 
 #[test]
+fn a_node_without_a_part_takes_only_writes_for_a_ring_that_may_list_it() {
+    let base = first(4);
+    let (epoch, version) = (base.epoch(), RingVersion::from(&base));
+    let (proposer, _) = proposed(0, &base, &[0, 1, 2, 3, 4], &[]);
+    let next = proposer.newest();
+    let outside = |node| Transition::new(name(node), LIFE, Arc::new(base.clone()), false);
+    let (mut joins, mut other) = (outside(4), outside(5));
+    assert!(!joins.takes_early_write(&name(0), epoch, version), "it is late");
+    assert!(joins.takes_early_write(&name(0), epoch, next));
+    assert!(joins.takes_early_write(&name(9), next.epoch, next));
+    assert!(!joins.takes_early_write(&name(9), epoch, next), "of no member");
+    assert!(!joins.takes_early_write(&name(0), epoch - 1, next));
+    joins.hear(proposer.told());
+    other.hear(proposer.told());
+    assert!(joins.takes_early_write(&name(0), epoch, next));
+    assert!(!other.takes_early_write(&name(0), epoch, next));
+    assert!(!other.takes_early_write(&name(0), next.epoch, next));
+}
+
+#[test]
 fn a_plan_says_what_moves_and_refuses_what_is_no_ring() {
     let base = Placement::new(Arc::new(first(4)));
     let same = plan(&base, 2, &target(&[3, 2, 1, 0])).unwrap();

@@ -68,6 +68,24 @@ fn a_write_that_the_next_ring_cannot_have_is_refused_before_it_leaves_a_trace() 
     assert_eq!(outcome.state, WriteState::NotApplied);
 }
 
+#[test]
+fn a_write_is_forwarded_to_a_member_that_leaves_only_if_nobody_else_takes_it() {
+    let mut candidates = candidates("+++++");
+    let new = candidates.primaries.split_off(3);
+    candidates.partners = new.into_iter().enumerate().collect();
+    let order = |leaving: &[usize]| -> Vec<_> {
+        let order = candidates.coordinators(|one| leaving.iter().any(|index| member(*index) == *one));
+        order.into_iter().map(|one| one.member.clone()).collect()
+    };
+    assert_eq!(order(&[]), [0, 1, 2].map(member));
+    assert_eq!(order(&[0, 1]), [2, 3, 4, 0, 1].map(member));
+    assert!(
+        order(&[0, 1, 2])
+            .iter()
+            .all(|one| candidates.takes_forwarded(one))
+    );
+}
+
 /// Two rings that supersede each other may pair one node with two primaries: it fills its part of both.
 #[test]
 fn a_node_in_two_slots_is_asked_once_and_missing_in_both() {
