@@ -39,7 +39,7 @@ async fn one_by_one(world: &World, operator: &Operator, until: impl AsyncFn() ->
     panic!("{:#?}", world.status("demo").await);
 }
 
-const ALL: [&str; 3] = ["demo-a-0", "demo-b-0", "demo-c-0"];
+pub(crate) const ALL: [&str; 3] = ["demo-a-0", "demo-b-0", "demo-c-0"];
 
 /// K10, K22: the cluster stops only after each member has another volume, with all that it had.
 #[tokio::test(start_paused = true)]
@@ -199,7 +199,7 @@ async fn k10_a_disk_that_is_whole_outlives_its_k8s_node_s_object() {
 }
 
 /// Each volume can be used on one k8s node only.
-async fn on_local_disks(world: &World) {
+pub(crate) async fn on_local_disks(world: &World) {
     let (volumes, params) = (
         Api::<PersistentVolume>::all(world.client.clone()),
         PatchParams::default(),

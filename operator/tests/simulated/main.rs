@@ -19,6 +19,7 @@
 //! | watch events are missed, one or all | `events` |
 //! | claims are deleted under running pods, and then the cluster is to stop | `copies`, `crash` |
 //! | two volumes are lost within one rebuild; a k8s node is gone, and its disk whole | `copies` |
+//! | all of that at random, with long rebuilds and a cluster that is made anew on copies of its claims | `people` |
 //! | a pod and its claim vanish, and nobody saw it | `loss` |
 //! | the answer of a write is lost; calls are refused, with conflicts and throttling | `faults` |
 //! | three calls in ten fail for ten minutes | `events` |
@@ -57,6 +58,7 @@ mod events;
 mod faults;
 mod loss;
 mod mind;
+mod people;
 mod refused;
 mod security;
 mod tokens;

@@ -1,0 +1,155 @@
+//! K1, K10, K15, K22: what people do to volumes, at random. None of it destroys a volume while the cluster needs it, so the
+//! kubelet's watch over last copies is one over the operator.
+
+use dynamo_history::explored;
+use dynamo_operator::crd::DynamoCluster;
+use dynamo_operator_sim::{
+    copies::REBUILD_TURNS,
+    world::{Operator, Simulated, World, k8s_node, truth},
+};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use kube::{
+    Api, ResourceExt as _,
+    api::{DeleteParams, ListParams, Patch, PatchParams, PostParams},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    copies::{ALL, on_local_disks},
+    random::Random,
+};
+
+const ZONES: [&str; 3] = ["a", "b", "c"];
+
+fn spec() -> Value {
+    json!({"ring": {"partitions": 16}, "storage": {"lostAfterSeconds": 10}})
+}
+
+#[tokio::test(start_paused = true)]
+async fn k1_k10_mistakes_of_people_cost_no_last_copy_and_the_status_is_true() {
+    let begun = Simulated::serving(spec()).await;
+    on_local_disks(&begun.world).await;
+    let mut rounds_lacking = 0;
+    for seed in 0..explored(100, 6) {
+        println!("seed {seed}");
+        rounds_lacking += walk(&begun.fork().world, Random::new(seed)).await;
+    }
+    assert!(rounds_lacking > 20, "few members had to be filled again");
+}
+
+/// Gives the number of rounds in which a member lacked data.
+async fn walk(world: &World, mut random: Random) -> u32 {
+    let mut operator = world.operator();
+    let (mut off, mut stopped, mut rounds_lacking) = (None, false, 0);
+    for _ in 0..14 {
+        let index = random.below(3) as usize;
+        let member = ALL[index];
+        let claims = claims(world).await;
+        let stays = |member: &str| {
+            let mut own = claims.iter().filter(|claim| claim.name_any().ends_with(member));
+            own.any(|claim| claim.metadata.deletion_timestamp.is_none())
+        };
+        let pods = world.pods().await;
+        let runs = pods.iter().any(|pod| {
+            let placed = pod.spec.as_ref().unwrap().node_name.is_some();
+            pod.name_any() == member && placed && pod.metadata.deletion_timestamp.is_none()
+        });
+        let in_use = runs && stays(member) && !stopped;
+        match random.below(9) {
+            0..3 if in_use => world.delete_claim(member).await,
+            3 | 4 if in_use && off.is_none() => {
+                switch_off(world, index).await;
+                off = Some(index);
+            }
+            5 => switch_on(world, off.take()).await,
+            6 => world.nodes.rebuild_takes(5 + random.below(40)),
+            7 => {
+                stopped = random.below(2) == 0;
+                world.change("demo", json!({"stopped": stopped})).await.unwrap();
+            }
+            8 if off.is_none() && ALL.into_iter().all(stays) && world.nodes.whole().len() == 3 => {
+                make_anew_on_copies(world).await;
+                stopped = false;
+            }
+            _ => operator = world.operator(),
+        }
+        for _ in 0..random.below(8) {
+            rounds_lacking += u32::from(round(world, &operator).await < 3);
+        }
+    }
+    switch_on(world, off).await;
+    world.nodes.rebuild_takes(REBUILD_TURNS);
+    world.change("demo", json!({"stopped": false})).await.unwrap();
+    for _ in 0..200 {
+        if round(world, &operator).await == 3 && world.settled().await {
+            assert_eq!(world.nodes.losses_accepted(), 0);
+            return rounds_lacking;
+        }
+    }
+    panic!("the cluster has not come back: {:#?}", world.status("demo").await);
+}
+
+/// A pass, whose conditions must be true, and a turn of Kubernetes. Gives the number of members that were whole.
+async fn round(world: &World, operator: &Operator) -> usize {
+    let passed = operator.pass(&world.get("demo").await).await.is_ok();
+    let (status, whole) = (world.status("demo").await, world.nodes.whole().len());
+    for (condition, needed) in [("Ready", 3), ("QuorumAvailable", 2)] {
+        let is_true = passed && truth(&status, condition) == "True";
+        assert!(
+            !is_true || whole >= needed,
+            "{condition} with {whole} whole: {status:#?}"
+        );
+    }
+    assert!(whole >= 2, "two volumes are gone within one rebuild");
+    world.kubelet.turn().await;
+    whole
+}
+
+async fn claims(world: &World) -> Vec<PersistentVolumeClaim> {
+    let claims = world.api::<PersistentVolumeClaim>();
+    claims.list(&ListParams::default()).await.unwrap().items
+}
+
+/// For maintenance, and somebody deletes the k8s node's object. Its disk stays whole.
+async fn switch_off(world: &World, index: usize) {
+    let nodes = Api::<Node>::all(world.client.clone());
+    let name = k8s_node(ZONES[index]).name_any();
+    nodes.delete(&name, &DeleteParams::default()).await.unwrap();
+    let member = ALL[index];
+    world.kubelet.unschedulable.lock().unwrap().insert(member.into());
+    world.delete_pod(member).await;
+}
+
+async fn switch_on(world: &World, index: Option<usize>) {
+    let Some(index) = index else { return };
+    let nodes = Api::<Node>::all(world.client.clone());
+    let node = k8s_node(ZONES[index]);
+    nodes.create(&PostParams::default(), &node).await.unwrap();
+    world.kubelet.unschedulable.lock().unwrap().clear();
+    // The simulated scheduler looks at a pod only once.
+    for pod in world.pods().await {
+        if pod.name_any() == ALL[index] && pod.spec.unwrap().node_name.is_none() {
+            world.delete_pod(ALL[index]).await;
+        }
+    }
+}
+
+/// As a tool for backups of Kubernetes does it: the claims are other objects, with the same contents.
+async fn make_anew_on_copies(world: &World) {
+    let (old, now) = (world.get("demo").await, DeleteParams::default());
+    let (api, before) = (world.api::<PersistentVolumeClaim>(), claims(world).await);
+    world.api::<DynamoCluster>().delete("demo", &now).await.unwrap();
+    world.kubelet.collect_garbage(&old.uid().unwrap()).await;
+    for mut claim in before {
+        let (name, volume) = (claim.name_any(), world.nodes.volume(&claim.uid().unwrap()));
+        let free = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+        api.patch(&name, &PatchParams::default(), &free).await.unwrap();
+        api.delete(&name, &now).await.unwrap();
+        (claim.metadata.uid, claim.metadata.resource_version) = (None, None);
+        let copy = api.create(&PostParams::default(), &claim).await.unwrap();
+        world
+            .nodes
+            .set_volume(&copy.uid().unwrap(), volume.unwrap_or_default());
+    }
+    world.create("demo", spec()).await.unwrap();
+}
