@@ -112,10 +112,6 @@ fn crates_depend_on_each_other_in_one_direction() {
                 &["dynamo-history"],
             ),
         ),
-        (
-            "node/model",
-            (&["dynamo-core", "dynamo-seeded"], &["dynamo-history"]),
-        ),
         ("node/fault-fs", (&[], &[])),
         ("node/history", (&[], &[])),
         ("node/rocksdb", (&[], &[])),

@@ -103,6 +103,8 @@ pub struct Knobs {
     pub anti_entropy: bool,
     /// The cluster's upgrade is not finished, and the plan has backups, other conflict rules and the release before.
     pub upkeep: bool,
+    /// How long a leaving member goes on serving its clients.
+    pub leave_s: u64,
 }
 
 impl Knobs {
@@ -292,6 +294,7 @@ impl Knobs {
             uneven: false,
             anti_entropy: true,
             upkeep: false,
+            leave_s: 0,
         }
     }
 
@@ -318,7 +321,7 @@ impl Knobs {
                 .map(|node| format!("{}{node}:7701", &name[..1]))
                 .collect(),
             shutdown_grace_s: 2,
-            leave_s: 0,
+            leave_s: self.leave_s,
             ..Config::default()
         };
         if let Some(interval_ms) = self.sync_interval_ms {

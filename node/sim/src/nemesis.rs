@@ -57,6 +57,8 @@ pub enum Fault {
     Deafen(NodeIx, u64),
     /// Its own gossip to the nodes whose bit is set is held back. It answers theirs.
     Mute(NodeIx, u32, u64),
+    /// An administrator sets the buckets as they are, which has the node exchange news with all others at once.
+    Gossip(NodeIx),
     /// What it sends to replicas on the nodes whose bit is set is held back, and its gossip goes on.
     Lag(NodeIx, u32, u64),
     DiskStall(NodeIx, u64),

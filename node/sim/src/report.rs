@@ -20,6 +20,8 @@ pub struct Stats {
     pub operations: u64,
     /// Operations that a client gave up.
     pub failed: u64,
+    /// Attempts at a write that a node gave up after some replicas may have got it.
+    pub partial: u64,
     pub reads: u64,
     pub acked: u64,
     /// Of these.

@@ -322,9 +322,9 @@ impl SimulatedClient {
             stats.capped += 1;
             stats.capped_keys |= 1 << (self.key % 64);
         }
-        error
-            .outcome
-            .is_some_and(|outcome| outcome.state() == State::NotApplied)
+        let state = error.outcome.map(|outcome| outcome.state());
+        self.world.oracle().stats.partial += u64::from(state == Some(State::Partial));
+        state == Some(State::NotApplied)
     }
 
     fn seen_in(&self, context: &Bytes) -> Seen {

@@ -54,6 +54,10 @@ impl World {
                 })
                 .await;
             }
+            Fault::Gossip(node) => {
+                self.set_buckets(node, self.knobs.n, self.knobs.r, self.knobs.w)
+                    .await;
+            }
             Fault::Lag(node, bits, ms) => {
                 self.obstruct(Obstacle::HoldReplicas, ms, |from, to| {
                     from == node && bits >> to & 1 == 1

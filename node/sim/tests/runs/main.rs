@@ -4,6 +4,7 @@
 
 mod plans;
 
+#[allow(dead_code, reason = "shared with the mistakes")]
 mod support;
 
 mod copies;

@@ -8,24 +8,10 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::report::Stats;
 use dynamo_sim::{Knobs, Report};
 
-use crate::support::{DELETES, cluster, holds};
+use crate::support::{DELETES, cluster, holds, six};
 
 const FIVE: u32 = 0b1_1111;
 const SIX: u32 = FIVE | 1 << 5;
-
-/// Five members and one more node, in three zones; only primaries count, so that a read meets every acknowledged write.
-fn six(seed: u64) -> Knobs {
-    Knobs {
-        nodes: 6,
-        outside: 1,
-        strict: true,
-        partitions: 16,
-        keys: 120,
-        hot: 0,
-        safety_ms: 12_000,
-        ..cluster(seed)
-    }
-}
 
 /// The receiver is killed when half of what moves has arrived: it goes on, and no read misses anything meanwhile (I15).
 #[test]

@@ -1,17 +1,20 @@
 //! What people do to a cluster that random plans leave out, since it may cost data or needs a person.
 
 use dynamo_history::explored;
+use dynamo_sim::{Job, Report};
 
-use crate::plans::{
-    all_put_back, clock_set_right, emptied_and_killed, replicas_change, scaled_down_and_up, second_disk_lost,
-};
+use crate::plans;
 use crate::support::holds;
+
+fn runs(plan: fn(u64) -> Job, seeds: impl Iterator<Item = u64>) -> Vec<Report> {
+    seeds.map(plan).map(|job| holds(&job.knobs, &job.plan)).collect()
+}
 
 /// The stores that wait for each other say so, and one word ends it.
 #[test]
 fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
     let mut accepted = 0;
-    for job in (0..explored(100, 3)).map(second_disk_lost) {
+    for job in (0..explored(100, 3)).map(plans::second_disk_lost) {
         accepted += holds(&job.knobs, &job.plan).stats.accepted_losses;
     }
     assert!(accepted > 0, "nobody had to be asked");
@@ -20,7 +23,7 @@ fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
 #[test]
 fn disks_that_are_all_put_back_to_other_moments_serve_again_by_themselves() {
     let mut merged = 0;
-    for job in (0..explored(100, 3)).map(all_put_back) {
+    for job in (0..explored(100, 3)).map(plans::all_put_back) {
         let stats = holds(&job.knobs, &job.plan).stats;
         assert_eq!(stats.accepted_losses, 0, "seed {}", job.knobs.seed);
         merged += stats.recovered - stats.set_aside;
@@ -30,14 +33,14 @@ fn disks_that_are_all_put_back_to_other_moments_serve_again_by_themselves() {
 
 #[test]
 fn reads_meet_writes_while_the_replicas_of_a_bucket_change() {
-    for job in (0..explored(40, 2)).map(replicas_change) {
+    for job in (0..explored(40, 2)).map(plans::replicas_change) {
         holds(&job.knobs, &job.plan);
     }
 }
 
 #[test]
 fn a_member_that_leaves_and_returns_keeps_no_old_stores() {
-    let job = scaled_down_and_up(1);
+    let job = plans::scaled_down_and_up(1);
     let stats = holds(&job.knobs, &job.plan).stats;
     assert_eq!(
         (stats.erased, stats.set_aside),
@@ -48,15 +51,114 @@ fn a_member_that_leaves_and_returns_keeps_no_old_stores() {
 
 #[test]
 fn a_node_whose_clock_is_set_right_takes_writes_that_are_shown() {
-    for job in (0..explored(20, 1)).map(clock_set_right) {
+    for job in (0..explored(20, 1)).map(plans::clock_set_right) {
         let report = holds(&job.knobs, &job.plan);
-        assert_eq!(report.stats.failed, report.at(3500).failed, "{:?}", report.stats);
+        assert!(!plans::writes_fail_later(&report), "{:?}", report.stats);
     }
 }
 
 #[test]
 fn an_emptied_disk_is_found_out_although_its_node_is_killed_before_it_meets_a_peer() {
-    for job in (1..=explored(20, 1)).map(emptied_and_killed) {
+    for job in (1..=explored(20, 1)).map(plans::emptied_and_killed) {
         assert_eq!(holds(&job.knobs, &job.plan).stats.recovered, 1);
+    }
+}
+
+#[test]
+fn an_emptied_disk_is_found_out_whenever_its_node_is_killed() {
+    for report in runs(plans::emptied_and_killed_soon, 2..explored(38, 7)) {
+        assert_eq!(report.stats.recovered, 1);
+    }
+}
+
+#[test]
+fn a_disk_that_was_put_back_is_found_out_whichever_peer_speaks_first() {
+    for report in runs(plans::two_put_back, 0..explored(10, 1)) {
+        assert_eq!((report.stats.spared, report.stats.recovered), (0, 2));
+    }
+}
+
+#[test]
+fn deleted_keys_that_come_back_with_old_volumes_are_counted() {
+    for report in runs(plans::put_back_far_apart, 0..explored(10, 1)) {
+        assert!(report.stats.returned_keys > 0, "{:?}", report.stats);
+    }
+}
+
+#[test]
+fn full_disks_take_deletes_and_the_status_says_that_they_take_nothing_else() {
+    for report in runs(plans::disks_fill, 0..explored(10, 1)) {
+        assert!(
+            !plans::deletes_stop(&report) && report.stats.outages_told == 1,
+            "{:?}",
+            report.stats
+        );
+    }
+}
+
+#[test]
+fn a_whole_member_says_that_keys_cannot_be_read_after_two_others_lost_their_disks() {
+    for report in runs(plans::asked_after_two_losses, 0..explored(10, 1)) {
+        assert_eq!((report.stats.spared, report.stats.outages_told), (0, 1));
+    }
+}
+
+#[test]
+fn a_backup_does_not_wait_for_a_rebuild() {
+    for report in runs(plans::backup_beside_a_rebuild, 0..explored(10, 1)) {
+        assert!(
+            report.stats.backup_ms_max > 0 && !plans::backup_is_slow(&report),
+            "{:?}",
+            report.stats
+        );
+    }
+}
+
+#[test]
+fn a_backup_is_complete_although_a_ring_is_retired_meanwhile() {
+    let reports = runs(plans::backup_beside_a_change, 6..explored(30, 9));
+    assert!(reports.iter().all(|report| report.stats.transitions == 1));
+    assert!(reports.iter().any(|report| report.stats.backed_up > 0));
+}
+
+/// Each kind of fault has three seeds in a row.
+#[test]
+fn a_restore_is_finished_given_up_or_replaced_whatever_fails() {
+    let plans = [
+        plans::restore_fails,
+        plans::restore_given_up,
+        plans::restore_replaced,
+    ];
+    for (plan, backup) in plans.into_iter().zip([1, 0, 7]) {
+        let reports = runs(plan, (1..explored(109, 18)).step_by(explored(1, 4) as usize));
+        let sum = |of: &dyn Fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+        assert_eq!(sum(&|report| report.stats.accepted_losses), 0);
+        assert!(sum(&|report| report.stats.restores_repeated) > 0 || backup != 1);
+        // It is too late for another backup once the first one is whole.
+        assert!(2 * sum(&|report| u64::from(report.stats.restored == backup)) > reports.len() as u64);
+    }
+}
+
+#[test]
+fn a_member_can_go_back_to_the_release_before_until_the_upgrade_is_finished() {
+    for report in runs(plans::two_releases, 0..explored(10, 1)) {
+        let (before, stats) = (report.at(5400), report.stats);
+        assert_eq!((before.upgrades_finished, before.releases_refused), (0, 0));
+        assert!(
+            stats.upgrades_finished == 1 && stats.releases_refused > 0,
+            "{stats:?}"
+        );
+    }
+}
+
+#[test]
+fn no_write_is_lost_while_the_conflict_rule_of_a_bucket_changes() {
+    runs(plans::rule_changes, 0..explored(45, 2));
+}
+
+#[test]
+fn no_write_is_left_half_done_when_members_leave() {
+    for report in runs(plans::scaled_down_under_load, 1..explored(11, 3)) {
+        assert!(report.at(3400).transitions == 1 && !plans::writes_are_half_done(&report));
     }
 }

@@ -1,12 +1,12 @@
-//! Plans that must hold as the node is (`people.rs`), and must fail with a mend taken out (`tests/mistakes.rs`).
+//! Plans that must hold as the node is (`people.rs`), and must fail with a mend taken out (`tests/mistakes`).
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::explored;
 use dynamo_sim::knobs::Mix;
-use dynamo_sim::nemesis::{Fault, FaultPlan};
-use dynamo_sim::{Job, Knobs};
+use dynamo_sim::nemesis::{Fault, FaultPlan, RULES};
+use dynamo_sim::{Job, Knobs, Report};
 
-use crate::support::{DELETES, cluster, job};
+use crate::support::{ANNOUNCED_MS, DELETES, cluster, job, one_answer, three_quick};
 
 /// N = 3 on three nodes, all of which hold everything, or on five.
 fn shape(seed: u64) -> Knobs {
@@ -147,4 +147,247 @@ pub(crate) fn emptied_and_killed(seed: u64) -> Job {
             (1900, Fault::Kill(0, 700)),
         ],
     )
+}
+
+/// It is killed while its slow disk writes down what the first peer has told it.
+pub(crate) fn emptied_and_killed_soon(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        write_ms: 60,
+        safety_ms: 3500,
+        ..one_answer(seed)
+    };
+    job(
+        &knobs,
+        &[
+            (1500, Fault::EmptyDisk(0, 10)),
+            (1600 + 50 * (seed % 12), Fault::Kill(0, 10)),
+        ],
+    )
+}
+
+/// n1 is put back, hears first from n2, which was put back further, and is killed before it meets n0.
+pub(crate) fn two_put_back(seed: u64) -> Job {
+    let at_ms = ANNOUNCED_MS + 9000;
+    let plan = [
+        (at_ms, Fault::OldDisk(1, 3000, 200)),
+        (at_ms, Fault::OldDisk(2, 14_000, 100)),
+        (at_ms, Fault::Split(0b110, 2000)),
+        (at_ms + 1500, Fault::Kill(1, 10)),
+    ];
+    // Until then both answer reads with what they have (ADR 6).
+    let knobs = Knobs {
+        strict: false,
+        ..three_quick(seed, at_ms + 3000)
+    };
+    job(&knobs, &plan)
+}
+
+/// Keys were deleted, and removed for good, between the moments to which the volumes go back.
+pub(crate) fn put_back_far_apart(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        mix: DELETES,
+        keys: 60,
+        hot: 0,
+        think_ms: 350,
+        safety_ms: 40_000,
+        ..cluster(seed)
+    };
+    job(&knobs, &[(35_000, Fault::OldDisks(11_000, 200))])
+}
+
+/// Of [`clock_set_right`].
+pub(crate) fn writes_fail_later(report: &Report) -> bool {
+    report.stats.failed > report.at(3500).failed
+}
+
+pub(crate) fn disks_fill(seed: u64) -> Job {
+    let knobs = Knobs {
+        mix: DELETES,
+        keys: 60,
+        hot: 0,
+        safety_ms: 4000,
+        ..cluster(seed)
+    };
+    let mut plan: FaultPlan = (0..knobs.nodes)
+        .map(|node| (2000, Fault::DiskNearlyFull(node, 2000)))
+        .collect();
+    plan.push((3000, Fault::Status(0)));
+    job(&knobs, &plan)
+}
+
+/// Of [`disks_fill`].
+pub(crate) fn deletes_stop(report: &Report) -> bool {
+    report.at(3900).deletes == report.at(2300).deletes
+}
+
+/// The member that is asked lacks nothing itself.
+pub(crate) fn asked_after_two_losses(seed: u64) -> Job {
+    let plan = [
+        (1000, Fault::Status(2)),
+        (2000, Fault::LoseDisk(0, 100)),
+        (2100, Fault::LoseDisk(1, 100)),
+        (4000, Fault::Status(2)),
+    ];
+    job(
+        &Knobs {
+            nodes: 3,
+            safety_ms: 5000,
+            ..cluster(seed)
+        },
+        &plan,
+    )
+}
+
+pub(crate) fn backup_beside_a_rebuild(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        think_ms: 150,
+        safety_ms: 9000,
+        ..one_answer(seed)
+    };
+    job(
+        &knobs,
+        &[(1000, Fault::EmptyDisk(0, 50)), (2500, Fault::Backup(0))],
+    )
+}
+
+/// One of a calm cluster takes less than half a second.
+pub(crate) fn backup_is_slow(report: &Report) -> bool {
+    report.stats.backup_ms_max > 2000
+}
+
+/// A ring is retired, and its holders erase what they had, between two questions of a backup.
+pub(crate) fn backup_beside_a_change(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 6,
+        outside: 3,
+        n: 1,
+        r: 1,
+        w: 1,
+        keys: 60,
+        hot: 0,
+        partitions: 8 << (seed % 3),
+        safety_ms: 7000,
+        ..cluster(seed)
+    };
+    let members = [0b11_1111, 0b1_1111, 0b1111, 0b10_1111][seed as usize / 3 % 4];
+    job(
+        &knobs,
+        &[(1000, Fault::Members(0, members)), (1100, Fault::Backup(2000))],
+    )
+}
+
+/// Backup 1 is restored for two seconds, in which something fails. Clients write all the time.
+fn restore(seed: u64, then: Option<Fault>) -> Job {
+    let mix = Mix {
+        blind: 2,
+        register: 1,
+        read: 1,
+        ..Mix::default()
+    };
+    let knobs = Knobs {
+        nodes: 3 + seed as usize % 2 * 2,
+        mix,
+        keys: 40,
+        hot: 0,
+        think_ms: 200,
+        safety_ms: 6000,
+        ..cluster(seed)
+    };
+    let node = seed as usize % 3;
+    let faults = [
+        Fault::LoseDisk(node, 300),
+        Fault::Power(node, 1500),
+        Fault::Split(1 << node, 1500),
+        Fault::PowerAll(300),
+        Fault::Stop(node, 3000),
+        Fault::DiskFull(node, 1500),
+    ];
+    let mut plan = vec![
+        (0, Fault::Restore(1, 150)),
+        (300 + 137 * (seed % 17), faults[seed as usize / 3 % 6]),
+    ];
+    plan.extend(then.map(|then| (800 + 137 * (seed % 11), then)));
+    job(&knobs, &plan)
+}
+
+pub(crate) fn restore_fails(seed: u64) -> Job {
+    restore(seed, None)
+}
+
+pub(crate) fn restore_given_up(seed: u64) -> Job {
+    restore(seed, Some(Fault::CancelRestore))
+}
+
+/// The two backups have half of their keys in common.
+pub(crate) fn restore_replaced(seed: u64) -> Job {
+    restore(seed, Some(Fault::Restore(7, 100)))
+}
+
+/// A member goes back before the upgrade is finished, and another one tries it afterwards.
+pub(crate) fn two_releases(seed: u64) -> Job {
+    let plan = [
+        (500, Fault::OlderRelease(1, 3000)),
+        (2500, Fault::FinishUpgrade(0)),
+        (5500, Fault::FinishUpgrade(0)),
+        (6500, Fault::OlderRelease(2, 2000)),
+    ];
+    job(
+        &Knobs {
+            upkeep: true,
+            think_ms: 150,
+            safety_ms: 9000,
+            ..cluster(seed)
+        },
+        &plan,
+    )
+}
+
+/// For a while one node does not hear of it, and goes on by an earlier rule.
+pub(crate) fn rule_changes(seed: u64) -> Job {
+    let knobs = Knobs {
+        strict: true,
+        clients: 1,
+        other_keys: 1,
+        other_clients: 5,
+        think_ms: 60,
+        safety_ms: 7000,
+        ..cluster(seed)
+    };
+    let change = |round: u64| {
+        (
+            1000 + 900 * round,
+            Fault::Rule((round + seed) as usize % RULES.len()),
+        )
+    };
+    let mut plan: FaultPlan = (0..6).map(change).collect();
+    plan.push((1500, Fault::Split(1 << (seed % 5), 2500)));
+    job(&knobs, &plan)
+}
+
+/// Half of the members leave while clients write as fast as they can, often by a node that has to forward.
+pub(crate) fn scaled_down_under_load(seed: u64) -> Job {
+    let mix = Mix {
+        blind: 1,
+        ..Mix::default()
+    };
+    let knobs = Knobs {
+        nodes: 6,
+        leave_s: 1,
+        clients: 12,
+        think_ms: 10,
+        keys: 200,
+        hot: 0,
+        mix,
+        safety_ms: 3500,
+        ..cluster(seed)
+    };
+    job(&knobs, &[(200, Fault::Members(0, 0b111))])
+}
+
+/// Of [`scaled_down_under_load`]. In the first moments of a change nodes refuse a coordinator that has not heard of it.
+pub(crate) fn writes_are_half_done(report: &Report) -> bool {
+    report.stats.partial > report.at(600).partial
 }

@@ -104,7 +104,7 @@ fn the_patch_of_deliberate_mistakes_applies() {
     let mut git = Command::new("git");
     let checked = git
         .current_dir(root)
-        .args(["apply", "--check", "node/sim/mistakes.patch"])
+        .args(["apply", "--check", ".ci/mistakes.patch"])
         .output()
         .unwrap();
     assert!(

@@ -8,6 +8,9 @@ use dynamo_sim::knobs::{Mix, SEGMENT_LIFE_MS};
 use dynamo_sim::nemesis::Fault;
 use dynamo_sim::{Job, Knobs, Report};
 
+/// By then all nodes have announced a second time how much they have synced, so that a disk which is put back is noticed.
+pub(crate) const ANNOUNCED_MS: u64 = 13_000;
+
 /// Many deletes, so that tombstones come and go.
 pub(crate) const DELETES: Mix = Mix {
     register: 2,
@@ -76,4 +79,76 @@ pub(crate) fn holds(knobs: &Knobs, plan: &[(u64, Fault)]) -> Report {
     assert!(report.stats.acked > 50, "little was written: {:?}", report.stats);
     assert!(report.quiet_after_ms <= 60_000, "{} ms", report.quiet_after_ms);
     report
+}
+
+/// Only primaries count, and nothing is made good by chance.
+pub(crate) fn strict(seed: u64) -> Knobs {
+    Knobs {
+        strict: true,
+        read_repair: ReadRepair::Off,
+        anti_entropy: false,
+        mix: Mix {
+            register: 1,
+            blind: 2,
+            read: 4,
+            ..Mix::default()
+        },
+        hot: 0,
+        think_ms: 40,
+        ..cluster(seed)
+    }
+}
+
+/// One answer is enough for a read, so that what one replica lacks shows. Calls may take long.
+pub(crate) fn one_answer(seed: u64) -> Knobs {
+    Knobs {
+        r: 1,
+        w: 3,
+        call_timeout_ms: 1500,
+        timeout_ms: 3000,
+        clients: 10,
+        keys: 40,
+        ..strict(seed)
+    }
+}
+
+/// Three members and three more nodes.
+pub(crate) fn walking(seed: u64) -> Knobs {
+    Knobs {
+        nodes: 6,
+        outside: 3,
+        safety_ms: 3500,
+        think_ms: 60,
+        ..one_answer(seed)
+    }
+}
+
+/// All of the first so many nodes exchange news.
+pub(crate) fn all_gossip(at_ms: u64, nodes: usize) -> impl Iterator<Item = (u64, Fault)> {
+    (0..nodes).map(move |node| (at_ms, Fault::Gossip(node)))
+}
+
+/// Three nodes that give up calls soon, so that a node which reaches only one of its peers asks that one in time.
+pub(crate) fn three_quick(seed: u64, safety_ms: u64) -> Knobs {
+    Knobs {
+        nodes: 3,
+        call_timeout_ms: 150,
+        think_ms: safety_ms / 130,
+        safety_ms,
+        ..one_answer(seed)
+    }
+}
+
+/// Five members and one more node, in three zones; only primaries count, so that a read meets every acknowledged write.
+pub(crate) fn six(seed: u64) -> Knobs {
+    Knobs {
+        nodes: 6,
+        outside: 1,
+        strict: true,
+        partitions: 16,
+        keys: 120,
+        hot: 0,
+        safety_ms: 12_000,
+        ..cluster(seed)
+    }
 }

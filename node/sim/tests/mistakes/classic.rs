@@ -1,0 +1,322 @@
+//! Plans for mistakes that stores of this kind are known for.
+
+use dynamo_sim::knobs::Mix;
+use dynamo_sim::nemesis::{Fault, FaultPlan};
+use dynamo_sim::{Job, Knobs};
+
+use crate::support::{
+    ANNOUNCED_MS, DELETES, all_gossip, cluster, job, one_answer, strict, three_quick, walking,
+};
+
+/// In that cluster: all holders change.
+const OTHERS: Fault = Fault::Members(0, 0b11_1000);
+
+pub(crate) fn crashes(seed: u64) -> Job {
+    let plan: FaultPlan = (0..5)
+        .map(|round| (500 + 700 * round, Fault::Power(round as usize, 900)))
+        .collect();
+    job(
+        &Knobs {
+            write_ms: 10,
+            think_ms: 30,
+            safety_ms: 4500,
+            ..cluster(seed)
+        },
+        &plan,
+    )
+}
+
+pub(crate) fn hints_alone(seed: u64) -> Job {
+    let knobs = Knobs {
+        n: 1,
+        r: 1,
+        w: 1,
+        mix: Mix {
+            blind: 1,
+            ..Mix::default()
+        },
+        safety_ms: 4000,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[(500, Fault::Kill(0, 3000)), (2500, Fault::PowerAll(300))],
+    )
+}
+
+pub(crate) fn no_hints(seed: u64) -> Job {
+    let knobs = Knobs {
+        hint_bytes_max: 0,
+        safety_ms: 4000,
+        keys: 40,
+        ..strict(seed)
+    };
+    job(&knobs, &[(500, Fault::Kill(4, 4000))])
+}
+
+pub(crate) fn emptied(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 3000,
+            ..one_answer(seed)
+        },
+        &[(1500, Fault::EmptyDisk(2, 100))],
+    )
+}
+
+pub(crate) fn retries(seed: u64) -> Job {
+    let plan: FaultPlan = (0..5)
+        .map(|round| (500 + 700 * round, Fault::Clog(round as usize % 3, 500)))
+        .collect();
+    job(
+        &Knobs {
+            nodes: 3,
+            w: 3,
+            safety_ms: 4000,
+            ..strict(seed)
+        },
+        &plan,
+    )
+}
+
+/// Names leave their coordinator, whose power fails before it has them itself.
+pub(crate) fn names_lost(seed: u64) -> Job {
+    let plan: FaultPlan = (0..6)
+        .map(|round| (500 + 600 * round, Fault::Power(round as usize % 3, 100)))
+        .collect();
+    let mix = Mix {
+        blind: 1,
+        ..Mix::default()
+    };
+    job(
+        &Knobs {
+            nodes: 3,
+            keys: 20,
+            write_ms: 30,
+            mix,
+            safety_ms: 4500,
+            think_ms: 10,
+            ..strict(seed)
+        },
+        &plan,
+    )
+}
+
+/// n3 stands in for n0, in its zone, and is away until all others could have reaped what its hints hold.
+pub(crate) fn hint_holder_away(seed: u64) -> Job {
+    let knobs = Knobs {
+        mix: DELETES,
+        keys: 30,
+        hot: 0,
+        think_ms: 150,
+        safety_ms: 17_000,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[(2000, Fault::Kill(0, 1500)), (3400, Fault::Kill(3, 13_000))],
+    )
+}
+
+pub(crate) fn disk_errors(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 5000,
+            ..one_answer(seed)
+        },
+        &[
+            (1000, Fault::ReadError(0, 2000)),
+            (3500, Fault::FailSync(1)),
+            (4500, Fault::FailSync(2)),
+        ],
+    )
+}
+
+pub(crate) fn most_are_away(seed: u64) -> Job {
+    job(
+        &Knobs {
+            r: 1,
+            w: 3,
+            ..strict(seed)
+        },
+        &[(2000, Fault::Kill(0, 4000)), (2000, Fault::Kill(1, 4000))],
+    )
+}
+
+pub(crate) fn addresses(seed: u64) -> Job {
+    job(
+        &strict(seed),
+        &[(1000, Fault::Stranger(2, 5000)), (6500, Fault::Swap(0, 1, 3000))],
+    )
+}
+
+/// It has greeted its peers, and does not hear their answer about the ring.
+pub(crate) fn dead_comes_back(seed: u64) -> Job {
+    let mix = Mix {
+        blind: 1,
+        ..Mix::default()
+    };
+    let knobs = Knobs {
+        nodes: 6,
+        outside: 1,
+        mix,
+        keys: 60,
+        hot: 0,
+        clients: 12,
+        think_ms: 200,
+        safety_ms: 6500,
+        call_timeout_ms: 1500,
+        ..cluster(seed)
+    };
+    job(
+        &knobs,
+        &[
+            (500, Fault::Bury(1, seed, 3500)),
+            (3900, Fault::SlowLink(1, 200, 1200)),
+            (4800 + 100 * (seed % 5), Fault::Deafen(1, 1400)),
+        ],
+    )
+}
+
+/// What was begun for the base ring alone arrives where it has been pulled already.
+pub(crate) fn slow_writes(seed: u64) -> Job {
+    job(
+        &Knobs {
+            clients: 20,
+            ..walking(seed)
+        },
+        &[
+            (900, Fault::Lag(0, 0b110, 400 + 100 * (seed % 4))),
+            (1000, OTHERS),
+        ],
+    )
+}
+
+/// Somebody has not heard of the next ring and goes on writing to the base alone.
+pub(crate) fn one_hears_late(seed: u64) -> Job {
+    job(&walking(seed), &[(950, Fault::Deafen(1, 1200)), (1000, OTHERS)])
+}
+
+/// Somebody does not hear that all have pulled, and goes on reading from the base.
+pub(crate) fn deaf_in_the_middle(seed: u64) -> Job {
+    job(
+        &walking(seed),
+        &[(1000, OTHERS), (1250 + 100 * (seed % 4), Fault::Deafen(1, 1400))],
+    )
+}
+
+/// The same one is asked for another ring, while others read from the one that it supersedes.
+pub(crate) fn change_of_mind(seed: u64) -> Job {
+    let mut job = deaf_in_the_middle(seed);
+    job.plan.push((1350 + 100 * (seed % 4), Fault::Members(1, 0b111)));
+    job
+}
+
+/// An owner has missed writes that a former holder has.
+pub(crate) fn owner_lacks(seed: u64) -> Job {
+    let knobs = Knobs {
+        r: 2,
+        w: 2,
+        hint_bytes_max: 0,
+        ..walking(seed)
+    };
+    job(
+        &knobs,
+        &[(300, Fault::Kill(2, 1500)), (2500, Fault::Members(0, 0b1111))],
+    )
+}
+
+pub(crate) fn emptied_source(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 12_000,
+            ..walking(seed)
+        },
+        &[
+            (2000, Fault::EmptyDisk(0, 50)),
+            (2100, Fault::EmptyDisk(1, 50)),
+            (2600, Fault::Members(2, 0b11_1000)),
+        ],
+    )
+}
+
+/// n0 acknowledges a write and loses its disk, while the write has reached neither of the others' stores.
+pub(crate) fn write_under_way(seed: u64) -> Job {
+    let mix = Mix {
+        blind: 1,
+        read: 2,
+        ..Mix::default()
+    };
+    let knobs = Knobs {
+        nodes: 3,
+        keys: 8,
+        clients: 16,
+        mix,
+        safety_ms: 5000,
+        ..one_answer(seed)
+    };
+    let plan = [
+        (1000, Fault::Lag(1, 0b100, 1400)),
+        (1000, Fault::DiskStall(1, 1400)),
+        (1150 + 50 * (seed % 3), Fault::EmptyDisk(0, 10)),
+    ];
+    job(&knobs, &plan)
+}
+
+/// n0 reads from the next ring, does not hear that the base is retired, and is asked for another ring. n2 is the last to take
+/// that step, since it hears late that the slow n3 has its data.
+pub(crate) fn asked_while_it_reads(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 4,
+        outside: 1,
+        clients: 16,
+        call_timeout_ms: 150,
+        safety_ms: 5200,
+        ..walking(seed)
+    };
+    let mut plan = vec![
+        (900, Fault::SlowDisk(3, 150, 1600)),
+        (1000, Fault::Members(0, 0b1111)),
+        (2200, Fault::Deafen(2, 1450)),
+        (3600, Fault::Deafen(0, 1450)),
+        (4200, Fault::Members(0, 0b111)),
+    ];
+    plan.extend(all_gossip(2100, 4).chain(all_gossip(3200, 4)));
+    job(&knobs, &plan)
+}
+
+/// n0 is put back to before a ring was proposed, when n3 has pulled all for that ring. It greets its peers, and does not hear
+/// their answer about the ring.
+pub(crate) fn ring_forgotten(seed: u64) -> Job {
+    let at_ms = ANNOUNCED_MS;
+    let knobs = Knobs {
+        nodes: 4,
+        outside: 1,
+        clients: 20,
+        think_ms: 150,
+        safety_ms: at_ms + 4500,
+        ..walking(seed)
+    };
+    let plan = [
+        (at_ms - 100, Fault::SlowDisk(3, 80, 1500)),
+        (at_ms, Fault::Members(0, 0b1101)),
+        (at_ms + 1000, Fault::Deafen(0, 1450)),
+        (at_ms + 2450, Fault::OldDisk(0, 2000, 10)),
+        (at_ms + 2450, Fault::SlowLink(0, 100, 600)),
+        (at_ms + 2850 + 50 * (seed % 6), Fault::Deafen(0, 1450)),
+    ];
+    job(&knobs, &plan)
+}
+
+/// n1 is put back. n0 hears of its new life, and passes only that on to the emptied n2, which is then the only one that n1 reaches.
+pub(crate) fn put_back_beside_emptied(seed: u64) -> Job {
+    let at_ms = ANNOUNCED_MS;
+    let plan = [
+        (at_ms, Fault::OldDisk(1, 3000, 10)),
+        (at_ms, Fault::Mute(1, 0b1, 3000)),
+        (at_ms, Fault::Mute(1, 0b100, 1400)),
+        (at_ms + 200, Fault::Gossip(0)),
+        (at_ms + 700 + 100 * (seed % 4), Fault::EmptyDisk(2, 10)),
+    ];
+    job(&three_quick(seed, at_ms + 3000), &plan)
+}
