@@ -371,6 +371,27 @@ async fn the_prompt_takes_zones_away_and_back() {
     assert_eq!(program.child.wait().unwrap().code(), Some(0));
 }
 
+/// As in the first `make run`, which compiles `dynamoctl` meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ring_runs_before_dynamoctl_is_there() {
+    let _alone = alone().await;
+    let (dir, programs) = (folder(), folder());
+    let bring = |name| {
+        let program = dynamo_local::program(name, None).unwrap();
+        std::os::unix::fs::symlink(program, programs.path().join(name)).unwrap();
+    };
+    bring("dynamo-node");
+    let args = ["--nodes", "1", "--programs", programs.path().to_str().unwrap()];
+    let mut program = Program::start(dir.path(), &args);
+    program.hear("Ctrl-C or SIGTERM stops");
+    bring("dynamoctl");
+    program.tell("tour");
+    program.hear("milk");
+    program.hear("That was the tour.");
+    program.tell("quit");
+    assert_eq!(program.child.wait().unwrap().code(), Some(0));
+}
+
 /// The guided tour, each step of which checks itself; with zones to lose, with nodes to lose, and with nothing to lose.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tour_goes_as_it_says() {

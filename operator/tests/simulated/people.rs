@@ -100,6 +100,14 @@ async fn round(world: &World, operator: &Operator) -> usize {
             "{condition} with {whole} whole: {status:#?}"
         );
     }
+    let deleted = claims(world)
+        .await
+        .iter()
+        .any(|claim| claim.metadata.deletion_timestamp.is_some());
+    assert!(
+        !(passed && deleted && truth(&status, "Ready") == "True"),
+        "Ready with a deleted claim"
+    );
     assert!(whole >= 2, "two volumes are gone within one rebuild");
     world.kubelet.turn().await;
     whole
