@@ -66,7 +66,7 @@ fn an_emptied_disk_is_found_out_although_its_node_is_killed_before_it_meets_a_pe
 
 #[test]
 fn an_emptied_disk_is_found_out_whenever_its_node_is_killed() {
-    for report in runs(plans::emptied_and_killed_soon, 2..explored(38, 7)) {
+    for report in runs(plans::emptied_and_killed_soon, 0..explored(36, 7)) {
         assert_eq!(report.stats.recovered, 1);
     }
 }
