@@ -74,11 +74,24 @@ impl Oracle {
     /// What only this node has is gone with it, and owed no more.
     pub fn forfeit_what_only(&mut self, victim: NodeIx) {
         self.ledger.set_gone(victim, true);
-        let rings = self.rings_in_use();
+        if let Some(serving) = self.serving.clone() {
+            self.forfeit_by(victim, &serving, &self.rings_in_use());
+        }
+        // It has taken the last step of a change. Others may retire the base, and let its holders go, before they miss it.
+        let reads = self.nodes[victim].transition().and_then(|known| {
+            let next = &known.next()?.ring;
+            (known.read()?.version() == next.version()).then(|| Placement::new(Arc::clone(next)))
+        });
+        if let Some(next) = reads {
+            self.forfeit_by(victim, &next, std::slice::from_ref(&next));
+        }
+    }
+
+    fn forfeit_by(&mut self, victim: NodeIx, serving: &Placement, rings: &[Placement]) {
         for key in self.keys.all() {
             let own: Vec<KeyState> = self.held(victim, key).collect();
             let own = self.ledger.accounted(key, &own);
-            let primaries = self.records_elsewhere(victim, key, self.primaries(key));
+            let primaries = self.records_elsewhere(victim, key, self.primaries_by(serving, key));
             // Who holds the key by no ring in use is about to erase what it has.
             let holders = rings.iter().flat_map(|ring| self.primaries_by(ring, key));
             let mut anywhere = self.records_elsewhere(victim, key, holders.collect());
