@@ -5,7 +5,7 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Job, Knobs};
 
 use crate::support::{
-    ANNOUNCED_MS, DELETES, all_gossip, cluster, job, one_answer, strict, three_quick, walking,
+    ANNOUNCED_MS, all_gossip, cluster, deleting, job, one_answer, strict, three_quick, walking,
 };
 
 /// In that cluster: all holders change.
@@ -104,14 +104,7 @@ pub(crate) fn names_lost(seed: u64) -> Job {
 
 /// n3 stands in for n0, in its zone, and is away until all others could have reaped what its hints hold.
 pub(crate) fn hint_holder_away(seed: u64) -> Job {
-    let knobs = Knobs {
-        mix: DELETES,
-        keys: 30,
-        hot: 0,
-        think_ms: 150,
-        safety_ms: 17_000,
-        ..cluster(seed)
-    };
+    let knobs = deleting(seed, 17_000);
     job(
         &knobs,
         &[(2000, Fault::Kill(0, 1500)), (3400, Fault::Kill(3, 13_000))],

@@ -4,7 +4,9 @@ use dynamo_sim::knobs::Mix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Job, Knobs};
 
-use crate::support::{ANNOUNCED_MS, DELETES, all_gossip, cluster, job, one_answer, six, three_quick};
+use crate::support::{
+    ANNOUNCED_MS, DELETES, all_gossip, cluster, deleting, job, lone, one_answer, six, three_quick,
+};
 
 pub(crate) fn emptied_and_stopped(seed: u64) -> Job {
     let plan = [
@@ -103,14 +105,7 @@ pub(crate) fn damaged(seed: u64) -> Job {
 
 /// n3 dies with hints for n0, comes back when what they hold has been deleted and reaped, and is made a member again.
 pub(crate) fn dead_joins_again(seed: u64) -> Job {
-    let knobs = Knobs {
-        mix: DELETES,
-        keys: 30,
-        hot: 0,
-        think_ms: 150,
-        safety_ms: 20_000,
-        ..cluster(seed)
-    };
+    let knobs = deleting(seed, 20_000);
     job(
         &knobs,
         &[
@@ -212,17 +207,11 @@ pub(crate) fn damaged_beside_the_dead(seed: u64) -> Job {
     )
 }
 
-/// Every partition has one copy.
 fn one_copy(seed: u64) -> Knobs {
     Knobs {
-        n: 1,
-        r: 1,
-        w: 1,
-        partitions: 64,
         keys: 40,
-        write_ms: 10,
         safety_ms: 5000,
-        ..six(seed)
+        ..lone(seed)
     }
 }
 

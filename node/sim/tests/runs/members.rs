@@ -8,7 +8,7 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::report::Stats;
 use dynamo_sim::{Knobs, Report};
 
-use crate::support::{DELETES, cluster, holds, six};
+use crate::support::{DELETES, cluster, holds, lone, six};
 
 const FIVE: u32 = 0b1_1111;
 const SIX: u32 = FIVE | 1 << 5;
@@ -279,18 +279,6 @@ fn d64_new_holders_pull_from_all_that_are_left() {
         let plan = vec![(2000, Fault::Kill(2, 2000)), (4100, Fault::Bury(1, seed, 60_000))];
         let stats = holds(&knobs, &plan).stats;
         assert_eq!((stats.dead, stats.forfeited), (1, 0), "{stats:?}");
-    }
-}
-
-/// Every partition has one copy, and a new member gets some of each of the others.
-fn lone(seed: u64) -> Knobs {
-    Knobs {
-        write_ms: 10,
-        n: 1,
-        r: 1,
-        w: 1,
-        partitions: 64,
-        ..six(seed)
     }
 }
 

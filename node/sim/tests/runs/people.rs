@@ -14,8 +14,8 @@ fn runs(plan: fn(u64) -> Job, seeds: impl Iterator<Item = u64>) -> Vec<Report> {
 #[test]
 fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
     let mut accepted = 0;
-    for job in (0..explored(100, 3)).map(plans::second_disk_lost) {
-        accepted += holds(&job.knobs, &job.plan).stats.accepted_losses;
+    for report in runs(plans::second_disk_lost, 0..explored(100, 3)) {
+        accepted += report.stats.accepted_losses;
     }
     assert!(accepted > 0, "nobody had to be asked");
 }
@@ -33,9 +33,7 @@ fn disks_that_are_all_put_back_to_other_moments_serve_again_by_themselves() {
 
 #[test]
 fn reads_meet_writes_while_the_replicas_of_a_bucket_change() {
-    for job in (0..explored(40, 2)).map(plans::replicas_change) {
-        holds(&job.knobs, &job.plan);
-    }
+    runs(plans::replicas_change, 0..explored(40, 2));
 }
 
 #[test]
@@ -51,16 +49,15 @@ fn a_member_that_leaves_and_returns_keeps_no_old_stores() {
 
 #[test]
 fn a_node_whose_clock_is_set_right_takes_writes_that_are_shown() {
-    for job in (0..explored(20, 1)).map(plans::clock_set_right) {
-        let report = holds(&job.knobs, &job.plan);
+    for report in runs(plans::clock_set_right, 0..explored(20, 1)) {
         assert!(!plans::writes_fail_later(&report), "{:?}", report.stats);
     }
 }
 
 #[test]
 fn an_emptied_disk_is_found_out_although_its_node_is_killed_before_it_meets_a_peer() {
-    for job in (1..=explored(20, 1)).map(plans::emptied_and_killed) {
-        assert_eq!(holds(&job.knobs, &job.plan).stats.recovered, 1);
+    for report in runs(plans::emptied_and_killed, 1..=explored(20, 1)) {
+        assert_eq!(report.stats.recovered, 1);
     }
 }
 

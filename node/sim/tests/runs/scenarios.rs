@@ -57,7 +57,7 @@ use dynamo_sim::Knobs;
 use dynamo_sim::knobs::Mix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 
-use crate::support::{DELETES, cluster, holds};
+use crate::support::{DELETES, cluster, deleting, holds};
 
 /// Both sides of a split accept writes of the same keys; afterwards both are there.
 #[test]
@@ -142,14 +142,7 @@ fn c1_08_disk_put_back_in_time() {
 #[test]
 fn c1_08_hints_put_back_in_time() {
     for seed in 1..=explored(20, 1) {
-        let knobs = Knobs {
-            mix: DELETES,
-            keys: 30,
-            hot: 0,
-            think_ms: 150,
-            safety_ms: 20_000,
-            ..cluster(seed)
-        };
+        let knobs = deleting(seed, 20_000);
         let plan = [
             (1500, Fault::Power(0, 3000)),
             (16_000, Fault::OldDisk(3, 12_500, 500)),

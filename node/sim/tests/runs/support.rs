@@ -152,3 +152,27 @@ pub(crate) fn six(seed: u64) -> Knobs {
         ..cluster(seed)
     }
 }
+
+/// Every partition has one copy, and a new member gets some of each of the others.
+pub(crate) fn lone(seed: u64) -> Knobs {
+    Knobs {
+        write_ms: 10,
+        n: 1,
+        r: 1,
+        w: 1,
+        partitions: 64,
+        ..six(seed)
+    }
+}
+
+/// Few keys, which are deleted and removed for good again and again.
+pub(crate) fn deleting(seed: u64, safety_ms: u64) -> Knobs {
+    Knobs {
+        mix: DELETES,
+        keys: 30,
+        hot: 0,
+        think_ms: 150,
+        safety_ms,
+        ..cluster(seed)
+    }
+}
