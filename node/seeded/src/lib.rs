@@ -5,8 +5,6 @@
 //! A program that uses this crate has these two functions in the place of the C library's; until [`seed`] is called they
 //! pass everything on.
 
-pub mod rng;
-
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use libc::{

@@ -25,10 +25,10 @@ pub mod nemesis;
 pub mod operations;
 pub mod oracle;
 pub mod report;
+pub mod rng;
 pub mod shrink;
 pub mod world;
 
-pub use dynamo_seeded::rng;
 pub use job::Job;
 pub use knobs::Knobs;
 pub use report::Report;

@@ -1,4 +1,4 @@
-//! The simulators' own random numbers: SplitMix64, one named stream for each purpose.
+//! The simulator's own random numbers: SplitMix64, one named stream for each purpose.
 //!
 //! A draw in one stream never shifts another, so that a change to the network leaves the clients' choices as they were.
 
