@@ -58,6 +58,8 @@ pub struct Stats {
     pub pulled: u64,
     pub released: u64,
     pub dead: u64,
+    /// Members that died or lost their disk when they read from the next ring already.
+    pub lost_while_reading: u64,
     /// Acknowledged writes whose last copy a fault destroyed on purpose.
     pub forfeited: u64,
     /// How often the administrator had to accept a loss.

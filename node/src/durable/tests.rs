@@ -285,6 +285,18 @@ fn who_the_node_is_survives(subject: &mut impl Subject) {
 }
 
 #[test]
+fn a_crash_begins_a_later_generation_only_once_the_node_knows_who_it_is() {
+    let store = MemoryStore::new();
+    let generation = |id| {
+        forget_unassigned(&store).unwrap();
+        start(&store, id, "").unwrap().incarnation.generation
+    };
+    assert_eq!([generation(7), generation(8)], [1, 1]);
+    write(&store, identity(&who()));
+    assert_eq!(generation(9), 2);
+}
+
+#[test]
 fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
     let store = MemoryStore::new();
     stop_after(&store, &start(&store, 7, "").unwrap(), 0);

@@ -83,6 +83,7 @@ impl Oracle {
             (known.read()?.version() == next.version()).then(|| Placement::new(Arc::clone(next)))
         });
         if let Some(next) = reads {
+            self.stats.lost_while_reading += 1;
             self.forfeit_by(victim, &next, std::slice::from_ref(&next));
         }
     }

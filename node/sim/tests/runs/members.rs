@@ -324,7 +324,10 @@ fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
                     ],
                 );
                 assert!(!report.members.contains(&1), "{:?}", report.members);
-                report.at(dies_ms).transitions == 0 && report.stats.transitions > 1
+                // Had it taken the last step, the one that leaves would rightly be let go.
+                report.stats.lost_while_reading == 0
+                    && report.at(dies_ms).transitions == 0
+                    && report.stats.transitions > 1
             });
         assert!(
             met,
