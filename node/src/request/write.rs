@@ -119,7 +119,7 @@ async fn route(node: &Arc<Node>, mut write: ClientWrite, deadline: Deadline) -> 
     }
     let mut refused = None;
     for candidate in candidates.coordinators(|member| in_use.is_about_to_go(member)) {
-        // Only without a primary in reach does a fallback coordinate, and keeps the write as a hint.
+        // This node is a new holder of the key; or a fallback without a primary in reach, which keeps the write as a hint.
         if candidate.member == *in_use.me() {
             return Ok(coordinate(node, &in_use, command, None, deadline).await?);
         }
