@@ -323,6 +323,17 @@ async fn pods_and_claims(notes: &mut Notes) {
         notes
             .delete::<Pod>("delete another uid", name, decided(Some(OTHER_UID.into()), None))
             .await;
+        let versions = [
+            (Some(OTHER_UID.into()), made.resource_version()),
+            (made.uid(), Some("1".into())),
+            (made.uid(), made.resource_version()),
+        ];
+        for (uid, version) in versions {
+            notes
+                .delete::<Pod>("try to delete", name, decided(uid, version).dry_run())
+                .await;
+            notes.look::<Pod>(name, &[]).await;
+        }
         notes
             .delete::<Pod>("delete this uid", name, decided(made.uid(), None))
             .await;
@@ -334,6 +345,13 @@ async fn pods_and_claims(notes: &mut Notes) {
             .delete::<Pod>("delete at once", name, DeleteParams::default().grace_period(0))
             .await;
         notes.look::<Pod>(name, &[]).await;
+        notes
+            .delete::<Pod>(
+                "try to delete what is gone",
+                name,
+                decided(made.uid(), None).dry_run(),
+            )
+            .await;
     }
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let claim = serde_json::from_value(json!({"metadata": {"name": "claim"}, "spec": spec})).unwrap();

@@ -6,13 +6,13 @@ use dynamo_operator_sim::faults::{Call, Fate, Faults};
 
 use super::{random::Random, step, stories::Story};
 
-/// This befalls each call by itself, if anything, and the operator goes on.
-async fn at_every_call(stories: Vec<Story>, befalls: fn(&Call) -> Option<Fate>) {
+/// Each of these befalls each call by itself, and the operator goes on.
+async fn at_every_call<F: IntoIterator<Item = Fate>>(stories: Vec<Story>, befalls: fn(&Call) -> F) {
     for story in stories {
         let whole = story.told([Faults::default()]).await;
         let befallen = whole.calls[0]
             .iter()
-            .filter_map(|call| Some((call, befalls(call)?)));
+            .flat_map(|call| befalls(call).into_iter().map(move |fate| (call, fate)));
         for (call, fate) in befallen.step_by(step()) {
             println!("{}, {fate:?}: {call:?}", story.name);
             let end = story.told([Faults::at_call(call.number, fate)]).await;
@@ -50,6 +50,20 @@ async fn s_any_call_may_be_refused() {
 async fn k34_any_read_may_be_old() {
     at_every_call(Story::all().await, |call| {
         reads(call).then_some(Fate::Old(1 + (call.number % 5) as u8))
+    })
+    .await;
+}
+
+/// K34, K9: pods and claims are listed apart, and only together say that a claim may go.
+#[tokio::test(start_paused = true)]
+async fn k34_pods_and_claims_may_be_listed_as_they_were_at_different_times() {
+    let stories = vec![Story::evacuation().await, Story::deleted_claims().await];
+    at_every_call(stories, |call| {
+        let lists = reads(call)
+            && ["/pods", "/persistentvolumeclaims"]
+                .iter()
+                .any(|all| call.what.ends_with(all));
+        (1..=if lists { 8 } else { 0 }).map(Fate::Old)
     })
     .await;
 }

@@ -4,14 +4,17 @@ use dynamo_operator::{
     controller::{apply, names},
     crd::DynamoCluster,
 };
-use dynamo_operator_sim::world::{Simulated, World, message, truth};
+use dynamo_operator_sim::{
+    faults::{Fate, Faults},
+    world::{Simulated, World, message, truth},
+};
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
     core::v1::{PersistentVolumeClaim, Pod, Service},
 };
 use kube::{
     ResourceExt as _,
-    api::{DeleteParams, Patch, PatchParams},
+    api::{DeleteParams, ListParams, Patch, PatchParams},
 };
 use serde_json::{Value, json};
 
@@ -67,6 +70,76 @@ async fn s_marks_of_an_earlier_life_remove_nobody() {
     world.settle(&operator).await;
     world.rounds(&operator, 6).await;
     assert_eq!(world.nodes.proposed(), Vec::<Vec<String>>::new());
+}
+
+/// `demo-b-0` is evacuated and has left the ring. Its operator was killed before it deleted anything.
+async fn evacuated() -> World {
+    let world = serving(4).await;
+    world.evacuate("demo-b-0").await;
+    let killed = world.operator_with(Faults::new(|call| {
+        if call.what.starts_with("DELETE") {
+            Fate::DiesBefore
+        } else {
+            Fate::Answered
+        }
+    }));
+    world.settle(&killed).await;
+    assert!(killed.faults.dead());
+    world
+}
+
+/// One pass for each age that the list of pods can have. Some of them still show the pod that was to be evacuated.
+async fn old_pods_cost_no_claim(world: &World) {
+    let claims = world.claims().await;
+    for versions in 1..=8 {
+        let operator = world.operator_with(Faults::new(move |call| {
+            if call.what.ends_with("/pods") {
+                Fate::Old(versions)
+            } else {
+                Fate::Answered
+            }
+        }));
+        let _ = operator.pass(&world.get("demo").await).await;
+        for claim in world
+            .api::<PersistentVolumeClaim>()
+            .list(&ListParams::default())
+            .await
+            .unwrap()
+        {
+            assert_eq!(
+                claim.metadata.deletion_timestamp,
+                None,
+                "{}, {versions} versions",
+                claim.name_any()
+            );
+        }
+    }
+    world.settle(&world.operator()).await;
+    assert_eq!(world.claims().await, claims);
+}
+
+#[tokio::test(start_paused = true)]
+async fn k9_the_new_claim_of_an_evacuated_member_is_not_taken_for_its_old_one() {
+    let world = evacuated().await;
+    let old = world.claim_uid("data-demo-b-0").await;
+    world.operator().pass(&world.get("demo").await).await.unwrap();
+    for _ in 0..3 {
+        world.kubelet.turn().await;
+    }
+    assert_ne!(world.claim_uid("data-demo-b-0").await, old);
+    old_pods_cost_no_claim(&world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn k9_an_evacuation_that_is_called_off_at_the_last_moment_costs_no_claim() {
+    let world = evacuated().await;
+    let off = Patch::Merge(json!({"metadata": {"annotations": {names::EVACUATE: null}}}));
+    world
+        .api::<Pod>()
+        .patch("demo-b-0", &PatchParams::default(), &off)
+        .await
+        .unwrap();
+    old_pods_cost_no_claim(&world).await;
 }
 
 /// c2: who is to leave is down: before the change, which waits, and in the middle of it.

@@ -354,6 +354,9 @@ impl Store {
         if !same_uid(&found.value.json, decided) {
             return Err(Refusal::conflict(key, "it is another one"));
         }
+        if !options["dryRun"].is_null() {
+            return Ok(found.value.text.clone());
+        }
         let mut object = found.value.json.clone();
         // A pod that has a k8s node is ended there first.
         let graceful = key.kind.name == "Pod"

@@ -13,7 +13,7 @@ use kube::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{ApplyError, Done};
+use super::{ApplyError, Done, successor};
 use crate::{
     admin::Admin,
     controller::{change::named, names, plan::Replacement, validate::ValidatedCluster},
@@ -94,13 +94,41 @@ pub(super) async fn replace(
     let claim = names::claim(&replacement.member);
     let now = DeleteParams::background;
     match &replacement.claim {
-        Some(version) => delete::<PersistentVolumeClaim>(client, cluster, &claim, version, now()).await?,
+        Some(version) => {
+            if let Some(pod) = &replacement.pod {
+                unchanged(client, cluster, &replacement.member, pod).await?;
+            }
+            delete::<PersistentVolumeClaim>(client, cluster, &claim, version, now()).await?;
+        }
         None => gone(client, cluster, &claim).await?,
     }
     if let Some(version) = &replacement.pod {
         delete::<Pod>(client, cluster, &replacement.member, version, now()).await?;
     }
     Ok(())
+}
+
+/// The pod is the reason for which its claim goes, and the two were listed apart: the claim may be that of
+/// the next pod, or nobody may want the pod evacuated any more. A dry run of its deletion checks the version
+/// as the deletion itself will, and a pod that has gone is an error here. `Store.Delete` in
+/// <https://github.com/kubernetes/apiserver/blob/v0.34.4/pkg/registry/generic/registry/store.go#L1131>
+async fn unchanged(
+    client: &Client,
+    cluster: &ValidatedCluster,
+    pod: &str,
+    version: &(String, String),
+) -> Result<(), ApplyError> {
+    let pods = Api::<Pod>::namespaced(client.clone(), &cluster.namespace);
+    let tried = DeleteParams::background().dry_run();
+    match pods.delete(pod, &only(version, tried)).await {
+        Ok(_) => Ok(()),
+        Err(kube::Error::Api(status)) if successor::knows_no_dry_run(&status) => Ok(()),
+        Err(source) => Err(ApplyError::Delete {
+            kind: "pod",
+            name: pod.into(),
+            source: Box::new(source),
+        }),
+    }
 }
 
 /// A claim that was not there may be one that an old answer did not know: its pod would come back with all that is on it.
@@ -119,24 +147,27 @@ async fn gone(client: &Client, cluster: &ValidatedCluster, claim: &str) -> Resul
     }
 }
 
+fn only((uid, resource_version): &(String, String), params: DeleteParams) -> DeleteParams {
+    params.preconditions(Preconditions {
+        uid: Some(uid.clone()),
+        resource_version: Some(resource_version.clone()),
+    })
+}
+
 /// Deletes exactly the version that was decided upon.
 pub(super) async fn delete<K>(
     client: &Client,
     cluster: &ValidatedCluster,
     name: &str,
-    (uid, resource_version): &(String, String),
+    version: &(String, String),
     params: DeleteParams,
 ) -> Result<(), ApplyError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
 {
-    let params = params.preconditions(Preconditions {
-        uid: Some(uid.clone()),
-        resource_version: Some(resource_version.clone()),
-    });
     tracing::info!(kind = %K::kind(&()), name, namespace = cluster.namespace, "deleting an object");
     let deleted = Api::<K>::namespaced(client.clone(), &cluster.namespace)
-        .delete(name, &params)
+        .delete(name, &only(version, params))
         .await;
     match deleted {
         Ok(_) => Ok(()),

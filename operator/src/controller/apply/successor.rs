@@ -54,9 +54,8 @@ pub(super) async fn tried(
         Err(kube::Error::Api(status)) => status,
         Err(source) => return Err(error(source)),
     };
-    // Roles of earlier releases do not let the operator create pods. A webhook with effects beside its answer is not asked:
-    // https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#side-effects
-    if lacks_right(&status, "pods") || status.message.contains("does not support dry run") {
+    // Roles of earlier releases do not let the operator create pods.
+    if lacks_right(&status, "pods") || knows_no_dry_run(&status) {
         return Ok(());
     }
     if status.message.contains(EXCEEDED) {
@@ -110,6 +109,12 @@ fn successor(set: &StatefulSet, pod: &str) -> Option<Pod> {
 pub(super) fn lacks_right(status: &Status, resource: &str) -> bool {
     let said = format!("cannot create resource {resource:?}");
     status.is_forbidden() && status.message.contains(&said)
+}
+
+/// A webhook with effects beside its answer is not asked, and the dry run fails.
+/// <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#side-effects>
+pub(super) fn knows_no_dry_run(status: &Status) -> bool {
+    status.message.contains("does not support dry run")
 }
 
 /// How a quota refuses: `exceeded quota: NAME, requested: limits.cpu=1,pods=1, used: ..., limited: ...`. `checkRequest` in
