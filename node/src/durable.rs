@@ -135,23 +135,6 @@ pub fn identity_in(record: &Bytes) -> Result<Identity, DurableError> {
     open(record, "identity", meta::IDENTITY, read_identity)
 }
 
-/// Forgets a life that crashed before the node was told who it is, so that [`start`] begins the first generation again. In a
-/// later one the node would pass for the successor of the member whose emptied disk it has, and never be found suspect.
-///
-/// # Errors
-/// If the store fails.
-pub fn forget_unassigned(store: &dyn Store) -> Result<(), DurableError> {
-    let has = |name| store.get(Space::Meta, name).map(|record| record.is_some());
-    if !has(meta::INCARNATION)? || has(meta::IDENTITY)? || has(meta::CLEAN_STOP)? || has(meta::SUSPECT)? {
-        return Ok(());
-    }
-    let mut batch = Batch::new();
-    for name in [meta::INCARNATION, meta::STARTS, meta::LISTED] {
-        batch.delete(Space::Meta, name);
-    }
-    Ok(store.write(batch, true)?)
-}
-
 /// Begins to use an open store; see the module. `random_id` names the incarnation if there is to be a new
 /// one. `here`: the peer address that the member is to have now.
 ///
@@ -161,10 +144,10 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
     let recovered = store.sequence();
     let view = opaque(store, meta::VIEW, "reading the gossip view")?;
     let decoded = view.clone().and_then(|view| View::decode(view).ok());
-    let has_no_ring = decoded.as_ref().is_some_and(|view| view.ring().is_none());
+    let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
+    let has_no_ring = identity.is_none() || decoded.as_ref().is_some_and(|view| view.ring().is_none());
     let home = decoded.map(|view| view.me().peer_address.clone());
     let home = home.filter(|home| !home.is_empty() && home != here);
-    let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
     let last = last_life(store)?;
     let confirmed = opaque(store, meta::CONFIRMED, "reading whether peers know this store")?.is_some();
     let suspect = opaque(store, meta::SUSPECT, "reading the suspect record")?;

@@ -202,8 +202,7 @@ struct OpenedParts {
 /// Decides on the life of the data, and starts the writers of both stores. Waits for the disk.
 fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<OpenedParts> {
     let Stores { data, hints } = stores;
-    let started = durable::forget_unassigned(&*data);
-    let started = started.and_then(|()| durable::start(&*data, clock::random_u64(), here));
+    let started = durable::start(&*data, clock::random_u64(), here);
     let started = started.inspect_err(|error| {
         if let DurableError::Store(error) = error {
             set_aside_if_damaged(&config.data_dir, error);

@@ -28,6 +28,13 @@ fn write(store: &dyn Store, batch: Batch) {
     store.write(batch, true).unwrap();
 }
 
+/// A store whose node knows who it is.
+fn assigned() -> MemoryStore {
+    let store = MemoryStore::new();
+    write(&store, identity(&who()));
+    store
+}
+
 fn stored(store: &dyn Store, key: &[u8]) -> Option<Bytes> {
     store.get(Space::Meta, key).unwrap()
 }
@@ -240,6 +247,7 @@ fn a_clean_restart_keeps_the_life(subject: &mut impl Subject) {
 }
 
 fn a_kill_begins_another_life(subject: &mut impl Subject) {
+    write(subject.store(), identity(&who()));
     start(subject.store(), 7, "").unwrap();
     subject.kill();
     let second = start(subject.store(), 8, "").unwrap();
@@ -287,10 +295,7 @@ fn who_the_node_is_survives(subject: &mut impl Subject) {
 #[test]
 fn a_crash_begins_a_later_generation_only_once_the_node_knows_who_it_is() {
     let store = MemoryStore::new();
-    let generation = |id| {
-        forget_unassigned(&store).unwrap();
-        start(&store, id, "").unwrap().incarnation.generation
-    };
+    let generation = |id| start(&store, id, "").unwrap().incarnation.generation;
     assert_eq!([generation(7), generation(8)], [1, 1]);
     write(&store, identity(&who()));
     assert_eq!(generation(9), 2);
@@ -298,7 +303,7 @@ fn a_crash_begins_a_later_generation_only_once_the_node_knows_who_it_is() {
 
 #[test]
 fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
-    let store = MemoryStore::new();
+    let store = assigned();
     stop_after(&store, &start(&store, 7, "").unwrap(), 0);
     start(&store, 8, "").unwrap();
     store.crash();
@@ -312,7 +317,7 @@ fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
 #[test]
 fn a_marker_that_proves_nothing_begins_another_life() {
     let renewed = |alter: &dyn Fn(&MemoryStore), expected| {
-        let store = MemoryStore::new();
+        let store = assigned();
         stop_after(&store, &start(&store, 7, "").unwrap(), 5);
         alter(&store);
         let started = start(&store, 8, "").unwrap();
@@ -449,7 +454,7 @@ proptest! {
     /// However lives end, and whatever they had synced, no dot is given twice; generations and starts only grow.
     #[test]
     fn no_dot_is_ever_given_twice(lives in prop::collection::vec((ending(), 0u64..4), 1..12)) {
-        let store = MemoryStore::new();
+        let store = assigned();
         let mut dots = BTreeSet::new();
         let mut last: Option<Started> = None;
         for (id, (ending, records)) in (100..).zip(lives) {

@@ -45,6 +45,7 @@ fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
         let machine = Machine::new();
         let store: Arc<dyn Store> = Arc::new(machine.open().unwrap());
         let first = durable::start(&*store, 7, "").unwrap();
+        store.write(durable::confirmed(), true).unwrap();
         let durable = durability == Durability::Every;
         runtime().block_on(async {
             let (writer, mut failure) =
