@@ -144,15 +144,6 @@ pub(crate) fn is_early(node: &Node, header: Option<&Header>) -> bool {
     let Some(header) = header.filter(|header| check(node, Some(*header)).is_ok()) else {
         return false;
     };
-    let known = node
-        .membership
-        .transition()
-        .zip(MemberId::new(&header.member_id).ok());
-    let early = known.is_some_and(|(known, sender)| {
-        known.takes_early_write(&sender, header.ring_epoch, newest_of(header))
-    });
-    if early {
-        node.upkeep.catch_up();
-    }
-    early
+    let sender = MemberId::new(&header.member_id);
+    sender.is_ok_and(|sender| node.takes_early_write(&sender, header.ring_epoch, newest_of(header)))
 }

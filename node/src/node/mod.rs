@@ -209,6 +209,19 @@ impl Node {
         !self.process.is_stopping() && self.rings.in_use().is_none()
     }
 
+    /// See [`Transition::takes_early_write`](dynamo_core::transition::Transition::takes_early_write). If
+    /// the ring of the sender turns out not to list this node, the node gives the record up again.
+    pub(crate) fn takes_early_write(&self, sender: &MemberId, base: u64, newest: RingVersion) -> bool {
+        // Whoever takes up that ring has to find the note.
+        let _one = self.rings.taking_up();
+        let known = self.membership.transition();
+        let takes = known.is_some_and(|known| known.takes_early_write(sender, base, newest));
+        if takes {
+            self.rings.took_early_write(newest);
+        }
+        takes
+    }
+
     /// Takes up the rings that the membership holds now.
     pub(crate) fn ring_changed(&self) {
         self.take_up_rings(false);
@@ -224,7 +237,8 @@ impl Node {
         let layouts = Layouts::of(&transition, before.as_deref().map(RingsInUse::layouts));
         let ring = layouts.base().ring();
         let left = layouts.has_left(before.as_deref().map(RingsInUse::layouts), &me, &transition);
-        if left && (before.is_some() || (starts && self.records.any())) {
+        let early = self.rings.has_caught_up_with_early_writes(transition.newest());
+        if left && (before.is_some() || early || (starts && self.records.any())) {
             self.rings.take_up(None);
             let handed_over = before.is_some_and(|before| self.has_handed_over(&before));
             self.leave(ring, handed_over);

@@ -30,6 +30,8 @@ pub(crate) struct Rings {
     /// When the first pull for it began.
     pulling_since: Mutex<Option<Instant>>,
     strays: Mutex<Strays>,
+    /// The newest ring of those whose writes this node took before any ring listed it.
+    early_for: Mutex<Option<RingVersion>>,
 }
 
 impl Rings {
@@ -45,6 +47,16 @@ impl Rings {
 
     pub(super) fn take_up(&self, rings: Option<RingsInUse>) {
         self.in_use.store(rings.map(Arc::new));
+    }
+
+    pub(super) fn took_early_write(&self, newest_of_sender: RingVersion) {
+        let mut early_for = self.early_for.lock();
+        *early_for = early_for.max(Some(newest_of_sender));
+    }
+
+    /// This node has taken early writes, and knows all rings now that their senders knew.
+    pub(super) fn has_caught_up_with_early_writes(&self, newest: RingVersion) -> bool {
+        self.early_for.lock().is_some_and(|early_for| early_for <= newest)
     }
 
     /// Begins what a change of the ring has to wait for, such as a write; gives the rings that it goes by. `in_use` may have

@@ -53,14 +53,16 @@ impl Serves for ReplicaService {
         let header = message.header.as_ref();
         let node = &self.node;
         let admitted = node.security.check_peer(&self.requester);
-        let early = admitted.is_ok() && peer_check::is_early(node, header);
+        let early =
+            admitted.is_ok() && message.requests.iter().any(merges) && peer_check::is_early(node, header);
         let served = admitted.and_then(|()| peer_check::data(node, header));
         let sender: Arc<str> = header.map_or("", |header| header.member_id.as_str()).into();
         let begin = |request: ReplicaRequest| {
-            // It is going to be one of the key's primaries.
-            let early = early
-                && matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty());
-            let served = if early { Ok(()) } else { served.clone() };
+            let served = if early && merges(&request) {
+                Ok(())
+            } else {
+                served.clone()
+            };
             let (node, sender) = (Arc::clone(node), Arc::clone(&sender));
             StartedRequest {
                 bytes: request.encoded_len(),
@@ -69,6 +71,11 @@ impl Serves for ReplicaService {
         };
         message.requests.into_iter().map(begin).collect()
     }
+}
+
+/// A write to one of the key's primaries.
+fn merges(request: &ReplicaRequest) -> bool {
+    matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty())
 }
 
 async fn answer(

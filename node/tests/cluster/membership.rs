@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_history::assert_read;
 use dynamo_proto::{
     admin::{BootstrapRequest, JoinRequest, MembershipLogRequest, RingRequest},
-    peer::replica_response::Response as Answer,
+    peer::{self, replica_request::Request, replica_response::Response as Answer},
 };
 use prost::Message as _;
 use tokio::{
@@ -208,27 +208,28 @@ async fn bad_bootstraps_are_refused_with_the_reason() {
     );
 }
 
-fn read_under(header: Option<dynamo_proto::peer::Header>) -> dynamo_proto::peer::ReplicaRequests {
-    let read = dynamo_proto::peer::ReadRequest {
+fn read_under(header: Option<peer::Header>) -> peer::ReplicaRequests {
+    let read = peer::ReadRequest {
         key: "key".into(),
-        ..dynamo_proto::peer::ReadRequest::default()
+        ..peer::ReadRequest::default()
     };
-    let request = dynamo_proto::peer::ReplicaRequest {
+    under(header, Request::Read(read))
+}
+
+fn under(header: Option<peer::Header>, request: Request) -> peer::ReplicaRequests {
+    let request = peer::ReplicaRequest {
         id: 1,
-        request: Some(dynamo_proto::peer::replica_request::Request::Read(read)),
+        request: Some(request),
         traceparent: String::new(),
     };
-    dynamo_proto::peer::ReplicaRequests {
+    peer::ReplicaRequests {
         header,
         requests: vec![request],
     }
 }
 
 /// Asks a replica as `peer.proto` says, and waits for all answers.
-async fn asked(
-    peer: SocketAddr,
-    messages: &[dynamo_proto::peer::ReplicaRequests],
-) -> Vec<dynamo_proto::peer::ReplicaResponse> {
+async fn asked(peer: SocketAddr, messages: &[peer::ReplicaRequests]) -> Vec<peer::ReplicaResponse> {
     let mut connection = TcpStream::connect(peer).await.unwrap();
     connection.write_all(b"dynamo replica stream 1\n").await.unwrap();
     for message in messages {
@@ -242,13 +243,56 @@ async fn asked(
         let length = connection.read_u32().await.unwrap();
         let mut message = vec![0; length as usize];
         connection.read_exact(&mut message).await.unwrap();
-        answers.extend(
-            dynamo_proto::peer::ReplicaResponses::decode(&message[..])
-                .unwrap()
-                .responses,
-        );
+        answers.extend(peer::ReplicaResponses::decode(&message[..]).unwrap().responses);
     }
     answers
+}
+
+/// The write is late, for a ring that the node has left. Nobody would delete it there.
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_a_write_is_given_up_when_the_newer_ring_of_its_sender_does_not_list_the_node() {
+    let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
+    cluster.accepted(0, put("key", "value", &Bytes::new())).await;
+    let header = |to, newest| {
+        Some(peer::Header {
+            ring_epoch: 1,
+            newest,
+            ..cluster.peer(to, 0).1
+        })
+    };
+    let read = asked(cluster.node(0).peer, &[read_under(header(0, None))])
+        .await
+        .remove(0);
+    let Some(Answer::Read(read)) = read.response else {
+        panic!("{read:?}")
+    };
+    let write = Request::Write(peer::WriteRequest {
+        key: "key".into(),
+        state: read.state.unwrap(),
+        ..peer::WriteRequest::default()
+    });
+    let next = Some(peer::RingVersion { epoch: 2, hash: 0 });
+    for early in [3, 4] {
+        let message = [under(header(early, next), write.clone())];
+        until("the node knows the first ring, and takes the write", || async {
+            let answer = asked(cluster.node(early).peer, &message).await.remove(0);
+            matches!(answer.response, Some(Answer::Write(_)))
+        })
+        .await;
+    }
+    assert!(cluster.present(3, "key").await);
+    let life = cluster.status(4).await.incarnation_id;
+
+    let epoch = cluster.commit(0, &cluster.target(&[0, 1, 2, 4])).await;
+    cluster.ended(3).await;
+    cluster.start_node(3).await;
+    cluster.changed(epoch, &[0, 1, 2, 4]).await;
+    assert!(!cluster.present(3, "key").await);
+    assert_eq!(
+        cluster.status(4).await.incarnation_id,
+        life,
+        "the ring lists this one"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,12 +306,12 @@ async fn m_a_node_of_another_cluster_is_refused() {
     request.seeds = vec![first.node(0).peer.to_string()];
     second.admin(0).join(request).await.unwrap();
     let header_of = |sender: &str, cluster: &[u8], recipient: &str| {
-        Some(dynamo_proto::peer::Header {
+        Some(peer::Header {
             cluster_id: Bytes::copy_from_slice(cluster),
             member_id: sender.into(),
             ring_epoch: 1,
             recipient: recipient.into(),
-            ..dynamo_proto::peer::Header::default()
+            ..peer::Header::default()
         })
     };
     let header = |cluster: &[u8], recipient: &str| header_of("node-0", cluster, recipient);
@@ -287,7 +331,7 @@ async fn m_a_node_of_another_cluster_is_refused() {
             answer => format!("{answer:?}"),
         })
         .collect();
-    let absent = Answer::Read(dynamo_proto::peer::ReadResponse::default());
+    let absent = Answer::Read(peer::ReadResponse::default());
     let expected = [
         "FOREIGN_CLUSTER",
         "WRONG_RECIPIENT",
@@ -321,7 +365,7 @@ async fn m_a_node_of_another_cluster_is_refused() {
 async fn versions_of_protocol_are_settled_by_handshake() {
     let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
     let (mut peer, header) = cluster.peer(0, 7);
-    let hello = |min, max| dynamo_proto::peer::HandshakeRequest {
+    let hello = |min, max| peer::HandshakeRequest {
         header: Some(header.clone()),
         protocol_version_min: min,
         protocol_version_max: max,
