@@ -1,7 +1,7 @@
 //! Plain gRPC clients: generated code, a connection each, no retry. They see what programs in any language
 //! see.
 //!
-//! What never left the client is sent once more, as other gRPC libraries do by themselves ("transparent
+//! What no server has seen is sent again, as other gRPC libraries do by themselves ("transparent
 //! retries" in <https://github.com/grpc/proposal/blob/master/A6-client-retries.md>), and tonic does not.
 
 use std::{error::Error as _, sync::Arc, time::Duration};
@@ -113,11 +113,13 @@ impl Caller {
             value: record.value.clone().into_bytes().into(),
             ..PutRequest::default()
         };
-        match self.store.put(request.clone()).await {
-            Err(status) if never_left(&status) => self.store.put(request).await,
-            answer => answer,
+        let mut retries = Retries::default();
+        loop {
+            match self.store.put(request.clone()).await {
+                Err(status) if retries.allow(&status) => {}
+                answer => return answer.map(drop),
+            }
         }
-        .map(drop)
     }
 
     async fn get(&mut self, record: &Record) -> Result<(), Status> {
@@ -126,9 +128,12 @@ impl Caller {
             key: record.key.clone().into_bytes().into(),
             ..GetRequest::default()
         };
-        let answer = match self.store.get(request.clone()).await {
-            Err(status) if never_left(&status) => self.store.get(request).await,
-            answer => answer,
+        let mut retries = Retries::default();
+        let answer = loop {
+            match self.store.get(request.clone()).await {
+                Err(status) if retries.allow(&status) => {}
+                answer => break answer,
+            }
         };
         let found = answer?.into_inner().versions;
         let values = workload::texts(found.iter().map(|version| &version.value));
@@ -140,12 +145,21 @@ impl Caller {
     }
 }
 
-/// The server had said goodbye when the call was to begin: hyper dropped it "before ever being processed", or
-/// it has a number beyond the last one that the server took (GOAWAY with NO_ERROR).
-fn never_left(status: &Status) -> bool {
-    let causes = causes(status);
-    let goodbye = ["operation was canceled", "not a result of an error"];
-    goodbye.iter().any(|words| causes.contains(words))
+/// The transparent retries of one call, whose server had said goodbye when it was to begin.
+#[derive(Default)]
+struct Retries {
+    refused: bool,
+}
+
+impl Retries {
+    /// A call that never left the client is sent again until its deadline: hyper gives it back from the queue
+    /// of a connection that closes (`Envelope` in its `src/client/dispatch.rs`), and the next try can meet the
+    /// same connection. A call that the server refused unseen (GOAWAY with NO_ERROR) is sent again once.
+    fn allow(&mut self, status: &Status) -> bool {
+        let causes = causes(status);
+        causes.contains("operation was canceled")
+            || (causes.contains("not a result of an error") && !std::mem::replace(&mut self.refused, true))
+    }
 }
 
 /// The message, and what stands behind it.
