@@ -163,7 +163,8 @@ fn released(oracle: &mut Oracle, node: NodeIx, owners: &[NodeIx], key: KeyIx, st
     if oracle.knobs.sync_interval_ms.is_some() {
         return;
     }
-    let (entry, passing) = (&oracle.ledger.keys[key], oracle.nodes[node].passing.get(&key));
+    let entry = &oracle.ledger.keys[key];
+    let passing = oracle.nodes[node].passing.get(&oracle.keys.get(key).place.hash());
     let missing = state
         .siblings()
         .keys()

@@ -105,11 +105,18 @@ impl NodeFacts {
 
     pub fn set_view(&mut self, view: Option<View>) {
         let ring = view.as_ref().and_then(View::ring);
-        if ring.map(|ring| ring.version()) != self.base.as_ref().map(|base| base.ring().version()) {
+        let is_another =
+            ring.map(|ring| ring.version()) != self.base.as_ref().map(|base| base.ring().version());
+        if is_another {
             self.base = ring.cloned().map(Placement::new);
-            self.passing.clear();
         }
         self.view = view;
+        if is_another {
+            // An erasure that was decided by the ring before may still be under way.
+            let mut passing = std::mem::take(&mut self.passing);
+            passing.retain(|hash, _| self.base.is_some() && !self.is_primary_of(*hash));
+            self.passing = passing;
+        }
     }
 
     /// Its disk has changed behind the oracle's back.

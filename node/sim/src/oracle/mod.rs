@@ -9,7 +9,7 @@ use dynamo_core::bucket::Conflict;
 use dynamo_core::membership::{RingVersion, View};
 use dynamo_core::replica::CoordinatedWrite;
 use dynamo_core::ring::{Placement, Ring};
-use dynamo_core::types::MemberId;
+use dynamo_core::types::{KeyHash, MemberId};
 use dynamo_core::version::{Dot, KeyState, Seen};
 use dynamo_node::storage::keys::{RecordLocation, meta};
 use dynamo_node::storage::set_aside::StoreKind;
@@ -44,8 +44,8 @@ pub struct NodeFacts {
     pub old: bool,
     /// Its disk was put back, and it has run since that time without finding out.
     pub unaware_since_ms: Option<u64>,
-    /// Names that came to it, since its base ring last changed, for keys of which it is no primary by that ring.
-    pub passing: BTreeMap<KeyIx, Seen>,
+    /// Names that came to it for keys of which it has been no primary since, by any base ring.
+    pub passing: BTreeMap<KeyHash, Seen>,
     /// Gone for good, whatever it says when it is back.
     pub buried: bool,
 }
@@ -187,14 +187,15 @@ impl Oracle {
         );
         if let Some(after) = &after {
             records::written(self, node, key, after);
-            if owner.is_none() && !self.nodes[node].is_primary_of(self.keys.get(key).place.hash()) {
+            let hash = self.keys.get(key).place.hash();
+            if owner.is_none() && !self.nodes[node].is_primary_of(hash) {
                 let known = before
                     .as_ref()
                     .map(|before| before.seen().clone())
                     .unwrap_or_default();
                 self.nodes[node]
                     .passing
-                    .entry(key)
+                    .entry(hash)
                     .or_default()
                     .union(&after.seen().without(&known));
             }
