@@ -24,7 +24,7 @@ use dynamo_core::{
     version::KeyState,
 };
 use dynamo_proto::peer::{PageRequest, PageResponse, StoredState};
-use futures::future::try_join_all;
+use futures::future::{Either, try_join_all};
 use tokio::sync::mpsc;
 
 use super::{Task, exchange};
@@ -152,22 +152,37 @@ impl BulkSource {
 
     /// Writes a page and those that follow it to a run; gives the first page that is no part of it.
     async fn write_run(&self, first: PageResponse) -> anyhow::Result<(Option<Piece>, Option<PageResponse>)> {
-        let (pages, mut arriving) = mpsc::channel::<RunRecords>(PAGES_AHEAD);
         let store = Arc::clone(&self.node.records.store);
+        // A store in memory gets no thread, which the simulator could not repeat. It writes when all pages are there.
+        let blocks = store.blocks();
+        let (pages, mut arriving) =
+            mpsc::channel::<RunRecords>(if blocks { PAGES_AHEAD } else { RUN_RECORDS });
         let least = self.node.config.storage.free_bytes_min;
         ensure!(
             has_room(&*store, least, 2 * RUN_BYTES),
             "the disk has no room for it"
         );
-        let writing = tokio::task::spawn_blocking(move || {
+        let mut write = move || {
             let mut hashes = Vec::new();
-            let records = std::iter::from_fn(|| arriving.blocking_recv()).flatten();
+            let next = || {
+                if blocks {
+                    arriving.blocking_recv()
+                } else {
+                    arriving.try_recv().ok()
+                }
+            };
+            let records = std::iter::from_fn(next).flatten();
             let mut records = records.inspect(|(key, state)| {
                 hashes.push((hash_of(key), record_hash(key, state)));
             });
             let run = store.write_run(&mut records);
             run.map(|run| run.map(|run| Piece { run, hashes }))
-        });
+        };
+        let writing = if blocks {
+            Either::Left(tokio::task::spawn_blocking(write))
+        } else {
+            Either::Right(async move { Ok(write()) })
+        };
         let (mut page, mut bytes, mut records_so_far, mut last) = (first, 0, 0, Bytes::new());
         let rest = loop {
             bytes += bytes_of(&page.states);

@@ -338,6 +338,10 @@ impl SimulatedProcess {
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
+            .on_thread_start(|| {
+                eprintln!("I14: a node gives work to another thread, so its seed is not the same run twice");
+                std::process::exit(1);
+            })
             .build()?;
         let tasks = LocalSet::new();
         tasks.spawn_local(program);
