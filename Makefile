@@ -56,7 +56,7 @@ test-processes: ## test node processes that are killed, cut off from the network
 test-api: ## test the operator against a real kube-apiserver
 	@.ci/test api
 
-test-e2e: ## test everything on a Kubernetes in containers (kind), which is removed afterwards
+test-e2e: ## test the chart on a Kubernetes in containers (kind), which is removed afterwards
 	@.ci/test e2e
 
 test-monitoring: ## test the chart's alerts with recorded outages; builds Prometheus' promtool once
