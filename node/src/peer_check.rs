@@ -16,10 +16,18 @@ use crate::{
     node::{Node, RingsInUse},
 };
 
+/// Whose rings say where a request goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RoutedBy {
+    Sender,
+    /// A forwarded write. Its sender may be behind without harm.
+    Receiver,
+}
+
 /// Whether messages about data are served that have this header: a node that stops or waits for its ring serves none, and
 /// nobody is served who has no part in the rings or goes by one that was retired: its old data must not come back, and what
 /// it writes must not be lost.
-pub(crate) fn data(node: &Node, header: Option<&Header>) -> Result<(), Failure> {
+pub(crate) fn data(node: &Node, header: Option<&Header>, routed: RoutedBy) -> Result<(), Failure> {
     check(node, header)?;
     if node.awaits_ring() {
         // It is well, and learns soon of the ring that the sender knows.
@@ -28,7 +36,7 @@ pub(crate) fn data(node: &Node, header: Option<&Header>) -> Result<(), Failure> 
         return Err(Failure::new(Reason::StaleRing, message));
     }
     let in_use = node.serving()?;
-    header.map_or(Ok(()), |header| admit(node, &in_use, header))
+    header.map_or(Ok(()), |header| admit(node, &in_use, header, routed))
 }
 
 /// Checks who speaks, and that it is meant for this node. Gives the header of the answer.
@@ -95,7 +103,7 @@ pub(crate) fn understand(one: &Header, other: &Header) -> bool {
 }
 
 /// Whether a message about data is taken from its sender.
-fn admit(node: &Node, in_use: &RingsInUse, header: &Header) -> Result<(), Failure> {
+fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) -> Result<(), Failure> {
     let member = MemberId::new(&header.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
     let (base, reads) = (header.ring_epoch, header.reads_epoch);
     let life = header.incarnation.map(|life| Incarnation {
@@ -113,7 +121,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header) -> Result<(), Failur
     if newest > in_use.newest() {
         node.upkeep.catch_up();
     }
-    if in_use.layouts().is_behind(newest) {
+    if routed == RoutedBy::Sender && in_use.layouts().is_behind(newest) {
         let message = format!("{member} has not heard yet of ring {}", in_use.newest().epoch);
         return Err(Failure::new(Reason::StaleRing, message));
     }

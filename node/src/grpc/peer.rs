@@ -27,7 +27,7 @@ use crate::{
     failure::{self, Failure, Reason},
     messages::gossip::{delta_to_proto, digest_from_proto, ring_version_to_proto},
     node::Node,
-    peer_check,
+    peer_check::{self, RoutedBy},
     peers::PROTOCOL_VERSIONS,
     request::{locate, write, yield_for_cancellation},
     tasks,
@@ -57,7 +57,16 @@ impl PeerService {
         header: Option<&Header>,
         answer: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Response<T>, Status> {
-        peer_check::data(&self.node, header)?;
+        self.data_routed_by(RoutedBy::Sender, header, answer).await
+    }
+
+    async fn data_routed_by<T>(
+        &self,
+        routed: RoutedBy,
+        header: Option<&Header>,
+        answer: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<Response<T>, Status> {
+        peer_check::data(&self.node, header, routed)?;
         let sender = header.map_or("", |header| header.member_id.as_str());
         self.node.faults.on_arrival(sender).await;
         let answer = answer.await;
@@ -169,7 +178,7 @@ impl Peer for PeerService {
             Some(failure::reason_word(status).to_owned())
         });
         let answer = async { Ok(coordinated.await) };
-        self.data(header.as_ref(), answer)
+        self.data_routed_by(RoutedBy::Receiver, header.as_ref(), answer)
             .await?
             .into_inner()
             .map(Response::new)

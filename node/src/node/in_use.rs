@@ -80,6 +80,16 @@ impl RingsInUse {
         self.layouts.reading().ok_or_else(|| not_ready(waits))
     }
 
+    pub(crate) fn has_the_base_of(&self, other: &Self) -> bool {
+        self.placement().ring().version() == other.placement().ring().version()
+    }
+
+    /// Whether reads go to the same ring by both.
+    pub(crate) fn reads_like(&self, other: &Self) -> bool {
+        let version = |rings: &Self| Some(rings.layouts.reading()?.ring().version());
+        version(self) == version(other)
+    }
+
     /// The newest ring, by which operations are told apart.
     pub(crate) fn newest(&self) -> RingVersion {
         let newest = self.layouts.next().unwrap_or_else(|| self.placement());

@@ -382,11 +382,24 @@ impl Node {
         (done && !self.trust.is_suspect_anywhere() && (!in_use.leaves() || rid_of_hints())).then_some(newest)
     }
 
-    /// Sees whether a peer has refused this node since it knows of a later ring; then it hears of that soon.
-    pub(crate) fn behind<T>(&self, result: &Result<T, ReplicaFailure>) {
-        if matches!(result, Err(failure) if failure.kind == FailureKind::StaleEpoch) {
-            self.upkeep.catch_up();
+    /// If a peer has refused what went by `used` because it knows a later ring, waits for that news for as
+    /// long as for a call. Gives the newer rings, by which the peer can be asked again. It is well, and a
+    /// stand-in would only make reads miss a write.
+    pub(crate) async fn newer_rings<T>(
+        &self,
+        used: &RingsInUse,
+        result: &Result<T, ReplicaFailure>,
+    ) -> Option<Arc<RingsInUse>> {
+        if result.as_ref().err()?.kind != FailureKind::StaleEpoch {
+            return None;
         }
+        self.upkeep.catch_up();
+        let news = self.rings.until_newer_than(used.newest());
+        // On the heap, as few requests come here.
+        Box::pin(tokio::time::timeout(self.peers.call_timeout(), news))
+            .await
+            .ok()?;
+        self.rings.in_use()
     }
 
     /// Whether gossip is to be quick, since all members wait for news.

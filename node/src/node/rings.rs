@@ -10,7 +10,7 @@ use dynamo_core::{
     types::{MemberId, PartitionId},
 };
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 use super::{
     in_use::RingsInUse,
@@ -22,6 +22,7 @@ use super::{
 pub(crate) struct Rings {
     in_use: ArcSwapOption<RingsInUse>,
     taking_up: Mutex<()>,
+    taken_up: Notify,
     operations: Arc<Operations>,
     /// For the newest ring, while one is to follow the base.
     sync: Mutex<Option<RingSync>>,
@@ -47,6 +48,19 @@ impl Rings {
 
     pub(super) fn take_up(&self, rings: Option<RingsInUse>) {
         self.in_use.store(rings.map(Arc::new));
+        self.taken_up.notify_waiters();
+    }
+
+    /// Completes once this node has taken up a newer ring than that one, or has left.
+    pub(super) async fn until_newer_than(&self, newest: RingVersion) {
+        loop {
+            // It hears `notify_waiters` from its creation on, says tokio's documentation of `Notify::notified`.
+            let taken_up = self.taken_up.notified();
+            if self.in_use().is_none_or(|in_use| in_use.newest() > newest) {
+                return;
+            }
+            taken_up.await;
+        }
     }
 
     pub(super) fn took_early_write(&self, newest_of_sender: RingVersion) {

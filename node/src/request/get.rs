@@ -247,16 +247,20 @@ impl RunningGet {
     }
 
     fn read_from(&mut self, member: MemberId, fallback: bool) {
-        // By the rings that the get began with.
-        let to = self.node.membership.to(&member).map(|to| self.in_use.stamped(to));
         let (node, key, known) = (Arc::clone(&self.node), self.key.clone(), self.known.clone());
+        // The rings that the get began with, or newer ones that read from the same members.
+        let mut rings = Arc::clone(&self.in_use);
         self.running.push(Box::pin(async move {
-            let result = match to {
-                Some(to) => node.peers.read(&to, &key, fallback, known.as_deref()).await,
-                None => Err(UNKNOWN_ADDRESS),
-            };
-            node.behind(&result);
-            GetEvent::ReplicaDone { member, result }
+            loop {
+                let result = match node.membership.to(&member).map(|to| rings.stamped(to)) {
+                    Some(to) => node.peers.read(&to, &key, fallback, known.as_deref()).await,
+                    None => Err(UNKNOWN_ADDRESS),
+                };
+                match node.newer_rings(&rings, &result).await {
+                    Some(newer) if newer.reads_like(&rings) => rings = newer,
+                    _ => return GetEvent::ReplicaDone { member, result },
+                }
+            }
         }));
     }
 

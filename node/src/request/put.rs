@@ -10,6 +10,7 @@ use dynamo_core::{
         WriteState,
     },
     crdt::{self, DataType, TypedUpdate, ValueView},
+    membership::RingVersion,
     replica::Update,
     types::MemberId,
     version::{Content, Context, KeyState, Seen},
@@ -57,6 +58,15 @@ enum Arrival {
     },
     /// The local writer refuses the write, for a reason of the client's.
     Refused(Failure),
+    /// A peer's write has ended.
+    Peer {
+        member: MemberId,
+        result: Result<Ack, ReplicaFailure>,
+        /// The newest ring that it was sent by.
+        by: RingVersion,
+        /// The peer has refused it, and this node has heard of these rings since.
+        newer: Option<Arc<RingsInUse>>,
+    },
     Event(PutEvent),
 }
 
@@ -80,7 +90,7 @@ pub(crate) async fn coordinate(
     let write = guard.0.insert(RunningPut {
         machine: PutCoordinator::new(command.quorum, in_use.me().clone(), candidates),
         node: Arc::clone(node),
-        _operation: Arc::clone(operation),
+        operation: Arc::clone(operation),
         in_use: Arc::clone(in_use),
         command,
         named,
@@ -123,7 +133,7 @@ struct RunningPut {
     named: Option<Box<NamedWrite>>,
     machine: PutCoordinator,
     /// A change of the ring waits for its end.
-    _operation: Arc<OperationGuard>,
+    operation: Arc<OperationGuard>,
     in_use: Arc<RingsInUse>,
     /// The reply's context and the encoded delta, once the local replica has given the dot.
     prepared: Option<(Seen, Bytes)>,
@@ -150,11 +160,11 @@ impl RunningPut {
                     return Ok(outcome);
                 }
             }
-            let event = tokio::select! {
-                Some(arrival) = self.running.next() => self.arrived(arrival)?,
-                () = &mut late => PutEvent::DeadlineReached,
+            let arrival = tokio::select! {
+                Some(arrival) = self.running.next() => arrival,
+                () = &mut late => Arrival::Event(PutEvent::DeadlineReached),
             };
-            self.machine.step(event, &mut effects);
+            self.arrived(arrival, &mut effects)?;
         }
     }
 
@@ -175,14 +185,15 @@ impl RunningPut {
             };
             let Some(arrival) = arrival else { return };
             // The local writer refused the write, so there is nothing to follow up.
-            let Ok(event) = self.arrived(arrival) else { return };
-            self.machine.step(event, &mut effects);
+            if self.arrived(arrival, &mut effects).is_err() {
+                return;
+            }
         }
     }
 
-    /// What that means to the machine; the reason, if it ends the write.
-    fn arrived(&mut self, arrival: Arrival) -> Result<PutEvent, Failure> {
-        match arrival {
+    /// Tells the machine; gives the reason, if that ends the write.
+    fn arrived(&mut self, arrival: Arrival, effects: &mut Vec<PutEffect>) -> Result<(), Failure> {
+        let event = match arrival {
             Arrival::Prepared {
                 context,
                 delta,
@@ -192,11 +203,35 @@ impl RunningPut {
                 self.prepared = Some((context, delta));
                 self.value = value;
                 self.running.push(committed);
-                Ok(PutEvent::LocalPrepared)
+                PutEvent::LocalPrepared
             }
-            Arrival::Refused(failure) => Err(failure.not_applied()),
-            Arrival::Event(event) => Ok(event),
+            Arrival::Refused(failure) => return Err(failure.not_applied()),
+            Arrival::Peer {
+                member,
+                result,
+                by,
+                newer,
+            } => {
+                if by != self.in_use.newest() || newer.is_some_and(|newer| self.send_again(&newer, effects)) {
+                    return Ok(());
+                }
+                PutEvent::PeerDone { member, result }
+            }
+            Arrival::Event(event) => event,
+        };
+        self.machine.step(event, effects);
+        Ok(())
+    }
+
+    /// Goes on by newer rings, with the same dot. False if the write cannot.
+    fn send_again(&mut self, newer: &Arc<RingsInUse>, effects: &mut Vec<PutEffect>) -> bool {
+        let (operation, newer) = self.node.rings.begin(newer);
+        let candidates = self.node.put_candidates(&newer, &self.command.key);
+        let goes_on = newer.has_the_base_of(&self.in_use) && self.machine.send_again(candidates, effects);
+        if goes_on {
+            (self.operation, self.in_use) = (operation, newer);
         }
+        goes_on
     }
 
     /// Carries out all effects, which may cause new ones; gives the outcome if one of them is the reply.
@@ -215,7 +250,7 @@ impl RunningPut {
     fn send(&mut self, member: MemberId, hint_for: Option<MemberId>, effects: &mut Vec<PutEffect>) {
         if let (Some(to), Some((_, delta))) = (self.node.membership.to(&member), &self.prepared) {
             let delta = delta.clone();
-            // By the rings that the write began with: a member that pulls by a newer one has to know that it
+            // By the rings that the write goes by: a member that pulls by a newer one has to know that it
             // is not written to.
             self.write_to(self.in_use.stamped(to), delta, hint_for);
             return;
@@ -307,13 +342,16 @@ impl RunningPut {
     /// Sends the delta to a peer.
     fn write_to(&mut self, to: Destination, delta: Bytes, hint_for: Option<MemberId>) {
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
-        let node = Arc::clone(&self.node);
+        let (node, rings) = (Arc::clone(&self.node), Arc::clone(&self.in_use));
         self.running.push(Box::pin(async move {
             let replication = ReplicaWriteOptions { sync, hint_for };
             let result = node.peers.write(&to, &key, delta, replication).await;
-            node.behind(&result);
-            let member = to.member;
-            Arrival::Event(PutEvent::PeerDone { member, result })
+            Arrival::Peer {
+                newer: node.newer_rings(&rings, &result).await,
+                member: to.member,
+                result,
+                by: rings.newest(),
+            }
         }));
     }
 }

@@ -55,7 +55,7 @@ impl Serves for ReplicaService {
         let admitted = node.security.check_peer(&self.requester);
         let early =
             admitted.is_ok() && message.requests.iter().any(merges) && peer_check::is_early(node, header);
-        let served = admitted.and_then(|()| peer_check::data(node, header));
+        let served = admitted.and_then(|()| peer_check::data(node, header, peer_check::RoutedBy::Sender));
         let sender: Arc<str> = header.map_or("", |header| header.member_id.as_str()).into();
         let begin = |request: ReplicaRequest| {
             let served = if early && merges(&request) {

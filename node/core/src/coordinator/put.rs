@@ -117,6 +117,8 @@ pub struct PutCoordinator {
     copies: WriteTargets,
     phase: PutPhase,
     replied: bool,
+    /// Peers may hold the write from before it was [sent again](Self::send_again).
+    sent_again: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,6 +143,7 @@ impl PutCoordinator {
             copies,
             phase: PutPhase::New,
             replied: false,
+            sent_again: false,
         }
     }
 
@@ -162,6 +165,23 @@ impl PutCoordinator {
             // Too early, too late or repeated.
             _ => {}
         }
+    }
+
+    /// Sends the write anew, to the candidates of newer rings with the same base, after a peer has refused it
+    /// for the older ones. Only the local write still counts, so the caller must drop the answers to earlier
+    /// sends. False if nothing has changed: no delta is on its way, or this node would fill another place.
+    pub fn send_again(&mut self, candidates: Candidates, effects: &mut Vec<PutEffect>) -> bool {
+        let mut copies = WriteTargets::new(candidates, &self.me, self.quorum.zones > 0);
+        let same_place = copies.hint_for(&self.me) == self.copies.hint_for(&self.me);
+        let own = self.copies.progress(&self.me);
+        let Some(own) = own.filter(|_| same_place && self.phase == PutPhase::Sent) else {
+            return false;
+        };
+        copies.set(&self.me, own);
+        (self.copies, self.sent_again) = (copies, true);
+        self.decide(effects);
+        self.send(effects);
+        true
     }
 
     /// True once the reply has been given out.
@@ -268,7 +288,7 @@ impl PutCoordinator {
     }
 
     fn reply_failed(&mut self, failure: WriteFailure, effects: &mut Vec<PutEffect>) {
-        let state = if self.copies.traces() {
+        let state = if self.sent_again || self.copies.traces() {
             WriteState::Partial
         } else {
             WriteState::NotApplied

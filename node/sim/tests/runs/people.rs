@@ -154,8 +154,21 @@ fn no_write_is_lost_while_the_conflict_rule_of_a_bucket_changes() {
 }
 
 #[test]
+fn no_request_fails_or_counts_a_stand_in_at_a_member_that_hears_late_of_a_change() {
+    for report in runs(plans::members_hear_late_of_a_change, 0..explored(10, 2)) {
+        let stats = report.at(1000);
+        assert_eq!((stats.failed, stats.partial, stats.sloppy), (0, 0, 0));
+    }
+}
+
+#[test]
 fn no_write_is_left_half_done_when_members_leave() {
     for report in runs(plans::scaled_down_under_load, 1..explored(11, 3)) {
-        assert!(report.at(3400).transitions == 1 && !plans::writes_are_half_done(&report));
+        let is_done = report.at(3400).transitions == 1;
+        assert!(
+            is_done && !plans::writes_are_half_done(&report),
+            "{:?}",
+            report.stats
+        );
     }
 }

@@ -32,6 +32,38 @@ fn a_slot_needs_its_old_node_and_its_new_one() {
 }
 
 #[test]
+fn a_write_that_is_sent_again_counts_by_the_newer_rings_alone() {
+    let newer = |nodes| {
+        let mut candidates = candidates(nodes);
+        candidates.partners = vec![(1, candidates.primaries.pop().unwrap())];
+        candidates
+    };
+    let mut effects = Vec::new();
+    let mut put = put("+++", &[]);
+    assert!(
+        !put.0.send_again(newer("++++"), &mut effects),
+        "it has no dot yet"
+    );
+    put.step(PutEvent::LocalPrepared);
+    assert_eq!(put.peer(1, ACK), []);
+    assert!(put.0.send_again(newer("++++"), &mut effects));
+    assert_eq!(effects, [send(1), send(2), send(3)]);
+
+    let mut failing = Put(put.0.clone());
+    assert_eq!(put.step(PutEvent::LocalDone(ACK)), []);
+    assert_eq!(put.peer(1, ACK), [], "node 3 is to take its place");
+    assert_eq!(put.peer(3, ACK), reply(WriteState::Applied, 2, 2, None));
+
+    // Node 1 has it from the first time, whatever all say now.
+    let mut failing_effects = failing.step(PutEvent::LocalDone(refused()));
+    failing_effects.extend((1..=3).flat_map(|peer| failing.peer(peer, refused())));
+    let [PutEffect::Reply(outcome)] = &failing_effects[..] else {
+        panic!("{failing_effects:?}")
+    };
+    assert_eq!(outcome.state, WriteState::Partial);
+}
+
+#[test]
 fn two_slots_of_one_node_each_are_enough() {
     let mut put = put("++++", &[2]);
     put.step(PutEvent::LocalPrepared);
