@@ -153,8 +153,8 @@ struct Retries {
 
 impl Retries {
     /// A call that never left the client is sent again until its deadline: hyper gives it back from the queue
-    /// of a connection that closes (`Envelope` in its `src/client/dispatch.rs`), and the next try can meet the
-    /// same connection. A call that the server refused unseen (GOAWAY with NO_ERROR) is sent again once.
+    /// of a connection that closes (`Envelope` in its `src/client/dispatch.rs`), and the next try can meet
+    /// the same connection. A call that the server refused unseen (GOAWAY with NO_ERROR) is sent again once.
     fn allow(&mut self, status: &Status) -> bool {
         let causes = causes(status);
         causes.contains("operation was canceled")

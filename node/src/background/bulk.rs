@@ -153,7 +153,8 @@ impl BulkSource {
     /// Writes a page and those that follow it to a run; gives the first page that is no part of it.
     async fn write_run(&self, first: PageResponse) -> anyhow::Result<(Option<Piece>, Option<PageResponse>)> {
         let store = Arc::clone(&self.node.records.store);
-        // A store in memory gets no thread, which the simulator could not repeat. It writes when all pages are there.
+        // A store in memory gets no thread, which the simulator could not repeat. It writes when all pages
+        // are there.
         let blocks = store.blocks();
         let (pages, mut arriving) =
             mpsc::channel::<RunRecords>(if blocks { PAGES_AHEAD } else { RUN_RECORDS });

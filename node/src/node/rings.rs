@@ -54,7 +54,8 @@ impl Rings {
     /// Completes once this node has taken up a newer ring than that one, or has left.
     pub(super) async fn until_newer_than(&self, newest: RingVersion) {
         loop {
-            // It hears `notify_waiters` from its creation on, says tokio's documentation of `Notify::notified`.
+            // It hears `notify_waiters` from its creation on, says tokio's documentation of
+            // `Notify::notified`.
             let taken_up = self.taken_up.notified();
             if self.in_use().is_none_or(|in_use| in_use.newest() > newest) {
                 return;

@@ -88,7 +88,8 @@ async fn evacuated() -> World {
     world
 }
 
-/// One pass for each age that the list of pods can have. Some of them still show the pod that was to be evacuated.
+/// One pass for each age that the list of pods can have. Some of them still show the pod that was to be
+/// evacuated.
 async fn old_pods_cost_no_claim(world: &World) {
     let claims = world.claims().await;
     for versions in 1..=8 {

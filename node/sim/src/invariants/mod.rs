@@ -1,8 +1,8 @@
 //! What must hold, I1 to I23; `docs/simulation.md` lists them. Each file has the checks of one kind of occasion, and each
 //! check names its invariant.
 //!
-//! I14 (a seed is the same run twice) is a test, and the host ends a run that starts a thread. I11 and the second
-//! half of I15 are about time, and so the clients check them.
+//! I14 (a seed is the same run twice) is a test, and the host ends a run that starts a thread. I11 and the
+//! second half of I15 are about time, and so the clients check them.
 //! I12, I20, I22 and I23 are checked by the [world](crate::world), which starts the processes and asks for what they are about.
 
 use dynamo_core::version::KeyState;

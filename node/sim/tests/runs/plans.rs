@@ -387,7 +387,8 @@ pub(crate) fn scaled_down_under_load(seed: u64) -> Job {
     job(&knobs, &[(200, Fault::Members(0, 0b111))])
 }
 
-/// The same with reads, and the news reach two members a moment after the others, which refuse them until then.
+/// The same with reads, and the news reach two members a moment after the others, which refuse them until
+/// then.
 pub(crate) fn members_hear_late_of_a_change(seed: u64) -> Job {
     let mut job = scaled_down_under_load(seed);
     job.knobs.mix.read = 1;
@@ -399,7 +400,8 @@ pub(crate) fn members_hear_late_of_a_change(seed: u64) -> Job {
     job
 }
 
-/// Of [`scaled_down_under_load`], in which nothing fails. A read can miss a write that has counted a stand-in.
+/// Of [`scaled_down_under_load`], in which nothing fails. A read can miss a write that has counted a
+/// stand-in.
 pub(crate) fn writes_are_half_done(report: &Report) -> bool {
     report.stats.partial + report.stats.sloppy > 0
 }
