@@ -124,7 +124,7 @@ const tests = {
 
   'keys that cannot be read': async () => {
     await open('keys-lost');
-    await verdict('Some keys in 128 of 256 partitions cannot be read now, every key can be written.');
+    await verdict('Some keys in 128 of 256 partitions cannot be read now, so writes that read first fail too (blind writes succeed).');
     await shoot('keys-lost');
   },
 

@@ -144,7 +144,7 @@ async fn a_status_knows_of_lost_disks_of_others() {
     all_say(
         &cluster,
         (16, 0),
-        "no key can be read now, every key can be written: node-1 and node-2 have lost data",
+        "no key can be read now, so writes that read first fail too (blind writes succeed): node-1 and node-2 have lost data",
     )
     .await;
     assert_eq!(refused(&cluster, "", &keys).await, (16, 0));
@@ -180,7 +180,7 @@ async fn a_status_counts_the_partitions_that_lose_their_quorum() {
     cluster.stop_node(3).await;
     cluster.stop_node(4).await;
     let words =
-        format!("some keys in {count} of 16 partitions cannot be read now, every key can be written: ");
+        format!("some keys in {count} of 16 partitions cannot be read now, so writes that read first fail too (blind writes succeed): ");
     let known = all_say(&cluster, (count, 0), &words).await;
     assert!(
         known.sentence.ends_with("node-3 and node-4 do not answer"),
@@ -206,7 +206,7 @@ async fn a_status_knows_of_a_restore_under_way() {
         };
         backup.restore(request).await.unwrap();
     }
-    let sentence = "no key can be read now, every key can be written: a backup is being restored";
+    let sentence = "no key can be read now, so writes that read first fail too (blind writes succeed): a backup is being restored";
     all_say(&cluster, (16, 0), sentence).await;
     assert_eq!(refused(&cluster, "", &keys).await, (16, 0));
 }

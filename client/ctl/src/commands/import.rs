@@ -307,7 +307,7 @@ fn summary(import: &Import, tally: Tally, took: Duration, output: Output) -> Res
             why.line()
         );
         return Err(Failure::new(attempted, cause).hint(
-            "when `dynamoctl status` says that every key can be written, import the same file again: records that are \
+            "when `dynamoctl status` says that every key can be read and written, import the same file again: records that are \
              stored already are not stored twice",
         ));
     }

@@ -192,7 +192,8 @@ impl<'a> Findings<'a> {
             let told = all.told(self.partitions, "").join(", ");
             let others = match all.refuses {
                 UnavailablePartitions { reads: 0, .. } => ", every key can be read",
-                UnavailablePartitions { writes: 0, .. } => ", every key can be written",
+                // `refuses.writes` covers only blind writes. An ordinary put or delete reads the key first.
+                UnavailablePartitions { writes: 0, .. } => ", so writes that read first fail too (blind writes succeed)",
                 _ => "",
             };
             return format!("{told} now{others}");

@@ -161,7 +161,7 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, None), (2, Some(recovers.clone()))],
             (16, 0, 16),
-            "no key can be read now, every key can be written: m1 does not answer, m2 has lost data and gets them back from \
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 does not answer, m2 has lost data and gets them back from \
              other members",
         ),
         (
@@ -174,7 +174,7 @@ fn each_situation_is_told_as_it_is() {
                 (2, Some(stuck(900))),
             ],
             (16, 0, 16),
-            "no key can be read now, every key can be written: m1 and m2 have lost data that no other member can give back; \
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
              a write that was acknowledged between 300 ms and 900 ms may be lost, so a person has to decide",
         ),
         (
@@ -183,7 +183,7 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, Some(stuck(800))), (2, Some(stuck(900)))],
             (16, 0, 16),
-            "no key can be read now, every key can be written: m1 and m2 have lost data that no other member can give back; \
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
              acknowledged writes may be lost, so a person has to decide",
         ),
         (
@@ -192,7 +192,7 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, Some(older(700))), (2, Some(older(600)))],
             (16, 0, 16),
-            "no key can be read now, every key can be written: m1 and m2 have lost data that no other member can give back; \
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
              a write that was acknowledged between 600 ms and 900 ms may be lost, so a person has to decide",
         ),
         (
@@ -237,7 +237,7 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             (0..3).map(|index| (index, Some(restores.clone()))).collect(),
             (16, 0, 16),
-            "no key can be read now, every key can be written: a backup is being restored",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): a backup is being restored",
         ),
         (
             "two have just started",
@@ -245,7 +245,7 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(0, Some(starts.clone())), (1, Some(starts.clone()))],
             (16, 0, 16),
-            "no key can be read now, every key can be written: m0 and m1 have just started and wait for another member's word",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m0 and m1 have just started and wait for another member's word",
         ),
         (
             "all have just started",
@@ -339,7 +339,7 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
         }
     );
     let begin =
-        format!("some keys in {expected} of 64 partitions cannot be read now, every key can be written: ");
+        format!("some keys in {expected} of 64 partitions cannot be read now, so writes that read first fail too (blind writes succeed): ");
     assert!(told.sentence.starts_with(&begin), "{}", told.sentence);
 }
 
