@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dynamo-operator
-description: Runs Dynamo clusters (SOSP 2007) on Kubernetes, an always writable key-value store
+description: Runs Dynamo clusters (SOSP 2007) on Kubernetes, a highly available key-value store
 type: application
 version: 0.1.0
 appVersion: 0.1.0
