@@ -11,7 +11,7 @@ use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration
 
 use anyhow::Context as _;
 use axum::serve::Listener;
-use dynamo_core::{reap::QuietTable, recovery::Recovery, replica::SiblingCaps};
+use dynamo_core::{recovery::Recovery, replica::SiblingCaps};
 use dynamo_lane::{CLIENT_MESSAGE_BYTES_MAX, link};
 use dynamo_proto::{
     admin::admin_server::{self, AdminServer},
@@ -52,7 +52,7 @@ use crate::{
     security::{Port, Security},
     storage::{
         HintStore, Store, StoreError, aside,
-        follower::DataFollower,
+        follower::{DataFollower, GarbageTracker},
         listed::Index,
         set_aside::{self, Disposal},
         trees::PartitionTrees,
@@ -80,8 +80,6 @@ const PING_AFTER: Duration = Duration::from_secs(10);
 const CLIENT_PATIENCE: Duration = Duration::from_secs(10);
 /// The same for other nodes, which notice by themselves when a connection is dead.
 const PEER_PATIENCE: Duration = Duration::from_secs(2);
-/// Records that may be removed and have been written lately, at most; about 150 bytes each.
-const QUIET_ENTRIES_MAX: usize = 200_000;
 /// How often the health service is brought up to date.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -230,15 +228,14 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
     let store = faults.wrap(data, config.data_dir.join("data"));
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
     let trees = PartitionTrees::new();
-    let quiet = Arc::new(Mutex::new(QuietTable::new(
-        clock::monotonic_ms(),
-        QUIET_ENTRIES_MAX,
-    )));
+    let garbage = Arc::new(GarbageTracker::new(
+        config.background.reap_grace_ms,
+        config.background.actors_max,
+    ));
     let watches = Watches::new();
     let follower = Arc::new(DataFollower::new(
         Arc::clone(&trees),
-        Arc::clone(&quiet),
-        config.background.actors_max,
+        Arc::clone(&garbage),
         watches.follower(),
     ));
     let (writer, failure) = Writer::start_with(Arc::clone(&store), mint.clone(), options, Some(follower))?;
@@ -250,7 +247,7 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
         hints,
         trees,
         index: Index::new(started.starts, started.listed.clone()),
-        quiet,
+        garbage,
         damaged: DamagedRecords::default(),
         hlc: Mutex::default(),
     };

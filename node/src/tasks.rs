@@ -92,7 +92,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     let probe_node = Arc::clone(node);
     tracker.spawn(shutdown.clone().run_until_cancelled_owned(async move {
         loop {
-            probe_node.records.runs();
+            probe_node.records.garbage.on_tick();
             probe_unreachable(&probe_node);
             tokio::time::sleep(clock::until_next(probe_node.tick())).await;
         }

@@ -33,7 +33,6 @@ use crate::{
     peers::Destination,
     storage::{
         DataKey, SortedRun, Space, StoreError,
-        follower::may_go,
         keys::{HashRange, hash_of},
         look,
         run::KEPT_MAX,
@@ -212,7 +211,7 @@ impl BulkSource {
             let here = in_use.is_some_and(|in_use| in_use.partition_of(&key) == self.partition);
             ensure!(here && position > *last, "a record is not where it belongs");
             last.clone_from(&position);
-            if !may_go(&decoded, self.node.config.background.actors_max) {
+            if !dynamo_core::reap::can_become_garbage(&decoded, self.node.config.background.actors_max) {
                 records.push((position, state));
             }
         }

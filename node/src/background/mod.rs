@@ -13,6 +13,7 @@
 //! ```
 //!
 //! All tasks but `checks` wait at one gate. It opens as far as the 99th percentile of client requests allows.
+//! `reap` may also bypass the gate in proportion to the rate of deletes and expiring writes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -81,7 +82,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
         spawn(Box::pin(transition::pull_gained_partitions(Arc::clone(node))));
     }
     spawn(Box::pin(transition::strays(Arc::clone(node))));
-    spawn(Box::pin(reap_loop(Arc::clone(node))));
+    spawn(Box::pin(reap::run(Arc::clone(node))));
     spawn(Box::pin(refetch::serve(Arc::clone(node))));
     spawn(Box::pin(checks::serve(Arc::clone(node))));
     spawn(Box::pin(copies::compare(Arc::clone(node))));
@@ -188,23 +189,5 @@ async fn exchange_loop(node: Arc<Node>) {
         node.upkeep.with_schedule(|schedule| {
             schedule.ended(&due, now_ms, finished, ended_ms, clock::random_u64());
         });
-    }
-}
-
-async fn reap_loop(node: Arc<Node>) {
-    let interval = Duration::from_millis(node.config.background.reap_interval_ms);
-    loop {
-        tokio::time::sleep(interval).await;
-        let Some(in_use) = node
-            .rings
-            .in_use()
-            .filter(|in_use| !in_use.layouts().in_transition())
-        else {
-            continue;
-        };
-        reap::drop_stale(&node).await;
-        for partition in in_use.first_of() {
-            reap::partition(&node, &in_use, partition).await;
-        }
     }
 }

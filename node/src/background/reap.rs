@@ -1,8 +1,7 @@
-//! Removes tombstones and shortens long histories, in two phases, when all members agree. Paper: §4.4
-//! (truncation).
+//! Tombstone garbage collection and version vector truncation. Paper: §4.4 (truncation).
 //!
-//! From time to time the first primary of each partition reads the partition's records, and runs the core's
-//! state machine for those that may be removed.
+//! The protocol and its safety argument are in [`dynamo_core::reap`]. `scan` finds candidates, this file runs
+//! the rounds and drops stale marks, and `answers` is the replica's side of a round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,23 +12,21 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     reap::{
-        Opinion, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent, ReapMark, ReapParties, ReapProposal,
-        ReapTarget, Round, removable,
+        NodeCondition, Opinion, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent, ReapMark,
+        ReapParties, ReapProposal, ReapReport, ReapTarget, Round,
     },
     types::{MemberId, PartitionId},
     version::KeyState,
 };
 use dynamo_proto::peer;
-use futures::future::join_all;
 use tokio::sync::mpsc;
 
 use self::answers::ReapStep;
-use super::Task;
 use crate::{
     clock,
     node::{Node, RingsInUse},
     storage::{
-        DataKey,
+        DataKey, StoreError,
         keys::HashRange,
         look, records,
         writer::{Expected, Swap},
@@ -38,36 +35,15 @@ use crate::{
 
 pub(crate) mod answers;
 
+mod scan;
+
+pub(super) use scan::run;
+
 /// A round takes at most this many times the time of one call.
 const ROUND_CALLS: u32 = 20;
-/// Records looked at in one go.
-const PAGE_RECORDS: usize = 256;
-
-/// Looks through a partition of which this node is the first primary, and removes what may go.
-pub(crate) async fn partition(node: &Arc<Node>, in_use: &Arc<RingsInUse>, partition: PartitionId) {
-    let mut after = None;
-    loop {
-        node.upkeep.wait_turn(Task::Reap, PAGE_RECORDS as u32, 0).await;
-        let page = match node.page(partition, after.take(), PAGE_RECORDS).await {
-            Ok(page) => page,
-            Err(error) => {
-                tracing::warn!(partition = partition.0, %error, "cannot look for tombstones");
-                return;
-            }
-        };
-        after = page.entries.last().map(|(key, _)| key.clone());
-        let candidates = candidates(node, page.entries);
-        if !candidates.is_empty() {
-            round(node, in_use, partition, candidates).await;
-        }
-        if page.done || after.is_none() {
-            return;
-        }
-    }
-}
 
 /// Drops the marks that stand no more, so that their records take part in exchanges again.
-pub(super) async fn drop_stale(node: &Arc<Node>) {
+async fn drop_stale(node: &Arc<Node>) {
     drop_marks(node, None, false).await;
 }
 
@@ -87,7 +63,7 @@ async fn drop_marks(node: &Arc<Node>, partition: Option<PartitionId>, all: bool)
     loop {
         let next = range.clone();
         let page = look(&node.records.store, "looking for marks", move |store| {
-            records::marks(store, &next, PAGE_RECORDS)
+            records::marks(store, &next, ROUND_KEYS_MAX)
         });
         let marks = match page.await {
             Ok(marks) => marks,
@@ -100,57 +76,48 @@ async fn drop_marks(node: &Arc<Node>, partition: Option<PartitionId>, all: bool)
             return none_left;
         };
         range = range.after(last);
-        let dropped = marks
-            .into_iter()
-            .map(|(key, mark)| drop_mark(node, key, mark, all));
-        none_left &= join_all(dropped).await.into_iter().all(|dropped| dropped);
+        none_left &= drop_page(node, marks, all).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read records that are marked for garbage collection");
+            false
+        });
     }
 }
 
-/// False if it could not be dropped, or still stands.
-async fn drop_mark(node: &Arc<Node>, key: DataKey, mark: Bytes, all: bool) -> bool {
-    let replica = match node.records.reap_replica(&key).await {
-        Ok(replica) => replica,
-        Err(error) => {
-            tracing::warn!(key_hash = %key.hash(), %error, "cannot read a record that is marked");
-            return false;
-        }
-    };
-    let partition = node.rings.in_use().map(|in_use| in_use.partition_of(&key));
-    let standing = node.standing(partition.unwrap_or(PartitionId(0)));
+/// Drops the stale marks of one page, or `all` of them. Returns false if a mark may be left.
+async fn drop_page(node: &Node, marks: Vec<(DataKey, Bytes)>, all: bool) -> Result<bool, StoreError> {
+    let keys = marks.iter().map(|(key, _)| key.clone()).collect();
+    let replicas = node.records.reap_replicas(keys).await?;
     let grace_ms = node.config.background.reap_grace_ms;
-    // One that cannot be read stands for nothing.
-    let is_stale = |mark: ReapMark| mark.is_stale(standing, replica.quiet_ms, grace_ms);
-    if !all && !replica.mark.is_none_or(is_stale) {
-        return false;
+    let (mut swaps, mut none_left) = (Vec::new(), true);
+    for ((key, mark), replica) in marks.into_iter().zip(replicas) {
+        let replica = match replica {
+            Ok(replica) => replica,
+            Err(error) => {
+                tracing::warn!(key_hash = %key.hash(), %error, "failed to read a marked record");
+                none_left = false;
+                continue;
+            }
+        };
+        // A mark that cannot be decoded counts as stale.
+        let is_stale = |mark: ReapMark| mark.is_stale(standing(node, &key), replica.quiet_ms, grace_ms);
+        if !all && !replica.mark.is_none_or(is_stale) {
+            none_left = false;
+        } else if let Some(digest) = replica.digest {
+            let mark = Some(mark);
+            swaps.push((key.into(), Expected { digest, mark }, Swap::Unmark));
+        }
     }
-    let Some(digest) = replica.digest else {
-        // There is nothing that it could hide.
-        return true;
-    };
-    let expected = Expected {
-        digest,
-        mark: Some(mark),
-    };
-    // Where something has arrived meanwhile, that has taken the mark away.
-    let dropped = node.records.writer.swap(key, expected, Swap::Unmark, true).await;
-    dropped.is_ok()
+    if swaps.is_empty() {
+        return Ok(none_left);
+    }
+    // If a record has changed since it was read, that change has already cleared its mark.
+    let results = node.records.writer.swap_all(swaps, true).await;
+    Ok(none_left && results.is_ok_and(|results| results.iter().all(Result::is_ok)))
 }
 
-/// What may go of a page.
-fn candidates(node: &Node, entries: Vec<(DataKey, KeyState)>) -> BTreeMap<Bytes, ReapCandidate> {
-    let (wall_ms, retired) = (clock::wall_ms(), node.retired_actors());
-    let actors_max = node.config.background.actors_max;
-    let candidates = entries.into_iter().filter_map(|(key, state)| {
-        let (target, replacement) = removable(&state, wall_ms, actors_max, &retired)?;
-        let candidate = ReapCandidate {
-            digest: state.digest(),
-            target,
-            replacement,
-        };
-        Some((key.as_bytes().clone(), candidate))
-    });
-    candidates.take(ROUND_KEYS_MAX).collect()
+fn standing(node: &Node, key: &DataKey) -> NodeCondition {
+    let partition = node.rings.in_use().map(|in_use| in_use.partition_of(key));
+    node.standing(partition.unwrap_or(PartitionId(0)))
 }
 
 struct ReapCandidate {
@@ -165,13 +132,14 @@ async fn round(
     in_use: &Arc<RingsInUse>,
     partition: PartitionId,
     candidates: BTreeMap<Bytes, ReapCandidate>,
-) {
-    // The step `known` of a change of the ring waits for the end of the round.
-    let (_operation, in_use) = &node.rings.begin(in_use);
+) -> ReapReport {
+    // The candidates were chosen by this ring. If it has been replaced since, every replica refuses the round.
     let round = Round {
         epoch: in_use.placement().ring().epoch(),
         id: clock::random_u64(),
     };
+    // The step `known` of a ring transition waits for the end of the round.
+    let _operation = node.rings.begin(in_use);
     let proposals = candidates.iter().map(|(position, candidate)| ReapProposal {
         position: position.clone(),
         digest: candidate.digest,
@@ -196,8 +164,8 @@ async fn round(
         for effect in std::mem::take(&mut effects) {
             if let ReapEffect::Done(report) = effect {
                 tracing::debug!(partition = partition.0, ?report, "a round of reaping has ended");
-                node.metrics.reaped(&report);
-                return;
+                node.metrics.garbage.on_round(&report);
+                return report;
             }
             run.perform(effect);
         }

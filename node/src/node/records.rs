@@ -8,7 +8,7 @@ use dynamo_core::{
     coordinator::{Ack, FailureKind, ReplicaFailure},
     entropy::{KeyPage, KeySummary, Tree, exchange::KEYS_PER_MESSAGE},
     listing::Position,
-    reap::{self, QuietTable, ReapMark},
+    reap::{self, ReapMark},
     types::PartitionId,
     version::{Hlc, KeyState, Stamp},
 };
@@ -19,6 +19,7 @@ use crate::{
     clock,
     storage::{
         Cached, DataKey, HintStore, ScanLimit, Space, Store, StoreError,
+        follower::GarbageTracker,
         keys::HashRange,
         listed::Index,
         look,
@@ -41,8 +42,7 @@ pub(crate) struct Records {
     pub(crate) trees: Arc<PartitionTrees>,
     /// Which keys a bucket has.
     pub(crate) index: Index,
-    /// When something last arrived for a record that may be removed.
-    pub(crate) quiet: Arc<Mutex<QuietTable>>,
+    pub(crate) garbage: Arc<GarbageTracker>,
     /// Records that cannot be read, and are to be got from other members.
     pub(crate) damaged: DamagedRecords,
     /// Gives new versions their stamps.
@@ -263,26 +263,38 @@ impl Records {
         records::any(self.store.as_ref(), &HashRange::all(&(0..=u64::MAX))).unwrap_or(false)
     }
 
-    /// A record as the removal of tombstones sees it.
+    /// Reads the records of a garbage collection round in one blocking task. A record that cannot be read
+    /// fails only its own entry.
     ///
     /// # Errors
-    /// If it cannot be read.
-    pub(crate) async fn reap_replica(&self, key: &DataKey) -> Result<reap::ReapReplica, StoreError> {
-        let mark = self.mark(key).await?;
-        let state = self.load(key).await?;
-        Ok(reap::ReapReplica {
-            digest: state.as_ref().map(KeyState::digest),
-            reapable: state
-                .as_ref()
-                .is_some_and(|state| state.is_reapable(clock::wall_ms())),
-            mark,
-            quiet_ms: self.quiet.lock().quiet_ms(key.as_bytes(), clock::monotonic_ms()),
+    /// If the blocking task ended early.
+    pub(crate) async fn reap_replicas(
+        &self,
+        keys: Vec<DataKey>,
+    ) -> Result<Vec<Result<reap::ReapReplica, StoreError>>, StoreError> {
+        let (garbage, to_read) = (Arc::clone(&self.garbage), keys.clone());
+        let replicas: Vec<_> = look(&self.store, "reading records to collect", move |store| {
+            let read = |key: &DataKey| {
+                let mark = records::read_mark(store, &key.into())?;
+                let state = records::read(store, key)?;
+                Ok(reap::ReapReplica {
+                    digest: state.as_ref().map(KeyState::digest),
+                    reapable: state
+                        .as_ref()
+                        .is_some_and(|state| state.is_reapable(clock::wall_ms())),
+                    mark: mark.and_then(|bytes| ReapMark::decode(bytes).ok()),
+                    quiet_ms: garbage.quiet_ms(state.as_ref()),
+                })
+            };
+            Ok(to_read.iter().map(read).collect())
         })
-    }
-
-    /// This process runs: its silence about a record means something.
-    pub(crate) fn runs(&self) {
-        self.quiet.lock().runs(clock::monotonic_ms());
+        .await?;
+        for (key, replica) in keys.iter().zip(&replicas) {
+            if matches!(replica, Err(StoreError::Damaged { .. })) {
+                self.damaged.want(key);
+            }
+        }
+        Ok(replicas)
     }
 
     async fn mark(&self, key: &DataKey) -> Result<Option<ReapMark>, StoreError> {

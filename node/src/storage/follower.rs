@@ -1,56 +1,89 @@
-//! What is updated with every change of a node's data: its hash trees, the time of the last merge for
-//! records that may be removed, and the journal of watches.
+//! Updates the state that is derived from a node's records: Merkle trees, the input of garbage collection,
+//! and the journal of watches.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
-use dynamo_core::{reap::QuietTable, version::KeyState};
+use dynamo_core::{
+    reap::{self, QuietTable},
+    version::KeyState,
+};
 use parking_lot::Mutex;
 
 use super::{
     keys::RecordLocation,
+    records,
     trees::PartitionTrees,
     writer::{Follower, RecordChange},
 };
 use crate::clock;
 
+/// Tracks writes to records that can become garbage.
+pub(crate) struct GarbageTracker {
+    quiet: Mutex<QuietTable>,
+    credit_earned: AtomicU64,
+    actors_max: usize,
+}
+
+impl GarbageTracker {
+    pub(crate) fn new(grace_ms: u64, actors_max: usize) -> Self {
+        Self {
+            quiet: Mutex::new(QuietTable::new(clock::monotonic_ms(), grace_ms)),
+            credit_earned: AtomicU64::new(0),
+            actors_max,
+        }
+    }
+
+    /// See [`QuietTable::quiet_ms`].
+    pub(crate) fn quiet_ms(&self, state: Option<&KeyState>) -> u64 {
+        self.quiet.lock().quiet_ms(state, clock::monotonic_ms())
+    }
+
+    /// Returns the total [credit](reap::CreditAccount) that writes have earned since the start.
+    pub(crate) fn credit_earned(&self) -> u64 {
+        self.credit_earned.load(Relaxed)
+    }
+
+    /// See [`QuietTable::on_tick`].
+    pub(crate) fn on_tick(&self) {
+        self.quiet.lock().on_tick(clock::monotonic_ms());
+    }
+
+    fn on_arrival(&self, state: &KeyState) {
+        if reap::can_become_garbage(state, self.actors_max) {
+            self.quiet.lock().on_arrival(state, clock::monotonic_ms());
+            let credit = reap::credit_for_write(records::value_bytes(state) as u64);
+            self.credit_earned.fetch_add(credit, Relaxed);
+        }
+    }
+}
+
 /// Follows the store of a node's own data.
 pub(crate) struct DataFollower {
     trees: Arc<PartitionTrees>,
-    quiet: Arc<Mutex<QuietTable>>,
-    actors_max: usize,
+    garbage: Arc<GarbageTracker>,
     journal: Arc<dyn Follower>,
 }
 
 impl DataFollower {
-    /// `actors_max` as in [`may_go`].
     pub(crate) fn new(
         trees: Arc<PartitionTrees>,
-        quiet: Arc<Mutex<QuietTable>>,
-        actors_max: usize,
+        garbage: Arc<GarbageTracker>,
         journal: Arc<dyn Follower>,
     ) -> Self {
         Self {
             trees,
-            quiet,
-            actors_max,
+            garbage,
             journal,
         }
     }
 }
 
-/// Whether a record is, or by the passing of time becomes, one that may be removed, or shortened since its history names more than
-/// `actors_max` writers.
-pub(crate) fn may_go(state: &KeyState, actors_max: usize) -> bool {
-    let mut siblings = state.siblings().values();
-    siblings.any(|sibling| sibling.value().is_none() || sibling.expires_at_ms.is_some())
-        || state.seen().actors().len() > actors_max
-}
-
 impl Follower for DataFollower {
-    fn arrived(&self, place: &RecordLocation, state: &KeyState) {
-        if may_go(state, self.actors_max) {
-            self.quiet.lock().touch(place.as_bytes(), clock::monotonic_ms());
-        }
+    fn arrived(&self, _place: &RecordLocation, state: &KeyState) {
+        self.garbage.on_arrival(state);
     }
 
     fn committed(&self, changes: &[RecordChange]) {

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dynamo_core::{entropy::ExchangeReport, reap::ReapReport, types::MemberId};
+use dynamo_core::{entropy::ExchangeReport, types::MemberId};
 use dynamo_lane::Traffic;
 use opentelemetry::{
     KeyValue,
@@ -22,6 +22,8 @@ use super::observed;
 use crate::{clock, storage::Store};
 
 mod clocks;
+
+mod garbage;
 
 /// From 100 µs to 10 s, about three per decade.
 const SECONDS: [f64; 16] = [
@@ -67,7 +69,7 @@ pub(crate) struct Metrics {
     exchanges: Counter<u64>,
     exchange_keys: Counter<u64>,
     pulled_bytes: Counter<u64>,
-    reaped: Counter<u64>,
+    pub(crate) garbage: garbage::GarbageMetrics,
     gossip_exchanges: Counter<u64>,
     gossip_entries: Counter<u64>,
     peers: observed::PeerReachability,
@@ -258,7 +260,7 @@ impl Metrics {
                 "Bytes of records that this node got from its peers: by exchanges, as a page, or as runs that were taken in whole",
                 &["exchange", "page", "run"].map(|by| KeyValue::new("by", by)),
             ),
-            reaped: counter("dynamo_reaped", "Tombstones removed and histories shortened"),
+            garbage: garbage::GarbageMetrics::new(&meter),
             gossip_exchanges: counter("dynamo_gossip_exchanges", "Gossip exchanges begun by this node"),
             gossip_entries: counter(
                 "dynamo_gossip_entries_sent",
@@ -390,10 +392,6 @@ impl Metrics {
     /// `by`: exchange, page (a small partition), or run.
     pub(crate) fn pulled(&self, by: &'static str, bytes: u64) {
         self.pulled_bytes.add(bytes, &[KeyValue::new("by", by)]);
-    }
-
-    pub(crate) fn reaped(&self, report: &ReapReport) {
-        self.reaped.add(report.removed, &[]);
     }
 
     pub(crate) fn gossip(&self, entries_sent: usize) {

@@ -179,8 +179,9 @@ async fn a_status_counts_the_partitions_that_lose_their_quorum() {
     );
     cluster.stop_node(3).await;
     cluster.stop_node(4).await;
-    let words =
-        format!("some keys in {count} of 16 partitions cannot be read now, so writes that read first fail too (blind writes succeed): ");
+    let words = format!(
+        "some keys in {count} of 16 partitions cannot be read now, so writes that read first fail too (blind writes succeed): "
+    );
     let known = all_say(&cluster, (count, 0), &words).await;
     assert!(
         known.sentence.ends_with("node-3 and node-4 do not answer"),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
-use dynamo_proto::v1;
+use dynamo_proto::{admin, v1};
 use tonic::Code;
 
 use crate::harness::{Cluster, Shape, count, get, put, until, values};
@@ -211,4 +211,118 @@ async fn a_delete_and_a_concurrent_put_leave_the_value() {
     );
     let missing = cluster.kv(0).get(get("other")).await.unwrap_err();
     assert_eq!(missing.code(), Code::NotFound);
+}
+
+/// Writes `keys` distinct keys that expire at once, in batches.
+async fn put_expiring(cluster: &Cluster, bucket: &str, keys: std::ops::Range<u64>) {
+    let requests: Vec<_> = keys
+        .map(|key| v1::PutRequest {
+            bucket: bucket.to_owned(),
+            ttl_ms: 1,
+            ..put(&key.to_string(), "session", &Bytes::new())
+        })
+        .collect();
+    for batch in requests.chunks(100) {
+        let request = v1::BatchPutRequest {
+            requests: batch.to_vec(),
+        };
+        cluster.kv(0).batch_put(request).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_expiring_writes_pay_for_their_collection_when_background_work_is_throttled() {
+    let cluster = Cluster::start(Shape {
+        configure: |config| {
+            crate::harness::quick(config);
+            config.background.operations_per_s_min = 1;
+            config.background.operations_per_s_max = 1;
+        },
+        ..Shape::new(3, 0)
+    })
+    .await;
+    let written = std::sync::atomic::AtomicU64::new(0);
+    // The throttle alone would need half an hour.
+    until("2,000 expired keys are removed while writes continue", || async {
+        let first = written.fetch_add(500, std::sync::atomic::Ordering::Relaxed);
+        put_expiring(&cluster, "sessions", first..first + 500).await;
+        cluster.metrics("dynamo_reaped_total", "").await >= 2000
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_backlog_metric_counts_records_that_a_stopped_member_blocks() {
+    let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
+    cluster.stop_node(2).await;
+    put_expiring(&cluster, "sessions", 0..60).await;
+    // Each running node reports the partitions of which it is the first primary.
+    let mut expected = 0;
+    for key in 0..60 {
+        let (primaries, _) = cluster
+            .preference_list_in("sessions", key.to_string().as_bytes())
+            .await;
+        expected += u64::from(primaries[0] != Cluster::id(2));
+    }
+    let backlog = async |cluster: &Cluster| cluster.metrics("dynamo_reap_backlog_records", "").await;
+    until("the backlog is reported", || async {
+        backlog(&cluster).await == expected
+    })
+    .await;
+    assert!(cluster.metrics("dynamo_reap_deferred_total", "unreachable").await >= expected);
+    cluster.start_node(2).await;
+    until("the backlog is collected", || async {
+        backlog(&cluster).await == 0 && cluster.metrics("dynamo_reaped_total", "").await >= 60
+    })
+    .await;
+    cluster.pause(0, "reap", true).await;
+    until("a paused collector shows as lag", || async {
+        cluster.metric(0, "dynamo_reap_lag_seconds", "").await >= 2
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_bucket_with_one_replica_is_collected_without_anti_entropy() {
+    let cluster = Cluster::start(Shape {
+        configure: crate::harness::apart,
+        ..Shape::new(3, 0)
+    })
+    .await;
+    let bucket = admin::Bucket {
+        name: "cache".to_owned(),
+        replicas: 1,
+        ..admin::Bucket::default()
+    };
+    cluster.set_bucket(bucket).await;
+    put_expiring(&cluster, "cache", 0..50).await;
+    until("all expired keys are removed", || async {
+        cluster.metrics("dynamo_reaped_total", "").await >= 50
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_disk_space_of_deleted_values_returns_without_a_restart() {
+    let cluster = Cluster::start(Shape::quick(1, 0).with_factor(1)).await;
+    let disk_use = || -> u64 {
+        let files = std::fs::read_dir(cluster.dir(0).join("data")).unwrap();
+        files
+            .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+            .sum()
+    };
+    // Not compressible.
+    let value: Bytes = (0..500_000).map(|_| rand::random::<u8>()).collect();
+    for key in 0..100 {
+        let request = v1::PutRequest {
+            value: value.clone(),
+            ..put(&key.to_string(), "", &Bytes::new())
+        };
+        cluster.kv(0).put(request).await.unwrap();
+    }
+    assert!(disk_use() > 50_000_000);
+    for key in 0..100 {
+        delete(&cluster, 0, &key.to_string()).await;
+    }
+    until("the files have shrunk", || async { disk_use() < 5_000_000 }).await;
 }

@@ -193,7 +193,9 @@ impl<'a> Findings<'a> {
             let others = match all.refuses {
                 UnavailablePartitions { reads: 0, .. } => ", every key can be read",
                 // `refuses.writes` covers only blind writes. An ordinary put or delete reads the key first.
-                UnavailablePartitions { writes: 0, .. } => ", so writes that read first fail too (blind writes succeed)",
+                UnavailablePartitions { writes: 0, .. } => {
+                    ", so writes that read first fail too (blind writes succeed)"
+                }
                 _ => "",
             };
             return format!("{told} now{others}");

@@ -338,8 +338,9 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
             writes: 0
         }
     );
-    let begin =
-        format!("some keys in {expected} of 64 partitions cannot be read now, so writes that read first fail too (blind writes succeed): ");
+    let begin = format!(
+        "some keys in {expected} of 64 partitions cannot be read now, so writes that read first fail too (blind writes succeed): "
+    );
     assert!(told.sentence.starts_with(&begin), "{}", told.sentence);
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, Round};
+use super::{Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, ReapTarget, Round};
 use crate::transition::Layouts;
 use crate::types::{MemberId, PartitionId};
 
@@ -263,10 +263,11 @@ impl ReapCoordinator {
         }
         match self.phase {
             ReapPhase::Agreeing => {
-                // Absence alone is no agreement: see the module's "Why it ends".
+                // See "Why it ends" in the module's documentation.
                 self.keep(|key| {
-                    let witnessed = key.marked || key.at_target.is_empty();
-                    witnessed.then_some(()).ok_or(ReapRefusal::Differs)
+                    let is_agreed =
+                        key.proposal.target == ReapTarget::Absent || key.marked || key.at_target.is_empty();
+                    is_agreed.then_some(()).ok_or(ReapRefusal::Differs)
                 });
                 if self.keys.is_empty() {
                     self.finish()

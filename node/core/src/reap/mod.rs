@@ -26,8 +26,8 @@
 //! - *Quiet* time of a record counts from the last merge that **arrived** for it, whether or not it changed
 //!   anything ([`QuietTable`]). If the process started or stood still later than that, it counts from then.
 //!
-//! Let p be the time of the last `Prepare`. Every primary then has S, and has had it unchanged since p -
-//! grace. All `Clear` answers were given before the first `Prepare`. What could still carry v?
+//! Let p be the time of the last `Prepare`. Every primary then has S or no record, and has been in that state
+//! since p - grace. All `Clear` answers were given before the first `Prepare`. What could still carry v?
 //!
 //! - *A write or its retry to another fallback* that began before p - life: its messages have expired. If it
 //!   began later, its dot is not in S, or a primary would have changed since. So it is a new write and no
@@ -39,7 +39,7 @@
 //! - *A stray copy of a former owner*: the same argument. It is erased only after every owner has
 //!   acknowledged it durably.
 //! - *A read repair*: its read began after p - life, or the repair has expired. So it holds the answer of a
-//!   primary, which is S or more. It may bring S itself back: that is a tombstone, no danger, and is reaped
+//!   primary, which is S, more, or nothing. It may bring S itself back: that is a tombstone, no danger, and is reaped
 //!   again.
 //! - *A push of anti-entropy*: it comes from a primary, so the same argument holds.
 //! - *A primary that fell behind S*: a crash cannot cause this. The mark is synced, and its sync included
@@ -57,13 +57,14 @@
 //! removed S and one that has it marked do not undo each other's work. (Recovery and handoff copy marked
 //! records all the same, see [`visible_to_exchange`]: that may bring S back, but never v.)
 //!
-//! A round that fails halfway leaves some primaries at the target and some marked. The next round finishes
-//! it, by this rule: *a primary that is already at the target (absent, or truncated) agrees if some primary
-//! has a standing mark for this digest and target.* The mark shows that an earlier round reached `Prepare`.
-//! While it stands, no exchange brings S to the primary where it is absent. Without a mark, absence is no
-//! agreement: that primary may not have heard of S yet, and anti-entropy will send it. (Counting it would be
-//! safe by the argument above. But waiting costs nothing, and keeps "identical at all N" true.) The primary
-//! that runs the round removes its own record last, so it still has the key on its list if others failed.
+//! *A primary without the record agrees to its deletion.* It holds no danger, and any arrival would have
+//! created the record. So the collector does not wait for anti-entropy to copy garbage to primaries that
+//! missed it, or that a bucket with a smaller N never writes to.
+//!
+//! A round that fails halfway leaves some primaries at the target and some marked, and the next round finishes
+//! it. For truncation, a primary that is already at the target agrees only if some primary has a standing mark
+//! for this digest and target, which shows that an earlier round reached `Prepare`. The primary that runs the
+//! round changes its own record last, so its next scan finds the key again if another primary failed.
 //!
 //! Any merge that arrives for a record clears its mark. A late `Commit` then finds no mark, or another
 //! round's. Marks of other epochs and old marks are dropped ([`ReapMark::is_stale`]). That is always safe: S
@@ -85,10 +86,12 @@ use crate::version::{Actor, KeyState, open_frame, seal_frame, truncated};
 use crate::wire::{DecodeError, Reader, put_varint};
 
 mod coordinator;
+mod credit;
 mod quiet;
 mod replica;
 
 pub use coordinator::{ReapCoordinator, ReapEffect, ReapEvent, ReapParties, ReapReport};
+pub use credit::{CreditAccount, credit_for_write};
 pub use quiet::QuietTable;
 pub use replica::{
     Holdings, NodeCondition, ReapReplica, Removal, agree, clear, commit, prepare, visible_to_exchange,
@@ -135,6 +138,25 @@ pub fn removable(
     }
     let shorter = truncated(state, actors_max, retired)?;
     Some((ReapTarget::Truncated(shorter.digest()), Some(shorter)))
+}
+
+/// Returns true if the record is, or will by expiry become, a candidate for removal or truncation.
+pub fn can_become_garbage(state: &KeyState, actors_max: usize) -> bool {
+    let mut siblings = state.siblings().values();
+    siblings.any(|sibling| sibling.value().is_none() || sibling.expires_at_ms.is_some())
+        || state.seen().actors().len() > actors_max
+}
+
+/// Returns true if the record is deleted or expired and was last written two grace periods ago or earlier, so
+/// that a healthy cluster would remove it. Used only for the backlog metric.
+pub fn is_overdue(state: &KeyState, wall_ms: u64, grace_ms: u64) -> bool {
+    state.is_reapable(wall_ms) && wall_ms.saturating_sub(last_write_ms(state)) / 2 >= grace_ms
+}
+
+/// Returns the timestamp of the record's newest version, in Unix milliseconds.
+fn last_write_ms(state: &KeyState) -> u64 {
+    let stamps = state.siblings().values().map(|sibling| sibling.stamp.ms());
+    stamps.max().unwrap_or(0)
 }
 
 /// One key of a round.

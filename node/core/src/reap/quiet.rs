@@ -1,98 +1,80 @@
-//! For how long no merge has arrived for a record.
+//! Tracks how long records have been quiet (no write or merge has arrived), in constant memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use crate::version::KeyState;
 
-use bytes::Bytes;
-
-/// A process that has not reported for this long has stood still, as one that is stopped or starved does.
+/// A process that has not called [`QuietTable::on_tick`] for this long was paused or starved.
 const STANDSTILL_MS: u64 = 5000;
+/// Number of cohorts; 8 bytes each.
+const COHORTS: usize = 1 << 18;
+/// The cohorts cover this many grace periods of version timestamps before the index wraps around.
+const GRACES_PER_WRAP: u64 = 8;
 
-/// Remembers when something last arrived for each record, within a bound.
+/// An upper bound on the time of the last arrival for each record.
 ///
-/// What it has forgotten, or never heard of, counts as touched at the floor: the start of the process, its latest
-/// standstill, or the latest time among forgotten entries. So it errs only towards waiting.
+/// The table has no entry per key, so no write rate can overflow it. Records are grouped into cohorts by the
+/// timestamp of their newest version, and the table stores the last arrival time of each cohort. New writes
+/// fall into new cohorts and do not delay older records.
+///
+/// Timestamps only choose the cohort. Arrival times come from the local monotonic clock, so a wrong wall
+/// clock cannot make a record look quiet. Sharing a cohort can only make a record wait longer.
 #[derive(Debug)]
 pub struct QuietTable {
+    /// Process start or end of the latest pause. No record counts as quiet from an earlier time.
     floor_ms: u64,
-    ran_ms: u64,
-    entries_max: usize,
-    touched: BTreeMap<Bytes, u64>,
-    by_time: BTreeSet<(u64, Bytes)>,
+    last_tick_ms: u64,
+    cohort_width_ms: u64,
+    /// Monotonic milliseconds, by cohort.
+    last_arrivals: Box<[u64]>,
 }
 
 impl QuietTable {
-    /// An empty table of a process that starts now (monotonic).
-    pub fn new(now_ms: u64, entries_max: usize) -> Self {
+    /// Creates the table of a process that starts at `now_ms` (monotonic).
+    pub fn new(now_ms: u64, grace_ms: u64) -> Self {
         Self {
             floor_ms: now_ms,
-            ran_ms: now_ms,
-            entries_max,
-            touched: BTreeMap::new(),
-            by_time: BTreeSet::new(),
+            last_tick_ms: now_ms,
+            cohort_width_ms: grace_ms
+                .saturating_mul(GRACES_PER_WRAP)
+                .div_ceil(COHORTS as u64)
+                .max(1),
+            last_arrivals: vec![0; COHORTS].into(),
         }
     }
 
-    /// The process runs; to be said several times in 5 s.
+    /// Records that the process is running. Must be called several times in 5 s.
     ///
-    /// Where it stood still, the silence was its own: messages from before may wait in its sockets, older than any grace.
-    pub fn runs(&mut self, now_ms: u64) {
-        if self.stood_still(now_ms) {
-            self.touched.clear();
-            self.by_time.clear();
+    /// After a pause, messages of any age may be waiting in the sockets, so all quiet times restart.
+    pub fn on_tick(&mut self, now_ms: u64) {
+        if self.was_paused(now_ms) {
             self.floor_ms = now_ms;
         }
-        self.ran_ms = self.ran_ms.max(now_ms);
+        self.last_tick_ms = self.last_tick_ms.max(now_ms);
     }
 
-    /// Something arrived for the record, whether or not it changed it. To be called for every merge and every local
-    /// write after which the record is, or by the passing of time alone can become, one to be reaped or truncated.
-    pub fn touch(&mut self, position: &Bytes, now_ms: u64) {
-        self.runs(now_ms);
-        if let Some(before) = self.touched.insert(position.clone(), now_ms) {
-            self.by_time.remove(&(before, position.clone()));
-        }
-        self.by_time.insert((now_ms, position.clone()));
-        while self.by_time.len() > self.entries_max {
-            self.forget_oldest();
-        }
+    /// Records a write or merge that left a record in `state`, even if it changed nothing.
+    ///
+    /// Must be called whenever `state` can be collected or truncated, now or once its values have expired.
+    pub fn on_arrival(&mut self, state: &KeyState, now_ms: u64) {
+        self.on_tick(now_ms);
+        let last = &mut self.last_arrivals[self.cohort(state)];
+        *last = now_ms.max(*last);
     }
 
-    /// Forgets what has been quiet for `grace_ms`. The floor stays at least that far back, so nobody waits for it.
-    pub fn prune(&mut self, now_ms: u64, grace_ms: u64) {
-        while let Some((touched_ms, _)) = self.by_time.first() {
-            if now_ms.saturating_sub(*touched_ms) < grace_ms {
-                break;
-            }
-            self.forget_oldest();
-        }
-    }
-
-    /// Milliseconds since something arrived for the record, at least that many.
-    pub fn quiet_ms(&self, position: &[u8], now_ms: u64) -> u64 {
-        if self.stood_still(now_ms) {
+    /// Returns a lower bound on the milliseconds since the last arrival for the record that is now in
+    /// `state`. For an absent record, returns the time since the start or the latest pause of the process.
+    pub fn quiet_ms(&self, state: Option<&KeyState>, now_ms: u64) -> u64 {
+        if self.was_paused(now_ms) {
             return 0;
         }
-        let touched = self.touched.get(position).copied().unwrap_or(self.floor_ms);
-        now_ms.saturating_sub(touched)
+        let arrival_ms = state.map_or(0, |state| self.last_arrivals[self.cohort(state)]);
+        now_ms.saturating_sub(arrival_ms.max(self.floor_ms))
     }
 
-    pub fn len(&self) -> usize {
-        self.touched.len()
+    fn was_paused(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.last_tick_ms) >= STANDSTILL_MS
     }
 
-    /// True if no record is in the table.
-    pub fn is_empty(&self) -> bool {
-        self.touched.is_empty()
-    }
-
-    fn stood_still(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.ran_ms) >= STANDSTILL_MS
-    }
-
-    fn forget_oldest(&mut self) {
-        if let Some((touched_ms, position)) = self.by_time.pop_first() {
-            self.touched.remove(&position);
-            self.floor_ms = self.floor_ms.max(touched_ms);
-        }
+    fn cohort(&self, state: &KeyState) -> usize {
+        (super::last_write_ms(state) / self.cohort_width_ms % COHORTS as u64) as usize
     }
 }

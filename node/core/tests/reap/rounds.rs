@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dynamo_core::reap::{
-    Holdings, NodeCondition, Opinion, QuietTable, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent,
-    ReapMark, ReapParties, ReapProposal, ReapRefusal, ReapReplica, ReapReport, ReapTarget, Removal, Round,
-    agree, clear, commit, prepare, visible_to_exchange,
+    Holdings, NodeCondition, Opinion, ROUND_KEYS_MAX, ReapCoordinator, ReapEffect, ReapEvent, ReapMark,
+    ReapParties, ReapProposal, ReapRefusal, ReapReplica, ReapReport, ReapTarget, Removal, Round, agree,
+    clear, commit, prepare, visible_to_exchange,
 };
 use dynamo_core::replica::{EpochEntry, Minter, SiblingCaps, Update, coordinate, merge};
 use dynamo_core::types::{Incarnation, MemberId};
@@ -282,21 +282,22 @@ fn d55_the_next_round_finishes_what_one_left() {
 }
 
 #[test]
-fn absence_without_a_mark_anywhere_is_no_agreement() {
+fn primary_without_the_record_does_not_block_its_removal() {
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
+    let opinions = [("a", HOLDS), ("b", Opinion::AtTarget), ("c", HOLDS)];
+    feed(
+        &mut machine,
+        opinions.map(|(member, opinion)| agreed(member, &[("k", opinion)])),
+    );
+    feed(&mut machine, clear_all());
     let effects = feed(
         &mut machine,
-        [
-            agreed("a", &[("k", HOLDS)]),
-            agreed("b", &[("k", Opinion::AtTarget)]),
-            agreed("c", &[("k", HOLDS)]),
-        ],
+        opinions.map(|(member, opinion)| prepared(member, &[("k", opinion)])),
     );
-    assert_eq!(
-        report(&effects).refused,
-        BTreeMap::from([(ReapRefusal::Differs, 1)])
-    );
+    assert_eq!(asked(&effects), "commit c 1");
+    let effects = feed(&mut machine, [committed("c", &["k"]), committed("a", &["k"])]);
+    assert_eq!(report(&effects).removed, 1);
 }
 
 #[test]
@@ -463,52 +464,6 @@ fn marks_survive_the_disk_and_go_stale() {
         assert!(mark.is_stale(by(8, false), 0, 100), "another ring");
         assert!(mark.is_stale(by(7, true), 0, 100), "a ring is to follow");
         assert!(mark.is_stale(by(7, false), 401, 100), "left behind");
-    }
-}
-
-#[test]
-fn quiet_counts_from_the_last_arrival_and_errs_towards_waiting() {
-    let mut table = QuietTable::new(100, 2);
-    let [k, l, m] = ["k", "l", "m"].map(key);
-    assert_eq!(table.quiet_ms(&k, 150), 50, "unknown: since the start");
-    table.touch(&k, 200);
-    table.touch(&l, 300);
-    table.touch(&k, 400);
-    assert_eq!((table.quiet_ms(&k, 500), table.quiet_ms(&l, 500)), (100, 200));
-    table.touch(&m, 450);
-    assert_eq!(table.len(), 2);
-    assert_eq!(
-        table.quiet_ms(&l, 500),
-        200,
-        "forgotten: since it was touched at least"
-    );
-    assert_eq!(
-        table.quiet_ms(&key("n"), 500),
-        200,
-        "never heard of: not longer than that"
-    );
-    table.prune(1400, 1000);
-    assert!(table.len() == 1 && table.quiet_ms(&k, 1400) >= 1000);
-    table.prune(1450, 1000);
-    assert!(table.is_empty());
-}
-
-/// A process that stood still for longer than any grace has heard nothing, which says nothing: old writes may wait in its
-/// sockets.
-#[test]
-fn a_standstill_is_no_quiet() {
-    let mut table = QuietTable::new(0, 9);
-    table.touch(&key("k"), 100);
-    for now_ms in (0..60_000).step_by(250) {
-        table.runs(now_ms);
-    }
-    assert_eq!(table.quiet_ms(&key("k"), 60_000), 59_900);
-    // Asked before the process has noticed by itself, and after.
-    assert_eq!(table.quiet_ms(&key("k"), 660_000), 0);
-    table.runs(660_000);
-    assert!(table.is_empty());
-    for name in ["k", "never heard of"] {
-        assert_eq!(table.quiet_ms(&key(name), 661_000), 1000);
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    reap::{self, Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, ReapTarget, Removal, Round},
+    reap::{
+        self, Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, ReapReplica, ReapTarget, Removal, Round,
+    },
     types::PartitionId,
     version::KeyState,
 };
@@ -77,12 +79,11 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
     }
     // The step `known` of a change of the ring waits for what is marked by the rings before it.
     let _operation = node.rings.in_use().map(|in_use| node.rings.begin(&in_use));
-    let mut response = ReapResponse::default();
-    let answers = keys.into_iter().map(|key| answer_key(node, round, step, key));
-    for opinion in futures::future::join_all(answers).await {
-        response.opinions.push(opinion_to_proto(opinion).into());
-    }
-    Ok(response)
+    let opinions = answer_keys(node, round, step, keys).await.into_iter();
+    Ok(ReapResponse {
+        opinions: opinions.map(|opinion| opinion_to_proto(opinion).into()).collect(),
+        ..ReapResponse::default()
+    })
 }
 
 async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result<ReapResponse, Failure> {
@@ -103,51 +104,100 @@ async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result
     })
 }
 
-async fn answer_key(node: &Arc<Node>, round: Round, step: ReapStep, asked: ReapKey) -> Opinion {
-    let silent = Opinion::Refuses(ReapRefusal::Silent);
-    let Ok(key) = DataKey::parse(asked.position.clone()) else {
-        return silent;
+/// Returns an opinion for each key, after one batched read and at most one batched, synced write.
+async fn answer_keys(node: &Node, round: Round, step: ReapStep, requested: Vec<ReapKey>) -> Vec<Opinion> {
+    let mut opinions = vec![Opinion::Refuses(ReapRefusal::Silent); requested.len()];
+    let keys = requested.iter().map(|key| DataKey::parse(key.position.clone()));
+    let Ok(keys) = keys.collect::<Result<Vec<_>, _>>() else {
+        return opinions;
     };
-    let proposal = ReapProposal {
-        position: asked.position,
-        digest: asked.digest,
-        target: asked.truncated.map_or(ReapTarget::Absent, ReapTarget::Truncated),
+    let Ok(replicas) = node.records.reap_replicas(keys.clone()).await else {
+        return opinions;
     };
-    let replica = match node.records.reap_replica(&key).await {
-        Ok(replica) => replica,
-        Err(error) => {
-            tracing::warn!(key_hash = %key.hash(), %error, "cannot read a record that is to be removed");
-            return silent;
+    let (mut swaps, mut swap_indexes) = (Vec::new(), Vec::new());
+    for (index, ((key, request), replica)) in keys.into_iter().zip(requested).zip(replicas).enumerate() {
+        match replica {
+            Ok(replica) => {
+                let (opinion, swap) = decide(node, round, step, &key, request, &replica);
+                opinions[index] = opinion;
+                if let Some((expected, swap)) = swap {
+                    swaps.push((key.into(), expected, swap));
+                    swap_indexes.push(index);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(key_hash = %key.hash(), %error, "failed to read a record for garbage collection")
+            }
         }
+    }
+    if swaps.is_empty() {
+        return opinions;
+    }
+    // Marks and removals are synced in every durability mode.
+    let results = node.records.writer.swap_all(swaps, true).await;
+    if let Err(error) = &results {
+        tracing::warn!(%error, "failed to mark or remove records for garbage collection");
+    }
+    for (position, index) in swap_indexes.into_iter().enumerate() {
+        match results.as_ref().map(|results| &results[position]) {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false)) => opinions[index] = Opinion::Refuses(ReapRefusal::Differs),
+            Ok(Err(_)) | Err(_) => opinions[index] = Opinion::Refuses(ReapRefusal::Silent),
+        }
+    }
+    opinions
+}
+
+/// Returns the opinion on one key, and the change that must be durable before that opinion is sent.
+fn decide(
+    node: &Node,
+    round: Round,
+    step: ReapStep,
+    key: &DataKey,
+    request: ReapKey,
+    replica: &ReapReplica,
+) -> (Opinion, Option<(Expected, Swap)>) {
+    let proposal = ReapProposal {
+        position: request.position,
+        digest: request.digest,
+        target: request
+            .truncated
+            .map_or(ReapTarget::Absent, ReapTarget::Truncated),
     };
-    let partition = node.rings.in_use().map(|in_use| in_use.partition_of(&key));
-    let standing = node.standing(partition.unwrap_or(PartitionId(0)));
+    let standing = super::standing(node, key);
     let grace_ms = node.config.background.reap_grace_ms;
     match step {
-        ReapStep::Agree | ReapStep::Clear => reap::agree(standing, round, &proposal, &replica, grace_ms),
-        ReapStep::Prepare => {
-            let (opinion, mark) = reap::prepare(standing, round, &proposal, &replica, grace_ms);
-            let Some(mark) = mark else { return opinion };
-            let expected = Expected {
-                digest: mark.digest,
-                mark: None,
-            };
-            swapped(node, key, expected, Swap::Mark(mark.encode()), opinion).await
+        ReapStep::Agree | ReapStep::Clear => {
+            (reap::agree(standing, round, &proposal, replica, grace_ms), None)
         }
-        ReapStep::Commit => match reap::commit(round, &replica) {
-            Ok(removal) => {
-                let Some(mark) = replica.mark else { return silent };
+        ReapStep::Prepare => {
+            let (opinion, mark) = reap::prepare(standing, round, &proposal, replica, grace_ms);
+            let swap = mark.map(|mark| {
+                let expected = Expected {
+                    digest: mark.digest,
+                    mark: None,
+                };
+                (expected, Swap::Mark(mark.encode()))
+            });
+            (opinion, swap)
+        }
+        ReapStep::Commit => {
+            let swap = reap::commit(round, replica).and_then(|removal| {
+                let mark = replica.mark.ok_or(ReapRefusal::NotMarked)?;
                 let expected = Expected {
                     digest: mark.digest,
                     mark: Some(mark.encode()),
                 };
-                let Some(swap) = swap_of(removal, asked.state) else {
-                    return Opinion::Refuses(ReapRefusal::Differs);
-                };
-                swapped(node, key, expected, swap, Opinion::Holds { marked: false }).await
+                Ok((
+                    expected,
+                    swap_of(removal, request.state).ok_or(ReapRefusal::Differs)?,
+                ))
+            });
+            match swap {
+                Ok(swap) => (Opinion::Holds { marked: false }, Some(swap)),
+                Err(refusal) => (Opinion::Refuses(refusal), None),
             }
-            Err(refusal) => Opinion::Refuses(refusal),
-        },
+        }
     }
 }
 
@@ -157,18 +207,6 @@ fn swap_of(removal: Removal, state: Bytes) -> Option<Swap> {
         Removal::Replace(digest) => {
             let state = KeyState::decode(state).ok()?;
             (state.digest() == digest).then_some(Swap::Replace(state))
-        }
-    }
-}
-
-/// Durable when it returns, in every mode of durability.
-async fn swapped(node: &Arc<Node>, key: DataKey, expected: Expected, swap: Swap, done: Opinion) -> Opinion {
-    match node.records.writer.swap(key, expected, swap, true).await {
-        Ok(Some(_)) => done,
-        Ok(None) => Opinion::Refuses(ReapRefusal::Differs),
-        Err(error) => {
-            tracing::warn!(%error, "cannot mark or remove a record");
-            Opinion::Refuses(ReapRefusal::Silent)
         }
     }
 }

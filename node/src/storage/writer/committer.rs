@@ -12,14 +12,13 @@ use dynamo_core::{
     replica::{self, CoordinatedWrite},
     version::{Content, Dot, KeyState, Sibling},
 };
-use tokio::sync::oneshot;
 
 use super::{
     Committed, Durability, WriteError, WriterOptions, WriterShared,
     follow::{Follower, PreviousRecord},
     group::{Epoch, Group, ReadyGroup, Record},
     mint::Mint,
-    operation::{Announced, Expected, Intent, Preparation, Swap, Swapped, WriterOperation},
+    operation::{Announced, Intent, Preparation, WriterOperation},
     reclaim::Reclaim,
     room::{DiskSpace, SpaceNeed},
 };
@@ -109,7 +108,7 @@ impl Committer {
     /// Has the room of deleted values freed where data are refused without it.
     fn make_room(&mut self) {
         if let Some(missing) = self.room.missing() {
-            self.reclaim.consider(missing);
+            self.reclaim.on_disk_full(missing);
         }
     }
 
@@ -220,11 +219,9 @@ impl Committer {
     fn wrote(&mut self, ready: &ReadyGroup, bytes: usize) {
         self.marks = self.marks.saturating_add_signed(ready.more_marks);
         self.room.wrote(bytes);
-        if ready.hidden > 0 {
-            self.reclaim.hidden(ready.hidden);
-            if self.room.check(&*self.store).is_err() {
-                self.make_room();
-            }
+        self.reclaim.on_write(ready.hidden, ready.size_change);
+        if ready.hidden > 0 && self.room.check(&*self.store).is_err() {
+            self.make_room();
         }
         self.shared.tally.bytes.fetch_add(bytes as u64, Relaxed);
         self.unsynced_batches += 1;
@@ -341,16 +338,15 @@ impl Committer {
                     .and_then(|()| self.merge(&place, &delta, group));
                 group.finish(merged, sync, done);
             }
-            WriterOperation::Swap {
-                place,
-                expected,
-                swap,
-                sync,
-                swapped,
-            } => {
-                let result = self.swap(&place, &expected, swap, group);
-                group.sync |= sync && matches!(result, Ok(Some(_)));
-                let _ = swapped.send(result);
+            WriterOperation::Swap { swaps, sync, swapped } => {
+                let apply =
+                    |(place, expected, swap)| Ok(self.record(&place, group)?.swap_if(&expected, swap));
+                let results: Vec<_> = swaps.into_iter().map(apply).collect();
+                let committed = results.contains(&Ok(true)).then(|| {
+                    group.sync |= sync;
+                    group.add_waiter()
+                });
+                let _ = swapped.send((results, committed));
             }
             WriterOperation::Repair { place, state, done } => {
                 let repaired = self
@@ -505,9 +501,7 @@ impl Committer {
             None => self.count_unchanged(),
         }
         self.arrived(place, record.state.as_ref());
-        let (done, committed) = oneshot::channel();
-        group.waiters.push(done);
-        Ok((Announced { dot, delta, replayed }, committed))
+        Ok((Announced { dot, delta, replayed }, group.add_waiter()))
     }
 
     fn merge(&self, place: &RecordLocation, delta: &KeyState, group: &mut Group) -> Result<(), WriteError> {
@@ -527,17 +521,6 @@ impl Committer {
         if let (Some(follower), Some(state)) = (&self.follower, state) {
             follower.arrived(place, state);
         }
-    }
-
-    fn swap(&self, place: &RecordLocation, expected: &Expected, swap: Swap, group: &mut Group) -> Swapped {
-        let record = self.record(place, group)?;
-        if !record.is(expected) {
-            return Ok(None);
-        }
-        record.swap(swap);
-        let (done, committed) = oneshot::channel();
-        group.waiters.push(done);
-        Ok(Some(committed))
     }
 
     /// Replaces a damaged record, or merges into one that is not.
@@ -563,6 +546,7 @@ impl Committer {
                 if state.is_none() || records::read_epoch(&*self.store, place).is_err() {
                     record.epoch = Epoch::Removed;
                 }
+                self.arrived(place, state.as_ref());
                 record.set(state);
                 group.records.insert(place.clone(), record);
                 self.shared.tally.repaired.fetch_add(1, Relaxed);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dynamo_core::{replica::EpochEntry, version::KeyState};
+use tokio::sync::oneshot;
 
 use super::{
     WriteError,
     follow::{PreviousRecord, RecordChange},
-    operation::{CommitSender, Expected, Swap},
+    operation::{CommitReceiver, CommitSender, Expected, Swap},
 };
 use crate::storage::{Batch, Space, keys::RecordLocation};
 
@@ -33,6 +34,8 @@ pub(super) struct ReadyGroup {
     pub(super) more_marks: i64,
     /// Bytes of records that were removed, or replaced by less.
     pub(super) hidden: u64,
+    /// Net change of the records' total size, in bytes.
+    pub(super) size_change: i64,
     pub(super) sync: bool,
     pub(super) operations: u64,
     pub(super) waiters: Vec<CommitSender>,
@@ -84,13 +87,14 @@ impl Record {
         }
     }
 
-    /// Whether it is the one that was meant.
-    pub(super) fn is(&self, expected: &Expected) -> bool {
+    /// Applies the swap if the record is still the expected one, and returns whether it was.
+    pub(super) fn swap_if(&mut self, expected: &Expected, swap: Swap) -> bool {
         let Expected { digest, mark } = expected;
-        self.state.as_ref().map(KeyState::digest) == Some(*digest) && (mark.is_none() || self.mark == *mark)
-    }
-
-    pub(super) fn swap(&mut self, swap: Swap) {
+        if self.state.as_ref().map(KeyState::digest) != Some(*digest)
+            || (mark.is_some() && self.mark != *mark)
+        {
+            return false;
+        }
         match swap {
             Swap::Mark(mark) => self.mark = Some(mark),
             Swap::Unmark => self.mark = None,
@@ -100,6 +104,7 @@ impl Record {
                 self.epoch = Epoch::Removed;
             }
         }
+        true
     }
 
     /// Puts another state in its place, and clears the mark.
@@ -111,6 +116,13 @@ impl Record {
 }
 
 impl Group {
+    /// Returns a receiver that resolves when the group is committed.
+    pub(super) fn add_waiter(&mut self) -> CommitReceiver {
+        let (done, committed) = oneshot::channel();
+        self.waiters.push(done);
+        committed
+    }
+
     /// Answers an operation that failed, or lets it wait for the commit.
     pub(super) fn finish(&mut self, result: Result<(), WriteError>, sync: bool, done: CommitSender) {
         match result {
@@ -131,21 +143,22 @@ impl Group {
             batch: self.meta,
             changes: Vec::new(),
             hidden: 0,
+            size_change: 0,
             sync: self.sync,
             operations: self.operations,
             waiters: self.waiters,
         };
         for (place, record) in self.records {
-            ready.hidden += record.write(place, &mut ready.batch, &mut ready.changes);
+            record.write(place, &mut ready);
         }
         ready
     }
 }
 
 impl Record {
-    /// Adds its changes. Gives the bytes that stay on the disk until a compaction, though nobody reads them any more; where a
-    /// record has grown, that is left to the compactions to which growth leads.
-    fn write(self, place: RecordLocation, batch: &mut Batch, changes: &mut Vec<RecordChange>) -> u64 {
+    /// Adds the record's changes to the group's batch and totals.
+    fn write(self, place: RecordLocation, ready: &mut ReadyGroup) {
+        let batch = &mut ready.batch;
         let key = place.as_bytes().clone();
         match self.epoch {
             Epoch::NotRead | Epoch::Stored(_) => {}
@@ -162,7 +175,8 @@ impl Record {
             PreviousRecord::Known(stored) => stored.clone(),
             PreviousRecord::Unreadable => None,
         };
-        let stored_bytes = stored.as_ref().map_or(0, Bytes::len);
+        let size = |record: Option<&Bytes>| record.map_or(0, |record| place.as_bytes().len() + record.len());
+        let stored_bytes = size(stored.as_ref());
         let mut after = stored;
         if self.changed {
             after = self.state.as_ref().map(KeyState::encode);
@@ -182,12 +196,12 @@ impl Record {
                 None => batch.delete(Space::Data, key),
             }
         }
-        let hides = after.as_ref().map_or(0, Bytes::len) < stored_bytes;
-        let hidden = if hides {
-            place.as_bytes().len() + stored_bytes
-        } else {
-            0
-        };
+        let new_bytes = size(after.as_ref());
+        // A record that grows triggers compactions by itself.
+        if new_bytes < stored_bytes {
+            ready.hidden += stored_bytes as u64;
+        }
+        ready.size_change += (new_bytes as u64).cast_signed() - (stored_bytes as u64).cast_signed();
         let before = if self.stored_mark.is_some() {
             PreviousRecord::Known(None)
         } else {
@@ -195,8 +209,7 @@ impl Record {
         };
         let after = after.filter(|_| self.mark.is_none());
         if !matches!(&before, PreviousRecord::Known(known) if *known == after) {
-            changes.push(RecordChange { place, before, after });
+            ready.changes.push(RecordChange { place, before, after });
         }
-        hidden as u64
     }
 }

@@ -284,20 +284,37 @@ impl Writer {
         swap: Swap,
         sync: bool,
     ) -> Result<Option<Committed>, WriteError> {
+        let (results, committed) = self
+            .submit_swaps(vec![(place.into(), expected, swap)], sync)
+            .await?;
+        results.into_iter().collect::<Result<Vec<_>, _>>()?;
+        Ok(committed)
+    }
+
+    /// Like [`Writer::swap`] for many records, as one entry of the queue. Returns whether each swap was applied,
+    /// or why its record could not be read.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn swap_all(
+        &self,
+        swaps: Vec<(RecordLocation, Expected, Swap)>,
+        sync: bool,
+    ) -> Result<Vec<Result<bool, WriteError>>, WriteError> {
+        Ok(self.submit_swaps(swaps, sync).await?.0)
+    }
+
+    async fn submit_swaps(
+        &self,
+        swaps: Vec<(RecordLocation, Expected, Swap)>,
+        sync: bool,
+    ) -> Result<(Vec<Result<bool, WriteError>>, Option<Committed>), WriteError> {
         let (swapped, answer) = oneshot::channel();
-        self.push(WriterOperation::Swap {
-            place: place.into(),
-            expected,
-            swap,
-            sync,
-            swapped,
-        })?;
-        let outcome = answer
-            .await
-            .map_err(|_| self.handle.shared.queue.why_closed())??;
-        match outcome {
-            Some(committed) => self.answer(committed).wait().await.map(Some),
-            None => Ok(None),
+        self.push(WriterOperation::Swap { swaps, sync, swapped })?;
+        let (results, committed) = answer.await.map_err(|_| self.handle.shared.queue.why_closed())?;
+        match committed {
+            Some(committed) => Ok((results, Some(self.answer(committed).wait().await?))),
+            None => Ok((results, None)),
         }
     }
 

@@ -11,7 +11,7 @@ use dynamo_core::{
 use tokio::sync::oneshot;
 
 use super::{Committed, WriteError, WriterShared};
-use crate::storage::{Batch, Store, keys::RecordLocation};
+use crate::storage::{Batch, Store, keys::RecordLocation, records::value_bytes};
 
 /// The record that a [`Swap`] is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,9 +88,7 @@ pub(super) enum WriterOperation {
         done: CommitSender,
     },
     Swap {
-        place: RecordLocation,
-        expected: Expected,
-        swap: Swap,
+        swaps: Vec<(RecordLocation, Expected, Swap)>,
         sync: bool,
         swapped: oneshot::Sender<Swapped>,
     },
@@ -114,8 +112,8 @@ pub(super) type Inspection = Box<dyn FnOnce(&dyn Store) + Send>;
 pub(super) type CommitSender = oneshot::Sender<Result<Committed, WriteError>>;
 pub(super) type CommitReceiver = oneshot::Receiver<Result<Committed, WriteError>>;
 pub(super) type Preparation = Result<(Announced, CommitReceiver), WriteError>;
-/// None: the record is another one.
-pub(super) type Swapped = Result<Option<CommitReceiver>, WriteError>;
+/// Whether each swap was applied, and the commit to wait for if any was.
+pub(super) type Swapped = (Vec<Result<bool, WriteError>>, Option<CommitReceiver>);
 
 pub(super) struct Announced {
     pub(super) dot: Dot,
@@ -131,28 +129,26 @@ impl WriterOperation {
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
             Self::Coordinate { place, intent, .. } => place.as_bytes().len() + intent.bytes(),
-            Self::Merge { place, delta, .. } => place.as_bytes().len() + values_bytes(delta),
-            Self::Swap { place, swap, .. } => {
-                let swap = match swap {
-                    Swap::Mark(mark) => mark.len(),
-                    Swap::Replace(state) => values_bytes(state),
-                    Swap::Unmark | Swap::Delete => 0,
+            Self::Merge { place, delta, .. } => place.as_bytes().len() + value_bytes(delta),
+            Self::Swap { swaps, .. } => {
+                let bytes = |(place, _, swap): &(RecordLocation, Expected, Swap)| {
+                    let swap = match swap {
+                        Swap::Mark(mark) => mark.len(),
+                        Swap::Replace(state) => value_bytes(state),
+                        Swap::Unmark | Swap::Delete => 0,
+                    };
+                    OPERATION_BYTES + place.as_bytes().len() + swap
                 };
-                place.as_bytes().len() + swap
+                return swaps.iter().map(bytes).sum();
             }
             Self::Repair { place, state, .. } => {
-                place.as_bytes().len() + state.as_ref().map_or(0, values_bytes)
+                place.as_bytes().len() + state.as_ref().map_or(0, value_bytes)
             }
             Self::Meta { batch, .. } => batch.bytes(),
             Self::Look(_) => 0,
         };
         OPERATION_BYTES + content
     }
-}
-
-fn values_bytes(state: &KeyState) -> usize {
-    let values = state.siblings().values();
-    values.map(|sibling| sibling.value().map_or(0, Bytes::len)).sum()
 }
 
 /// An answer that is still to come; the writer drops its end when it fails.

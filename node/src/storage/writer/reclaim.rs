@@ -1,48 +1,58 @@
-//! Gives the room of deleted values back to a disk that is full.
+//! Returns the disk space of deleted values to the file system, by compacting the store.
 //!
-//! RocksDB frees room by compactions alone, and begins them by how much was written, not by how much that hides
-//! (`VersionStorageInfo::ComputeCompactionScore` of 11.8): a megabyte of tombstones above a gigabyte of values
-//! would wait for further writes, which a full disk refuses.
+//! RocksDB schedules compactions by how much was written, not by how much was deleted
+//! (`VersionStorageInfo::ComputeCompactionScore` of 11.8). A megabyte of tombstones above a gigabyte of values
+//! would wait for further writes. So a background thread compacts the store in two cases:
+//!
+//! - the disk is full, and enough was deleted to make a difference;
+//! - the data has shrunk by a tenth of the store's size, and has stayed that small.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    thread::JoinHandle,
-};
+use std::{sync::Arc, thread::JoinHandle, time::Duration};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::room::Shortfall;
 use crate::{clock, storage::Store};
 
-/// Between two attempts, if one fails.
-const AGAIN_MS: u64 = 10_000;
+/// Delay before a failed compaction is retried.
+const RETRY_MS: u64 = 10_000;
+/// Smaller amounts are left to RocksDB's own compactions.
+const SHRINKAGE_BYTES_MIN: u64 = 4 << 20;
+/// Compacting may rewrite at most this many bytes for each byte that it frees.
+const REWRITE_RATIO: u64 = 10;
+/// Interval between two samples of the shrinkage.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+/// The shrinkage has settled when it changes by less than this fraction between two samples.
+const SETTLED_FRACTION: u64 = 1000;
 
-/// The room that deletes have made on one store's disk, once it is compacted.
+/// The handle of one store's compaction thread, which starts when it is first needed.
 pub(super) struct Reclaim {
     store: Arc<dyn Store>,
-    state: Arc<ReclaimState>,
+    shared: Arc<ReclaimShared>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct ReclaimState {
-    progress: Mutex<ReclaimProgress>,
-    /// The writer ends, and lets go of the store.
-    ends: AtomicBool,
+#[derive(Default)]
+struct ReclaimShared {
+    state: Mutex<ReclaimState>,
+    changed: Condvar,
 }
 
-struct ReclaimProgress {
-    /// Bytes that compactions would free.
+#[derive(Default)]
+struct ReclaimState {
+    /// Bytes of records that were deleted or replaced by smaller ones since the last compaction.
     hidden: u64,
-    runs: bool,
-    /// After a failure, such as too little room for a compaction: not before this moment.
-    again_ms: u64,
+    /// Bytes by which the data is smaller than at its peak since the last compaction.
+    shrinkage: u64,
+    /// Set when the disk is full and the thread has not yet reacted.
+    shortfall: Option<Shortfall>,
+    /// No compaction starts before this monotonic time.
+    retry_at_ms: u64,
+    is_closing: bool,
 }
 
 impl Shortfall {
-    /// Whether the given number of bytes is worth a look at the whole store.
+    /// Returns true if freeing `hidden` bytes justifies compacting the whole store.
     fn is_met_by(self, hidden: u64) -> bool {
         hidden
             >= self
@@ -50,7 +60,7 @@ impl Shortfall {
                 .clamp(self.free_bytes_min / 64, self.free_bytes_min / 4)
     }
 
-    /// Free bytes at which it ends: a few more than writes need, or they would soon be refused again.
+    /// Returns the free bytes at which compaction stops: a margin above the level at which writes are refused.
     fn goal(self) -> u64 {
         self.free_bytes_min + self.free_bytes_min / 4
     }
@@ -58,88 +68,142 @@ impl Shortfall {
 
 impl Reclaim {
     pub(super) fn new(store: Arc<dyn Store>) -> Self {
-        let state = ReclaimState {
-            progress: Mutex::new(ReclaimProgress {
-                // Nobody knows what was deleted before this start.
-                hidden: u64::MAX,
-                runs: false,
-                again_ms: 0,
-            }),
-            ends: AtomicBool::new(false),
-        };
+        let shared = ReclaimShared::default();
+        // The amount that was deleted before this start is unknown.
+        shared.state.lock().hidden = u64::MAX;
         Self {
             store,
-            state: Arc::new(state),
+            shared: Arc::new(shared),
             thread: None,
         }
     }
 
-    /// Counts bytes that were deleted, or replaced by smaller values.
-    pub(super) fn hidden(&self, bytes: u64) {
-        let mut progress = self.state.progress.lock();
-        progress.hidden = progress.hidden.saturating_add(bytes);
+    /// Accounts for a batch that hid `hidden` bytes and changed the data's size by `size_change`.
+    pub(super) fn on_write(&mut self, hidden: u64, size_change: i64) {
+        let mut state = self.shared.state.lock();
+        state.hidden = state.hidden.saturating_add(hidden);
+        let was_small = state.shrinkage < SHRINKAGE_BYTES_MIN;
+        state.shrinkage = state.shrinkage.saturating_add_signed(-size_change);
+        if was_small && state.shrinkage >= SHRINKAGE_BYTES_MIN {
+            drop(state);
+            self.wake();
+        }
     }
 
-    /// The disk is full: begins if that helps, and nothing runs yet.
-    pub(super) fn consider(&mut self, missing: Shortfall) {
-        let mut progress = self.state.progress.lock();
-        if progress.runs
-            || clock::monotonic_ms() < progress.again_ms
-            || !missing.is_met_by(progress.hidden)
-            || !self.store.blocks()
-        {
-            return;
+    /// Requests a compaction if it would free a useful part of the missing space.
+    pub(super) fn on_disk_full(&mut self, missing: Shortfall) {
+        let mut state = self.shared.state.lock();
+        if clock::monotonic_ms() >= state.retry_at_ms && missing.is_met_by(state.hidden) {
+            state.shortfall = Some(missing);
+            drop(state);
+            self.wake();
         }
-        let (store, state) = (Arc::clone(&self.store), Arc::clone(&self.state));
-        let thread = std::thread::Builder::new().name("dynamo-room".to_owned());
-        match thread.spawn(move || state.run(&*store, missing)) {
-            Ok(thread) => {
-                progress.runs = true;
-                self.thread = Some(thread);
-            }
-            Err(error) => tracing::warn!(%error, "cannot free the room of deleted values"),
+    }
+
+    fn wake(&mut self) {
+        if self.thread.is_none() && self.store.blocks() {
+            let (store, shared) = (Arc::clone(&self.store), Arc::clone(&self.shared));
+            let thread = std::thread::Builder::new().name("dynamo-reclaim".to_owned());
+            self.thread = thread
+                .spawn(move || shared.run(&*store))
+                .inspect_err(|error| tracing::warn!(%error, "failed to start the compaction thread"))
+                .ok();
         }
+        self.shared.changed.notify_one();
     }
 }
 
 impl Drop for Reclaim {
-    /// Waits, so that nobody else has the store open once its writer has ended.
+    /// Joins the thread, so that the store is closed once its writer has ended.
     fn drop(&mut self) {
-        self.state.ends.store(true, Relaxed);
+        self.shared.state.lock().is_closing = true;
+        self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-impl ReclaimState {
-    fn run(&self, store: &dyn Store, missing: Shortfall) {
-        let free_bytes = || Some(store.health().ok()?.disk?.free_bytes);
-        let goes_on = || !self.ends.load(Relaxed) && free_bytes().is_some_and(|free| free < missing.goal());
-        loop {
-            self.progress.lock().hidden = 0;
-            let before = free_bytes();
-            let done = store.make_room(&goes_on);
-            match &done {
-                Ok(_) => tracing::info!(
-                    free_bytes_before = before,
-                    free_bytes = free_bytes(),
-                    "the disk is full: the room of deleted values was freed"
-                ),
-                Err(error) => tracing::warn!(%error, "cannot free the room of deleted values"),
-            }
-            let mut progress = self.progress.lock();
-            if !matches!(done, Ok(true)) {
-                // The rest is for the next time that the disk is full.
-                progress.hidden = u64::MAX;
-            }
-            if done.is_err() {
-                progress.again_ms = clock::monotonic_ms() + AGAIN_MS;
-            }
-            if done.is_err() || !goes_on() || !missing.is_met_by(progress.hidden) {
-                progress.runs = false;
-                return;
+impl ReclaimShared {
+    fn run(&self, store: &dyn Store) {
+        let mut state = self.state.lock();
+        while !state.is_closing {
+            if let Some(missing) = state.shortfall.take() {
+                self.compact(store, &mut state, Some(missing.goal()));
+            } else if state.shrinkage < SHRINKAGE_BYTES_MIN {
+                self.changed.wait(&mut state);
+            } else {
+                let before = state.shrinkage;
+                let is_due = self.changed.wait_for(&mut state, SAMPLE_INTERVAL).timed_out();
+                let size = MutexGuard::unlocked(&mut state, || store.estimate());
+                if is_due
+                    && clock::monotonic_ms() >= state.retry_at_ms
+                    && size.is_ok_and(|size| is_worth_compacting(before, state.shrinkage, size.bytes))
+                {
+                    self.compact(store, &mut state, None);
+                }
             }
         }
+    }
+
+    /// Compacts the whole store, or until the disk has `goal` bytes free. Releases the lock meanwhile.
+    fn compact(&self, store: &dyn Store, state: &mut MutexGuard<'_, ReclaimState>, goal: Option<u64>) {
+        state.hidden = 0;
+        let shrinkage = std::mem::take(&mut state.shrinkage);
+        let free_bytes = || Some(store.health().ok()?.disk?.free_bytes);
+        let should_continue = || {
+            let is_closing = self.state.lock().is_closing;
+            !is_closing && goal.is_none_or(|goal| free_bytes().is_some_and(|free| free < goal))
+        };
+        let result = MutexGuard::unlocked(state, || {
+            let free_bytes_before = free_bytes();
+            let result = store.make_room(&should_continue);
+            match &result {
+                Ok(_) => tracing::info!(
+                    free_bytes_before,
+                    free_bytes = free_bytes(),
+                    disk_full = goal.is_some(),
+                    "compacted the store to free the space of deleted values"
+                ),
+                Err(error) => tracing::warn!(%error, "failed to free the space of deleted values"),
+            }
+            result
+        });
+        if !matches!(result, Ok(true)) {
+            state.hidden = u64::MAX;
+            state.shrinkage += shrinkage;
+        }
+        if result.is_err() {
+            state.retry_at_ms = clock::monotonic_ms() + RETRY_MS;
+            state.shortfall = None;
+        }
+    }
+}
+
+/// Decides from two successive samples of the shrinkage whether to compact a store of `store_bytes`.
+///
+/// While the shrinkage still grows, deletes are in progress. While it falls, new writes are about to reuse the
+/// space and trigger RocksDB's own compactions, as in a steady workload with a TTL.
+fn is_worth_compacting(before: u64, shrinkage: u64, store_bytes: u64) -> bool {
+    shrinkage >= SHRINKAGE_BYTES_MIN.max(store_bytes / REWRITE_RATIO)
+        && before.abs_diff(shrinkage) <= shrinkage / SETTLED_FRACTION
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_and_lasting_shrinkage_starts_a_compaction() {
+        const GIB: u64 = 1 << 30;
+        assert!(is_worth_compacting(GIB, GIB, 5 * GIB));
+        assert!(
+            is_worth_compacting(GIB, GIB - 100_000, 5 * GIB),
+            "a trickle of writes"
+        );
+        assert!(!is_worth_compacting(GIB, GIB, 20 * GIB), "too little to gain");
+        assert!(!is_worth_compacting(GIB / 2, GIB, 5 * GIB), "still deleting");
+        assert!(!is_worth_compacting(GIB, GIB - GIB / 100, 5 * GIB), "refilling");
+        assert!(!is_worth_compacting(1000, 1000, 1000), "tiny store");
     }
 }

@@ -1,0 +1,234 @@
+//! The garbage collection scan. The first primary of each partition reads the partition's records, batches the
+//! candidates into rounds, and runs several rounds concurrently.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use dynamo_core::{
+    admission::BYTES_PER_OPERATION,
+    reap::{self, CreditAccount, ROUND_KEYS_MAX},
+    types::PartitionId,
+    version::KeyState,
+};
+use tokio::{sync::Semaphore, task::JoinSet};
+
+use super::ReapCandidate;
+use crate::{
+    background::{RECORDS_PER_OPERATION, Task},
+    clock,
+    node::{Node, RingsInUse},
+    storage::{DataKey, StoreError, records},
+};
+
+/// Records per read.
+const PAGE_RECORDS: usize = 2048;
+/// Operations that a read costs even if it finds no records.
+const PAGE_COST_MIN: u64 = 128;
+/// A round is started once its records have this many bytes of values.
+const ROUND_BYTES: usize = 1 << 20;
+/// Value bytes of all rounds in flight. This bounds the memory that the replicas' writers need for them.
+const IN_FLIGHT_BYTES: usize = 8 << 20;
+/// Rounds in flight. Rounds wait in the same queues as client writes, so the collector needs a similar number of
+/// keys in flight to get a similar share of an overloaded node.
+const IN_FLIGHT_ROUNDS: usize = 32;
+/// How often a throttled scan checks for new credit.
+const CREDIT_POLL: Duration = Duration::from_millis(50);
+
+/// Scans forever, pausing for `background.reapIntervalMs` before each scan.
+pub(crate) async fn run(node: Arc<Node>) {
+    let interval_ms = node.config.background.reap_interval_ms;
+    let metrics = &node.metrics.garbage;
+    metrics.set_next_scan(interval_ms);
+    loop {
+        tokio::time::sleep(Duration::from_millis(interval_ms)).await;
+        let (backlog, is_complete) = match node.rings.in_use() {
+            None => (0, true),
+            Some(in_use) if in_use.layouts().in_transition() => continue,
+            Some(in_use) => {
+                super::drop_stale(&node).await;
+                Scan::new(&node, in_use).run().await
+            }
+        };
+        metrics.set_backlog(backlog);
+        if is_complete {
+            metrics.set_next_scan(interval_ms);
+        }
+    }
+}
+
+/// One pass over the partitions of which this node is the first primary.
+struct Scan {
+    node: Arc<Node>,
+    in_use: Arc<RingsInUse>,
+    credit: CreditAccount,
+    in_flight_bytes: Arc<Semaphore>,
+    rounds: JoinSet<RoundResult>,
+    /// Partitions for which a member is unreachable or holds hints. Further rounds would fail as well.
+    blocked: BTreeSet<PartitionId>,
+    /// Overdue records that this scan has not removed.
+    backlog: u64,
+}
+
+/// The candidates of the next round.
+#[derive(Default)]
+struct RoundBatch {
+    candidates: BTreeMap<Bytes, ReapCandidate>,
+    bytes: usize,
+    overdue: u64,
+}
+
+struct RoundResult {
+    partition: PartitionId,
+    is_blocked: bool,
+    backlog: u64,
+}
+
+impl Scan {
+    fn new(node: &Arc<Node>, in_use: Arc<RingsInUse>) -> Self {
+        Self {
+            node: Arc::clone(node),
+            in_use,
+            credit: CreditAccount::default(),
+            in_flight_bytes: Arc::new(Semaphore::new(IN_FLIGHT_BYTES)),
+            rounds: JoinSet::new(),
+            blocked: BTreeSet::new(),
+            backlog: 0,
+        }
+    }
+
+    /// Returns the backlog, and whether every partition was scanned.
+    async fn run(mut self) -> (u64, bool) {
+        let mut is_complete = true;
+        for partition in Arc::clone(&self.in_use).first_of() {
+            let epoch = self.in_use.placement().ring().epoch();
+            let condition = self.node.standing(partition);
+            if condition.transition || condition.epoch != epoch {
+                is_complete = false;
+                break;
+            }
+            if let Err(error) = self.scan_partition(partition).await {
+                tracing::warn!(partition = partition.0, %error, "garbage collection failed to scan a partition");
+                is_complete = false;
+            }
+        }
+        while let Some(result) = self.rounds.join_next().await {
+            self.on_round_finished(result.ok());
+        }
+        (self.backlog, is_complete)
+    }
+
+    async fn scan_partition(&mut self, partition: PartitionId) -> Result<(), StoreError> {
+        let (mut batch, mut after) = (RoundBatch::default(), None);
+        loop {
+            let page = self.node.page(partition, after.take(), PAGE_RECORDS).await?;
+            after = page.entries.last().map(|(key, _)| key.clone());
+            let bytes: usize = page
+                .entries
+                .iter()
+                .map(|(_, state)| records::value_bytes(state))
+                .sum();
+            let cost =
+                (page.entries.len() / RECORDS_PER_OPERATION) as u64 + bytes as u64 / BYTES_PER_OPERATION;
+            self.pay(cost.max(PAGE_COST_MIN)).await;
+            for (key, candidate, is_overdue, bytes) in self.candidates(page.entries) {
+                batch.candidates.insert(key.as_bytes().clone(), candidate);
+                batch.bytes += bytes;
+                batch.overdue += u64::from(is_overdue);
+                if batch.candidates.len() == ROUND_KEYS_MAX || batch.bytes >= ROUND_BYTES {
+                    self.start_round(partition, std::mem::take(&mut batch)).await;
+                }
+            }
+            if page.done || after.is_none() {
+                break;
+            }
+        }
+        if !batch.candidates.is_empty() {
+            self.start_round(partition, batch).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the records that this node itself would agree to remove, each with whether it is overdue and its size.
+    fn candidates(
+        &mut self,
+        entries: Vec<(DataKey, KeyState)>,
+    ) -> Vec<(DataKey, ReapCandidate, bool, usize)> {
+        let (wall_ms, retired) = (clock::wall_ms(), self.node.retired_actors());
+        let settings = &self.node.config.background;
+        let candidates = entries.into_iter().filter_map(|(key, state)| {
+            let (target, replacement) = reap::removable(&state, wall_ms, settings.actors_max, &retired)?;
+            let is_overdue = reap::is_overdue(&state, wall_ms, settings.reap_grace_ms);
+            if self.node.records.garbage.quiet_ms(Some(&state)) < settings.reap_grace_ms {
+                self.backlog += u64::from(is_overdue);
+                return None;
+            }
+            let candidate = ReapCandidate {
+                digest: state.digest(),
+                target,
+                replacement,
+            };
+            Some((key, candidate, is_overdue, records::value_bytes(&state)))
+        });
+        candidates.collect()
+    }
+
+    async fn start_round(&mut self, partition: PartitionId, batch: RoundBatch) {
+        let weight = batch
+            .bytes
+            .clamp(IN_FLIGHT_BYTES / IN_FLIGHT_ROUNDS, IN_FLIGHT_BYTES);
+        let permit = Arc::clone(&self.in_flight_bytes)
+            .acquire_many_owned(weight as u32)
+            .await;
+        while let Some(result) = self.rounds.try_join_next() {
+            self.on_round_finished(result.ok());
+        }
+        if self.blocked.contains(&partition) {
+            self.backlog += batch.overdue;
+            return;
+        }
+        let keys = batch.candidates.len() as u64;
+        self.pay(keys).await;
+        let (node, in_use) = (Arc::clone(&self.node), Arc::clone(&self.in_use));
+        self.rounds.spawn(async move {
+            let report = super::round(&node, &in_use, partition, batch.candidates).await;
+            drop(permit);
+            RoundResult {
+                partition,
+                is_blocked: report.not_clear.is_some(),
+                // The report does not say which keys stayed.
+                backlog: batch.overdue.min(keys - report.removed),
+            }
+        });
+    }
+
+    fn on_round_finished(&mut self, result: Option<RoundResult>) {
+        let Some(result) = result else { return };
+        self.backlog += result.backlog;
+        if result.is_blocked {
+            self.blocked.insert(result.partition);
+        }
+    }
+
+    /// Waits until `operations` are covered by the credit of recent writes or by the background throttle.
+    async fn pay(&mut self, operations: u64) {
+        let node = &self.node;
+        // Credit does not override an administrator's pause.
+        node.upkeep.wait_turn(Task::Reap, 0, 0).await;
+        // A write earns credit on all N replicas, but only the first primary collects the record.
+        let cost = operations * u64::from(self.in_use.placement().ring().factor());
+        let mut throttle = pin!(node.upkeep.wait_turn(Task::Reap, operations as u32, 0));
+        loop {
+            let earned = node.records.garbage.credit_earned();
+            if self.credit.try_spend(earned, cost, clock::monotonic_ms())
+                || tokio::time::timeout(CREDIT_POLL, &mut throttle).await.is_ok()
+            {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Metrics of tombstone garbage collection.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use dynamo_core::reap::{ReapRefusal, ReapReport};
+use opentelemetry::{
+    KeyValue,
+    metrics::{Counter, Gauge, Meter},
+};
+
+use crate::clock;
+
+#[derive(Debug)]
+pub(crate) struct GarbageMetrics {
+    removed: Counter<u64>,
+    deferred: Counter<u64>,
+    backlog: Gauge<u64>,
+    /// Monotonic time at which the next scan is due.
+    due_ms: Arc<AtomicU64>,
+}
+
+impl GarbageMetrics {
+    pub(super) fn new(meter: &Meter) -> Self {
+        let counter = |name, text| meter.u64_counter(name).with_description(text).build();
+        let metrics = Self {
+            removed: counter("dynamo_reaped", "Deleted and expired records removed, and version vectors truncated"),
+            deferred: counter("dynamo_reap_deferred", "Removals that a member refused; a later scan retries them"),
+            backlog: meter
+                .u64_gauge("dynamo_reap_backlog_records")
+                .with_description("Deleted and expired records, older than two grace periods, that the latest scan could not remove")
+                .build(),
+            due_ms: Arc::new(AtomicU64::new(u64::MAX)),
+        };
+        let due_ms = Arc::clone(&metrics.due_ms);
+        meter
+            .u64_observable_gauge("dynamo_reap_lag_seconds")
+            .with_description("Seconds since a garbage collection scan was due that has not completed")
+            .with_callback(move |gauge| {
+                gauge.observe(
+                    clock::monotonic_ms().saturating_sub(due_ms.load(Relaxed)) / 1000,
+                    &[],
+                );
+            })
+            .build();
+        // Prometheus misses the first increment of a series that does not start at 0.
+        metrics.removed.add(0, &[]);
+        metrics.backlog.record(0, &[]);
+        for refusal in [
+            ReapRefusal::Transition,
+            ReapRefusal::Suspect,
+            ReapRefusal::Differs,
+            ReapRefusal::NotQuiet,
+            ReapRefusal::NotClear,
+            ReapRefusal::Silent,
+        ] {
+            metrics.deferred.add(0, &[reason(refusal)]);
+        }
+        metrics
+    }
+
+    pub(crate) fn on_round(&self, report: &ReapReport) {
+        self.removed.add(report.removed, &[]);
+        for (refusal, keys) in &report.refused {
+            self.deferred.add(*keys, &[reason(*refusal)]);
+        }
+    }
+
+    pub(crate) fn set_backlog(&self, records: u64) {
+        self.backlog.record(records, &[]);
+    }
+
+    /// Restarts the lag: the next scan is due in `interval_ms`.
+    pub(crate) fn set_next_scan(&self, interval_ms: u64) {
+        self.due_ms.store(clock::monotonic_ms() + interval_ms, Relaxed);
+    }
+}
+
+fn reason(refusal: ReapRefusal) -> KeyValue {
+    let reason = match refusal {
+        ReapRefusal::OtherEpoch | ReapRefusal::Transition => "ring_change",
+        ReapRefusal::Suspect => "recovering",
+        ReapRefusal::Differs | ReapRefusal::NotMarked => "replicas_differ",
+        ReapRefusal::NotQuiet => "grace_period",
+        ReapRefusal::NotClear => "hints_pending",
+        ReapRefusal::Silent => "unreachable",
+    };
+    KeyValue::new("reason", reason)
+}
