@@ -10,6 +10,8 @@ tests:
       - {series: 'dynamo_hints{pod="a"}', values: "0x100 40 80 30 0x135"}
       - {series: 'dynamo_partitions_suspect{pod="b"}', values: "0x102 64x50 0x85"}
       - {series: 'dynamo_exchanges_overdue{pod="a"}', values: "0x102 3x20 0x115"}
+      - {series: 'dynamo_reap_backlog_records{pod="a"}', values: "12x102 90000x60 12x75"}
+      - {series: 'dynamo_reap_lag_seconds{pod="a"}', values: "0x80 0+30x150 0x8"}
       - {series: 'dynamo_disk_free_bytes{pod="a"}', values: "20x239"}
       - {series: 'dynamo_disk_bytes{pod="a"}', values: "100x239"}
       - {series: 'dynamo_request_duration_seconds_count{op="get"}', values: "0+1000x239"}
@@ -134,6 +136,18 @@ tests:
       - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
         eval_time: 31m
         exp_samples: [{labels: '{alertname="ComparedLate", pod="a"}', value: 1}]
+
+  - name: garbage collection that is blocked on one node and paused on another
+    input_series:
+      - {series: 'dynamo_reap_backlog_records{pod="a"}', values: "20000+100x130"}
+      - {series: 'dynamo_reap_lag_seconds{pod="b"}', values: "10830+30x130"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 59m, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="TombstoneBacklog", pod="a"}', value: 1}
+          - {labels: '{alertname="TombstoneBacklog", pod="b"}', value: 1}
 
   - name: more requests than can be served
     input_series:

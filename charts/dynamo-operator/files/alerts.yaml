@@ -121,6 +121,18 @@ groups:
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} exchanges --all`
             shows which members are compared too late.
+      - alert: TombstoneBacklog
+        expr: dynamo_reap_backlog_records > 10000 or dynamo_reap_lag_seconds > 3 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Tombstone garbage collection on {{ $labels.pod }} is blocked or behind. Deleted and expired keys keep
+            their disk space.
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows unreachable members, pending hints and ring changes, each of which blocks collection.
       - alert: Overloaded
         expr: |-
           sum by (namespace, dynamo_cluster) (rate(dynamo_requests_shed_total[2m]))
