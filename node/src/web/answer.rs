@@ -1,9 +1,9 @@
-//! Writes answers: values, refusals and the events of watches.
+//! Builds responses for values and errors.
 
 use axum::body::Body as Content;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use dynamo_proto::v1::{self, typed_value::Value as Typed, watch_event::Event};
+use dynamo_proto::v1::{self, typed_value::Value as Typed};
 use serde_json::{Value, json};
 use tonic::{
     Code, Status,
@@ -58,6 +58,14 @@ impl HttpError {
             outcome,
             ..status.into()
         }
+    }
+
+    /// Returns true if the same request may succeed when it is retried.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(
+            self.status,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT
+        )
     }
 
     pub(super) fn into_response(self, is_write: bool) -> HttpResponse {
@@ -186,30 +194,6 @@ pub(super) fn typed(typed: &v1::TypedValue) -> HttpResponse {
     }
 }
 
-/// One server-sent event: <https://html.spec.whatwg.org/multipage/server-sent-events.html>. JSON has no line
-/// break, so no key or value can end it.
-pub(super) fn event(event: Result<v1::WatchEvent, Status>) -> String {
-    let (name, data) = match event.map(|event| event.event) {
-        Ok(Some(Event::Changed(changed))) => {
-            let mut data = found_json(&changed.found.unwrap_or_default());
-            data["key"] = bytes_json(&changed.key);
-            data["digest"] = format!("{:016x}", changed.digest).into();
-            ("changed", data)
-        }
-        Ok(Some(Event::Ready(_))) => ("ready", json!({})),
-        Ok(Some(Event::Alive(alive))) => (
-            "alive",
-            json!({"followed": alive.followed, "replicas": alive.replicas}),
-        ),
-        Ok(None) => return String::new(),
-        Err(status) => (
-            "end",
-            json!({"reason": reason_word(&status), "message": status.message()}),
-        ),
-    };
-    format!("event: {name}\ndata: {data}\n\n")
-}
-
 fn raw(value: &Bytes) -> HttpResponse {
     let is_text = str::from_utf8(value).is_ok();
     with_body(
@@ -227,7 +211,7 @@ fn expires_at_ms(found: &v1::GetResponse) -> Option<u64> {
         .min()
 }
 
-fn found_json(found: &v1::GetResponse) -> Value {
+pub(super) fn found_json(found: &v1::GetResponse) -> Value {
     let plain = found.versions.iter().map(|version| bytes_json(&version.value));
     let values: Vec<Value> = plain.chain(found.typed.iter().map(typed_json)).collect();
     let mut json = json!({"context": token(&found.context)});
@@ -260,6 +244,6 @@ fn typed_json(typed: &v1::TypedValue) -> Value {
     }
 }
 
-fn bytes_json(bytes: &[u8]) -> Value {
+pub(super) fn bytes_json(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!({"base64": STANDARD.encode(bytes)}), Value::from)
 }

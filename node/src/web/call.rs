@@ -1,6 +1,6 @@
 //! Turns a request into calls of the gRPC service.
 
-use std::{convert::Infallible, future::ready, sync::Arc};
+use std::{future::ready, sync::Arc};
 
 use axum::body::Body as Content;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use dynamo_core::{
 };
 use dynamo_proto::v1::{
     self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, put_if_response,
-    update_if_response, update_request::Operation, watch_request::What,
+    update_if_response, update_request::Operation,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{
@@ -26,6 +26,7 @@ use super::{
     answer::{self, CONTEXT, HttpError, HttpResponse, TEXT},
     body,
     parse::{self, ParsedRequest, Tag},
+    watch,
 };
 use crate::{
     clock,
@@ -46,9 +47,9 @@ const ANY_ROUNDS: usize = 8;
 
 pub(super) struct Call<'a> {
     node: &'a Arc<Node>,
-    kv: KvService,
-    head: &'a Parts,
-    asked: ParsedRequest,
+    pub(super) kv: KvService,
+    pub(super) head: &'a Parts,
+    pub(super) parsed: ParsedRequest,
 }
 
 enum Change {
@@ -58,13 +59,13 @@ enum Change {
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn new(node: &'a Arc<Node>, head: &'a Parts, asked: ParsedRequest) -> Self {
+    pub(super) fn new(node: &'a Arc<Node>, head: &'a Parts, parsed: ParsedRequest) -> Self {
         let kv = KvService::new(Arc::clone(node));
         Self {
             node,
             kv,
             head,
-            asked,
+            parsed,
         }
     }
 
@@ -75,8 +76,8 @@ impl<'a> Call<'a> {
     ) -> Result<HttpResponse, HttpError> {
         let method = &self.head.method;
         let reads = matches!(*method, Method::GET | Method::HEAD);
-        match (method, self.asked.key.clone()) {
-            _ if reads && self.asked.flag("watch")? => self.watch().await,
+        match (method, self.parsed.key.clone()) {
+            _ if reads && self.parsed.flag("watch")? => watch::serve(self).await,
             (_, Some(key)) if reads => self.get(key).await,
             (_, None) if reads => self.list().await,
             (&Method::PUT, None) => self.ensure_bucket().await,
@@ -100,12 +101,12 @@ impl<'a> Call<'a> {
 
     async fn get(mut self, key: Bytes) -> Result<HttpResponse, HttpError> {
         let request = v1::GetRequest {
-            r: self.asked.replicas("r")?,
-            pr: self.asked.replicas("pr")?,
+            r: self.parsed.replicas("r")?,
+            pr: self.parsed.replicas("pr")?,
             ..self.get_request(key)
         };
-        let as_json = self.asked.flag("json")?;
-        self.asked.finish()?;
+        let as_json = self.parsed.flag("json")?;
+        self.parsed.finish()?;
         let found = self.kv.get(self.request(request)).await?.into_inner();
         // Tags of others, as from caches, are no reason to refuse a read.
         let known = parse::tag(&self.head.headers, "if-none-match").unwrap_or(None);
@@ -118,22 +119,22 @@ impl<'a> Call<'a> {
     }
 
     async fn list(mut self) -> Result<HttpResponse, HttpError> {
-        let limit = self.asked.parsed("limit", "1 to 1000", |text| {
+        let limit = self.parsed.parsed("limit", "1 to 1000", |text| {
             text.parse()
                 .ok()
                 .filter(|limit| (1..=PAGE_KEYS_MAX).contains(limit))
         })?;
         let after = self
-            .asked
+            .parsed
             .parsed("after", "the Dynamo-After of an answer", parse::from_token)?;
         let request = v1::ListKeysRequest {
-            bucket: self.asked.bucket.clone(),
-            prefix: self.asked.one("prefix")?.unwrap_or_default(),
+            bucket: self.parsed.bucket.clone(),
+            prefix: self.parsed.one("prefix")?.unwrap_or_default(),
             page_token: after.unwrap_or_default(),
             limit: limit.unwrap_or(0).into(),
             ..v1::ListKeysRequest::default()
         };
-        self.asked.finish()?;
+        self.parsed.finish()?;
         let mut pages = self.kv.list_keys(self.request(request)).await?.into_inner();
         let lines = |keys: &[Bytes]| {
             keys.iter()
@@ -160,27 +161,8 @@ impl<'a> Call<'a> {
         Ok(answer)
     }
 
-    async fn watch(mut self) -> Result<HttpResponse, HttpError> {
-        let what = match self.asked.key.clone() {
-            Some(key) => What::Key(key),
-            None => What::Prefix(self.asked.one("prefix")?.unwrap_or_default()),
-        };
-        self.asked.finish()?;
-        let request = v1::WatchRequest {
-            bucket: self.asked.bucket.clone(),
-            what: Some(what),
-            reply_bytes_max: u32::MAX,
-        };
-        let events = self.kv.watch(self.request(request)).await?.into_inner();
-        let events = Content::from_stream(events.map(|event| Ok::<_, Infallible>(answer::event(event))));
-        let mut answer = answer::with_body(StatusCode::OK, "text/event-stream", events);
-        // nginx would hold events back.
-        answer::set(&mut answer, "x-accel-buffering", "no");
-        Ok(answer)
-    }
-
     async fn ensure_bucket(mut self) -> Result<HttpResponse, HttpError> {
-        let conflict = self.asked.parsed(
+        let conflict = self.parsed.parsed(
             "conflict",
             "siblings, lww, counter, set, map, flag or register",
             |name| {
@@ -196,11 +178,11 @@ impl<'a> Call<'a> {
             )
         })?;
         let request = v1::EnsureBucketRequest {
-            bucket: self.asked.bucket.clone(),
+            bucket: self.parsed.bucket.clone(),
             conflict: conflict.into(),
-            ttl_ms: self.asked.ttl_ms()?,
+            ttl_ms: self.parsed.ttl_ms()?,
         };
-        self.asked.finish()?;
+        self.parsed.finish()?;
         self.kv.ensure_bucket(self.request(request)).await?;
         Ok(answer::empty(StatusCode::NO_CONTENT))
     }
@@ -208,9 +190,9 @@ impl<'a> Call<'a> {
     /// What method, parameters and body mean in this bucket.
     fn change(&mut self, value: Bytes) -> Result<Change, Failure> {
         use field_update::Operation as OfField;
-        let (method, conflict) = (&self.head.method, self.node.bucket(&self.asked.bucket).conflict);
+        let (method, conflict) = (&self.head.method, self.node.bucket(&self.parsed.bucket).conflict);
         let (add, remove) = match *method {
-            Method::POST => (self.asked.all("add"), self.asked.all("remove")),
+            Method::POST => (self.parsed.all("add"), self.parsed.all("remove")),
             _ => (Vec::new(), Vec::new()),
         };
         if *method == Method::POST && (!value.is_empty() || add.len() + remove.len() == 0) {
@@ -226,7 +208,7 @@ impl<'a> Call<'a> {
         };
         let no_number =
             || Failure::invalid("a counter takes one ?add= with a whole number, which may be negative");
-        if let Some(name) = self.asked.one("field")? {
+        if let Some(name) = self.parsed.one("field")? {
             let operation = Some(match *method {
                 Method::PUT => OfField::Register(value),
                 Method::POST => OfField::Increment(number.ok_or_else(no_number)?),
@@ -253,9 +235,9 @@ impl<'a> Call<'a> {
     async fn write(mut self, key: Bytes, change: Change) -> Result<HttpResponse, HttpError> {
         let only_adds = self.head.method == Method::POST
             && !matches!(&change, Change::Update(Operation::Set(set)) if !set.remove.is_empty());
-        let blind = matches!(change, Change::Put(_)) && self.asked.flag("blind")?;
+        let blind = matches!(change, Change::Put(_)) && self.parsed.flag("blind")?;
         let write = self.write_request(key.clone(), change)?;
-        self.asked.finish()?;
+        self.parsed.finish()?;
         let tag = |name| parse::tag(&self.head.headers, name);
         match (tag(CONTEXT)?, tag("if-match")?, tag("if-none-match")?) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
@@ -384,8 +366,8 @@ impl<'a> Call<'a> {
 
     /// Without its context.
     fn write_request(&mut self, key: Bytes, change: Change) -> Result<ClientWrite, Failure> {
-        let (bucket, op_id) = (self.asked.bucket.clone(), parse::op_id(&self.head.headers));
-        let [w, pw, dw, zones] = ["w", "pw", "dw", "zones"].map(|name| self.asked.replicas(name));
+        let (bucket, op_id) = (self.parsed.bucket.clone(), parse::op_id(&self.head.headers));
+        let [w, pw, dw, zones] = ["w", "pw", "dw", "zones"].map(|name| self.parsed.replicas(name));
         let (w, pw, dw, zones) = (w?, pw?, dw?, zones?);
         Ok(match change {
             Change::Put(value) => ClientWrite::Put(v1::PutRequest {
@@ -397,7 +379,7 @@ impl<'a> Call<'a> {
                 pw,
                 dw,
                 zones,
-                ttl_ms: self.asked.ttl_ms()?,
+                ttl_ms: self.parsed.ttl_ms()?,
                 ..v1::PutRequest::default()
             }),
             Change::Delete => ClientWrite::Delete(v1::DeleteRequest {
@@ -423,7 +405,7 @@ impl<'a> Call<'a> {
                 dw,
                 zones,
                 operation: Some(operation),
-                expires_at_ms: match self.asked.ttl_ms()? {
+                expires_at_ms: match self.parsed.ttl_ms()? {
                     0 => 0,
                     ttl_ms => clock::wall_ms().saturating_add(ttl_ms),
                 },
@@ -434,7 +416,7 @@ impl<'a> Call<'a> {
 
     fn get_request(&self, key: Bytes) -> v1::GetRequest {
         v1::GetRequest {
-            bucket: self.asked.bucket.clone(),
+            bucket: self.parsed.bucket.clone(),
             key,
             absent_ok: true,
             reply_bytes_max: u32::MAX,
@@ -452,21 +434,21 @@ impl<'a> Call<'a> {
 
     /// What a context of this key covers; none if it is empty, or no such context.
     fn seen(&self, context: &Bytes) -> Option<Seen> {
-        let hash = KeyHash::of(&self.asked.bucket, self.asked.key.as_ref()?);
+        let hash = KeyHash::of(&self.parsed.bucket, self.parsed.key.as_ref()?);
         let seen = convert::context(context, self.node.membership.cluster_id()?, hash);
         seen.ok().filter(|seen| !seen.is_empty())
     }
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {
-        authorize(self.node, &self.requester(), right, &self.asked.bucket)
+        authorize(self.node, &self.requester(), right, &self.parsed.bucket)
     }
 
     fn requester(&self) -> Requester {
         Requester::of(&self.request(()))
     }
 
-    /// From the same sender.
-    fn request<T>(&self, message: T) -> Request<T> {
+    /// Wraps a message in a gRPC request that carries the HTTP client's identity.
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let token = self.head.headers.get(AUTHORIZATION).cloned();
         let headers = HeaderMap::from_iter(token.map(|token| (AUTHORIZATION, token)));
         Request::from_parts(

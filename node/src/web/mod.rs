@@ -18,6 +18,8 @@ mod call;
 
 mod origin;
 
+mod watch;
+
 use std::{
     convert::Infallible,
     sync::Arc,

@@ -1,0 +1,98 @@
+//! Serves a watch as server-sent events: <https://html.spec.whatwg.org/multipage/server-sent-events.html>.
+
+use std::convert::Infallible;
+
+use axum::body::Body as Content;
+use dynamo_proto::v1::{self, key_value_server::KeyValue as _, watch_event::Event, watch_request::What};
+use futures::StreamExt as _;
+use serde_json::json;
+use tonic::{
+    Status,
+    codegen::http::{HeaderMap, StatusCode, header::ACCEPT},
+};
+
+use super::{
+    answer::{self, HttpError, HttpResponse, bytes_json, found_json},
+    call::Call,
+};
+use crate::failure::reason_word;
+
+const EVENT_STREAM: &str = "text/event-stream";
+
+pub(super) async fn serve(mut call: Call<'_>) -> Result<HttpResponse, HttpError> {
+    let what = match call.parsed.key.clone() {
+        Some(key) => What::Key(key),
+        None => What::Prefix(call.parsed.one("prefix")?.unwrap_or_default()),
+    };
+    call.parsed.finish()?;
+    let request = v1::WatchRequest {
+        bucket: call.parsed.bucket.clone(),
+        what: Some(what),
+        reply_bytes_max: u32::MAX,
+    };
+    match call.kv.watch(call.request(request)).await {
+        Ok(events) => {
+            let events = events
+                .into_inner()
+                .map(|event| Ok::<_, Infallible>(encode(event)));
+            Ok(event_stream(Content::from_stream(events)))
+        }
+        Err(status) => reject(status, &call.head.headers),
+    }
+}
+
+/// Builds the response for a watch that could not start.
+///
+/// An `EventSource` never reconnects after a status other than 200. It therefore receives a transient error
+/// as a stream with a single `end` event. Other clients, and permanent errors, get the error status.
+fn reject(status: Status, headers: &HeaderMap) -> Result<HttpResponse, HttpError> {
+    let error = HttpError::from(status.clone());
+    if !error.is_transient() || !accepts_event_stream(headers) {
+        return Err(error);
+    }
+    let mut response = event_stream(encode(Err(status)).into());
+    answer::set(&mut response, answer::REASON, error.reason);
+    answer::set(&mut response, "retry-after", "1");
+    Ok(response)
+}
+
+fn accepts_event_stream(headers: &HeaderMap) -> bool {
+    let values = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|value| value.split(','))
+        .filter_map(|range| range.split(';').next())
+        .any(|media_type| media_type.trim().eq_ignore_ascii_case(EVENT_STREAM))
+}
+
+fn event_stream(events: Content) -> HttpResponse {
+    let mut response = answer::with_body(StatusCode::OK, EVENT_STREAM, events);
+    // Stops nginx from buffering the events.
+    answer::set(&mut response, "x-accel-buffering", "no");
+    response
+}
+
+/// Encodes one event. Serialized JSON contains no line break, so no key or value can end the event early.
+fn encode(event: Result<v1::WatchEvent, Status>) -> String {
+    let (name, data) = match event.map(|event| event.event) {
+        Ok(Some(Event::Changed(changed))) => {
+            let mut data = found_json(&changed.found.unwrap_or_default());
+            data["key"] = bytes_json(&changed.key);
+            data["digest"] = format!("{:016x}", changed.digest).into();
+            ("changed", data)
+        }
+        Ok(Some(Event::Ready(_))) => ("ready", json!({})),
+        Ok(Some(Event::Alive(alive))) => (
+            "alive",
+            json!({"followed": alive.followed, "replicas": alive.replicas}),
+        ),
+        Ok(None) => return String::new(),
+        Err(status) => (
+            "end",
+            json!({"reason": reason_word(&status), "message": status.message()}),
+        ),
+    };
+    format!("event: {name}\ndata: {data}\n\n")
+}
