@@ -331,6 +331,7 @@ impl PartitionListing<'_> {
             header: None,
             bucket: self.bucket.to_owned(),
             prefix: self.prefix.clone(),
+            prefixes: Vec::new(),
             hash_first: *hashes.start(),
             hash_last: *hashes.end(),
             after: request

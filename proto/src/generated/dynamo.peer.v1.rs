@@ -425,6 +425,10 @@ pub struct ScanRequest {
     /// Entries at most, 1..=1000.
     #[prost(uint32, tag = "7")]
     pub limit: u32,
+    /// If not empty, only keys that start with one of these prefixes are returned. Each starts with `prefix`.
+    /// Older releases ignore this field and return all keys that start with `prefix`.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub prefixes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
