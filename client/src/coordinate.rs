@@ -75,7 +75,6 @@ struct Read<'a> {
 #[derive(Default)]
 struct Tally {
     asked: u32,
-    fallbacks: u32,
     fastest: Option<MemberId>,
 }
 
@@ -148,6 +147,10 @@ impl<'a> Read<'a> {
                         tally.asked += 1;
                         reads.push(self.ask(member, fallback));
                     }
+                    GetEffect::Recheck { member } => {
+                        tally.asked += 1;
+                        reads.push(self.ask(member, false));
+                    }
                     GetEffect::Reply(outcome) => return self.reply(outcome, tally),
                     GetEffect::Repair { .. } | GetEffect::LeftOut { .. } => {}
                 }
@@ -214,12 +217,9 @@ impl<'a> Read<'a> {
                 Err(failure(&failed)?)
             }
         };
-        if result.as_ref().is_ok_and(|read| !read.suspect) {
-            tally.fallbacks += u32::from(fallback);
-            if !fallback && tally.fastest.is_none() {
-                self.shared.memory.answered_first(self.hash, member.clone());
-                tally.fastest = Some(member.clone());
-            }
+        if result.as_ref().is_ok_and(|read| !read.suspect) && !fallback && tally.fastest.is_none() {
+            self.shared.memory.answered_first(self.hash, member.clone());
+            tally.fastest = Some(member.clone());
         }
         Ok(GetEvent::ReplicaDone { member, result })
     }
@@ -259,9 +259,9 @@ impl<'a> Read<'a> {
     }
 
     fn reply(&self, outcome: GetOutcome, tally: Tally) -> Result<Result<Found, Error>, HandOver> {
-        let acks = outcome.acks;
+        let counts = (outcome.acks, outcome.fallbacks_counted);
         match outcome.result {
-            GetResult::Found(state) => Ok(self.found(&state, acks, tally)),
+            GetResult::Found(state) => Ok(self.found(&state, counts, tally)),
             GetResult::Absent(state) => Ok(Err(Error::NotFound {
                 context: state.map_or_else(Context::none, |state| self.context(&state)),
             })),
@@ -281,7 +281,12 @@ impl<'a> Read<'a> {
         }
     }
 
-    fn found(&self, state: &KeyState, acks: u32, tally: Tally) -> Result<Found, Error> {
+    fn found(
+        &self,
+        state: &KeyState,
+        (acks, fallbacks_counted): (u32, u32),
+        tally: Tally,
+    ) -> Result<Found, Error> {
         let last_write_wins = self.rules.last_write_wins;
         let live = if last_write_wins {
             Vec::from_iter(state.lww_winner(self.wall_ms))
@@ -307,7 +312,7 @@ impl<'a> Read<'a> {
                 coordinator: String::new(),
                 hops: 0,
                 acks,
-                fallbacks_counted: tally.fallbacks.min(acks),
+                fallbacks_counted,
                 fastest: tally.fastest.map(|member| member.to_string()).unwrap_or_default(),
                 quorum: [
                     quorum.n,

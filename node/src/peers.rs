@@ -47,11 +47,15 @@ mod failed;
 
 mod find;
 
+mod recheck;
+
 mod ui;
 
 pub(crate) use connect::{Connector, connect_on};
 pub(crate) use failed::CallError;
 use failed::{classify, lost, refused, unfitting, why};
+use recheck::SharedProbes;
+pub(crate) use recheck::recheck;
 
 use crate::{
     clock, config::Config, faults::Faults, node::RecordDigest, peer_check, storage::DataKey,
@@ -87,6 +91,7 @@ pub(crate) struct Peers {
     connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<Detector>,
+    shared_probes: SharedProbes,
     faults: Faults,
     traffic: Arc<Traffic>,
     call_timeout: Duration,
@@ -105,6 +110,7 @@ impl Peers {
         Self {
             connect,
             channels: Mutex::default(),
+            shared_probes: SharedProbes::default(),
             faults,
             traffic: Arc::default(),
             detector: Mutex::new(Detector::new(config.limits.peer_timeout_ms)),
@@ -178,6 +184,11 @@ impl Peers {
         self.call(to, self.call_timeout * BULK_CALLS, request).await
     }
 
+    /// Returns the timeout of a replica read, which adapts to the peer's recent round-trip times.
+    fn read_timeout(&self, member: &MemberId) -> Duration {
+        Duration::from_millis(self.detector.lock().timeout_ms(member))
+    }
+
     pub(crate) async fn read(
         &self,
         to: &Destination,
@@ -185,14 +196,24 @@ impl Peers {
         fallback: bool,
         known: Option<&KnownRecord>,
     ) -> Result<ReplicaRead, ReplicaFailure> {
+        self.read_within(to, key, fallback, known, self.read_timeout(&to.member))
+            .await
+    }
+
+    pub(crate) async fn read_within(
+        &self,
+        to: &Destination,
+        key: &DataKey,
+        fallback: bool,
+        known: Option<&KnownRecord>,
+        timeout: Duration,
+    ) -> Result<ReplicaRead, ReplicaFailure> {
         let request = ReadRequest {
             bucket: key.bucket().to_owned(),
             key: key.key(),
             fallback,
             known: known.map(|known| known.digest.0),
         };
-        // It waits as long as is usual for the peer, and shows how long that is.
-        let timeout = Duration::from_millis(self.detector.lock().timeout_ms(&to.member));
         let started = tokio::time::Instant::now();
         let ResponseKind::Read(response) = self.replica(to, timeout, RequestKind::Read(request)).await?
         else {
@@ -224,6 +245,18 @@ impl Peers {
         state: Bytes,
         replication: ReplicaWriteOptions,
     ) -> Result<Ack, ReplicaFailure> {
+        self.write_within(to, key, state, replication, self.call_timeout)
+            .await
+    }
+
+    pub(crate) async fn write_within(
+        &self,
+        to: &Destination,
+        key: &DataKey,
+        state: Bytes,
+        replication: ReplicaWriteOptions,
+        timeout: Duration,
+    ) -> Result<Ack, ReplicaFailure> {
         let request = WriteRequest {
             bucket: key.bucket().to_owned(),
             key: key.key(),
@@ -234,10 +267,7 @@ impl Peers {
                 .map(|owner| owner.to_string())
                 .unwrap_or_default(),
         };
-        match self
-            .replica(to, self.call_timeout, RequestKind::Write(request))
-            .await?
-        {
+        match self.replica(to, timeout, RequestKind::Write(request)).await? {
             ResponseKind::Write(response) => Ok(Ack {
                 durable: response.durable,
             }),
@@ -400,9 +430,12 @@ impl Peers {
     /// nowhere. The answer reaches the failure detector. It waits longer than other calls: a slow peer is not
     /// gone. True if the peer was unreachable, and answers.
     pub(crate) async fn probe(&self, to: &Destination) -> bool {
+        self.probe_within(to, self.call_timeout * BULK_CALLS).await
+    }
+
+    async fn probe_within(&self, to: &Destination, timeout: Duration) -> bool {
         self.channels.lock().remove(&to.member);
         let was_reachable = self.reachable(&to.member);
-        let timeout = self.call_timeout * BULK_CALLS;
         let probed = self.call(to, timeout, |_| async { Ok(Response::new(())) }).await;
         let again = probed.is_ok() && !was_reachable;
         if again {

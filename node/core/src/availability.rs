@@ -22,6 +22,12 @@ mod sentence;
 
 use sentence::{Findings, RefusedRequests};
 
+/// The result of rechecking a member that did not report its status.
+const UNREACHABLE: ReplicaFailure = ReplicaFailure {
+    sent: false,
+    kind: FailureKind::Unreachable,
+};
+
 /// A set of partitions: a bit for each, the lowest bit of the first byte first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionSet(Vec<u8>);
@@ -409,6 +415,10 @@ fn can_read(
                 let result = Ok(ReplicaRead { state, suspect });
                 get.step(GetEvent::ReplicaDone { member, result }, &mut effects);
             }
+            GetEffect::Recheck { member } => {
+                let result = Err(UNREACHABLE);
+                get.step(GetEvent::ReplicaDone { member, result }, &mut effects);
+            }
             GetEffect::Reply(outcome) => return !matches!(outcome.result, GetResult::Unavailable { .. }),
             _ => {}
         }
@@ -465,6 +475,10 @@ fn can_write(quorum: Quorum, candidates: Candidates, replica: impl Fn(&MemberId)
                 } else {
                     Err(refused)
                 };
+                put.step(PutEvent::PeerDone { member, result }, &mut effects);
+            }
+            PutEffect::Recheck { member } => {
+                let result = Err(UNREACHABLE);
                 put.step(PutEvent::PeerDone { member, result }, &mut effects);
             }
             PutEffect::Reply(outcome) => return outcome.failure.is_none(),

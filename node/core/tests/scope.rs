@@ -190,7 +190,7 @@ impl World {
         for effect in effects {
             match effect {
                 PutEffect::WriteLocal { .. } => self.coordinate(who),
-                PutEffect::Send { member, .. } => {
+                PutEffect::Send { member, .. } | PutEffect::Recheck { member } => {
                     let (to, state) = (index(&member), given.as_ref().unwrap().2.clone());
                     self.messages.push(Message::Write {
                         from: at,
@@ -286,7 +286,7 @@ impl World {
                     let result = Ok(self.read(at));
                     self.drive_get(who, GetEvent::ReplicaDone { member, result });
                 }
-                GetEffect::Read { member, .. } => {
+                GetEffect::Read { member, .. } | GetEffect::Recheck { member } => {
                     let to = index(&member);
                     self.messages.push(Message::Read {
                         from: at,

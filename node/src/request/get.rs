@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use dynamo_core::{
-    coordinator::{GetCoordinator, GetEffect, GetEvent, GetOutcome, ReadRepair, ReplicaRead},
+    coordinator::{GetCoordinator, GetEffect, GetEvent, GetOutcome, GetResult, ReadRepair, ReplicaRead},
     quorum::Quorum,
     types::MemberId,
     version::KeyState,
@@ -16,7 +16,7 @@ use crate::{
     clock,
     failure::Failure,
     node::{Node, RingsInUse, ServedBy},
-    peers::{KnownRecord, ReplicaWriteOptions},
+    peers::{self, KnownRecord, ReplicaWriteOptions},
     storage::DataKey,
 };
 
@@ -72,16 +72,21 @@ pub(crate) async fn coordinate(
         known: None,
         running: SmallTaskSet::new(),
         late_at: Instant::now(),
+        deadline,
     };
     read.look_here();
     if query.ask == ReadFanout::Enough {
         read.hold_back();
     }
-    let outcome = read.until_reply(deadline).await;
+    let outcome = read.until_reply().await;
     let served = ServedBy {
         fastest: read.fastest.clone(),
+        fallbacks_counted: outcome.fallbacks_counted,
         ..in_use.served(&quorum, outcome.acks)
     };
+    if outcome.fallbacks_counted > 0 && matches!(outcome.result, GetResult::Found(_)) {
+        node.metrics.sloppy_read();
+    }
     if !read.machine.finished() {
         tokio::spawn(read.follow_up());
     }
@@ -108,11 +113,12 @@ struct RunningGet {
     running: SmallTaskSet<GetEvent>,
     /// While primaries are held back: when those that are asked should have answered.
     late_at: Instant,
+    deadline: Deadline,
 }
 
 impl RunningGet {
-    async fn until_reply(&mut self, deadline: Deadline) -> GetOutcome {
-        let mut late = pin!(deadline.reached());
+    async fn until_reply(&mut self) -> GetOutcome {
+        let mut late = pin!(self.deadline.reached());
         let mut effects = Vec::new();
         self.machine.step(GetEvent::Start, &mut effects);
         loop {
@@ -181,6 +187,7 @@ impl RunningGet {
             match effect {
                 GetEffect::Read { member, .. } if member == self.me => self.read_here(effects),
                 GetEffect::Read { member, fallback } => self.read_from(member, fallback),
+                GetEffect::Recheck { member } => self.recheck(member),
                 // No record reads like a tombstone. It may be that the tombstone is being removed: not to be brought back.
                 GetEffect::Repair { member, state }
                     if self.absent.contains(&member) && state.is_reapable(clock::wall_ms()) =>
@@ -261,6 +268,25 @@ impl RunningGet {
                     _ => return GetEvent::ReplicaDone { member, result },
                 }
             }
+        }));
+    }
+
+    fn recheck(&mut self, member: MemberId) {
+        let to = self.node.membership.to(&member).map(|to| self.in_use.stamped(to));
+        let (node, key, remaining) = (
+            Arc::clone(&self.node),
+            self.key.clone(),
+            self.deadline.remaining(),
+        );
+        self.running.push(Box::pin(async move {
+            let result = match &to {
+                Some(to) => {
+                    let read = |timeout| node.peers.read_within(to, &key, false, None, timeout);
+                    peers::recheck(&node, to, remaining, read).await
+                }
+                None => Err(UNKNOWN_ADDRESS),
+            };
+            GetEvent::ReplicaDone { member, result }
         }));
     }
 

@@ -25,7 +25,7 @@ use crate::{
     failure::{Failure, Reason},
     messages::write::{Command, NamedWrite, WriteEffect},
     node::{Node, OperationGuard, RingsInUse, ServedBy},
-    peers::{Destination, ReplicaWriteOptions},
+    peers::{self, Destination, ReplicaWriteOptions},
     storage::{
         DataKey,
         hints::HintError,
@@ -97,10 +97,11 @@ pub(crate) async fn coordinate(
         prepared: None,
         value: None,
         running: SmallTaskSet::new(),
+        deadline,
     });
     let mut effects = Vec::new();
     write.machine.step(PutEvent::Start, &mut effects);
-    let outcome = write.until_reply(effects, deadline).await?;
+    let outcome = write.until_reply(effects).await?;
     let served = ServedBy {
         fallbacks_counted: outcome.fallbacks_counted,
         ..in_use.served(&write.command.quorum, outcome.acks)
@@ -141,6 +142,7 @@ struct RunningPut {
     value: Option<ValueView>,
     /// The local write, and those under way to peers.
     running: SmallTaskSet<Arrival>,
+    deadline: Deadline,
 }
 
 impl RunningPut {
@@ -148,12 +150,8 @@ impl RunningPut {
         self.machine.waiting() || !self.running.is_empty()
     }
 
-    async fn until_reply(
-        &mut self,
-        mut effects: Vec<PutEffect>,
-        deadline: Deadline,
-    ) -> Result<WriteOutcome, Failure> {
-        let mut late = pin!(deadline.reached());
+    async fn until_reply(&mut self, mut effects: Vec<PutEffect>) -> Result<WriteOutcome, Failure> {
+        let mut late = pin!(self.deadline.reached());
         loop {
             while !effects.is_empty() {
                 if let Some(outcome) = self.perform(&mut effects) {
@@ -241,6 +239,7 @@ impl RunningPut {
             match effect {
                 PutEffect::WriteLocal { hint_for } => self.write_local(hint_for),
                 PutEffect::Send { member, hint_for } => self.send(member, hint_for, effects),
+                PutEffect::Recheck { member } => self.recheck(member, effects),
                 PutEffect::Reply(reply) => outcome = Some(reply),
             }
         }
@@ -257,6 +256,25 @@ impl RunningPut {
         }
         let result = Err(UNKNOWN_ADDRESS);
         self.machine.step(PutEvent::PeerDone { member, result }, effects);
+    }
+
+    fn recheck(&mut self, member: MemberId, effects: &mut Vec<PutEffect>) {
+        let (Some(to), Some((_, delta))) = (self.node.membership.to(&member), &self.prepared) else {
+            let result = Err(UNKNOWN_ADDRESS);
+            return self.machine.step(PutEvent::PeerDone { member, result }, effects);
+        };
+        let (to, delta, remaining) = (self.in_use.stamped(to), delta.clone(), self.deadline.remaining());
+        let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
+        let (node, rings) = (Arc::clone(&self.node), Arc::clone(&self.in_use));
+        self.running.push(Box::pin(async move {
+            let write = |timeout| {
+                let options = ReplicaWriteOptions { sync, hint_for: None };
+                node.peers
+                    .write_within(&to, &key, delta.clone(), options, timeout)
+            };
+            let result = peers::recheck(&node, &to, remaining, write).await;
+            peer_done(&node, &rings, member, result).await
+        }));
     }
 
     /// The local half: the writer mints the dot, which may leave at once (a node that loses it to a crash comes back as
@@ -346,13 +364,23 @@ impl RunningPut {
         self.running.push(Box::pin(async move {
             let replication = ReplicaWriteOptions { sync, hint_for };
             let result = node.peers.write(&to, &key, delta, replication).await;
-            Arrival::Peer {
-                newer: node.newer_rings(&rings, &result).await,
-                member: to.member,
-                result,
-                by: rings.newest(),
-            }
+            peer_done(&node, &rings, to.member, result).await
         }));
+    }
+}
+
+/// Wraps the result of a replica write that was sent under `rings`.
+async fn peer_done(
+    node: &Node,
+    rings: &RingsInUse,
+    member: MemberId,
+    result: Result<Ack, ReplicaFailure>,
+) -> Arrival {
+    Arrival::Peer {
+        newer: node.newer_rings(rings, &result).await,
+        member,
+        result,
+        by: rings.newest(),
     }
 }
 

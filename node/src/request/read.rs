@@ -278,6 +278,7 @@ pub(super) fn there(
 ) -> Result<v1::GetResponse, Failure> {
     let outcome = GetOutcome {
         acks: served.acks,
+        fallbacks_counted: served.fallbacks_counted,
         result: found.map_or(GetResult::Absent(None), GetResult::Found),
     };
     let room = fit::room(REPLY_BYTES);

@@ -62,6 +62,7 @@ pub(crate) struct Metrics {
     shed: Counter<u64>,
     siblings: Histogram<u64>,
     fallbacks_counted: Counter<u64>,
+    sloppy_reads: Counter<u64>,
     hints_delivered: Counter<u64>,
     read_repairs: Counter<u64>,
     reads_hedged: Counter<u64>,
@@ -232,6 +233,10 @@ impl Metrics {
                 "dynamo_fallbacks_counted",
                 "Acknowledgements of fallbacks among those that writes were answered with",
             ),
+            sloppy_reads: counter(
+                "dynamo_sloppy_reads",
+                "Reads that counted a fallback node towards R and may have returned a stale value",
+            ),
             hints_delivered: counter(
                 "dynamo_hints_delivered",
                 "Hints delivered to those they were kept for",
@@ -361,6 +366,10 @@ impl Metrics {
 
     pub(crate) fn fallbacks_counted(&self, count: u32) {
         self.fallbacks_counted.add(count.into(), &[]);
+    }
+
+    pub(crate) fn sloppy_read(&self) {
+        self.sloppy_reads.add(1, &[]);
     }
 
     pub(crate) fn hint_delivered(&self) {

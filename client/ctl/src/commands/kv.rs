@@ -108,6 +108,13 @@ pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<()
         Ok(found) => found,
         Err(error) => return Err(get_failure(&key, &error)),
     };
+    if found.info.fallbacks_counted > 0 {
+        output::note(&format!(
+            "warning: the value may be stale: too few primaries responded, so {} of {} responses came from \
+             fallback nodes. To fail instead, pass --pr quorum",
+            found.info.fallbacks_counted, found.info.acks
+        ));
+    }
     if !get.raw {
         return output.print(&found_json(&key, &found), |output| found_text(&found, output));
     }

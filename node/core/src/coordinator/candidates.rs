@@ -8,7 +8,8 @@ use crate::types::{MemberId, Zone};
 pub struct Candidate {
     pub member: MemberId,
     pub zone: Zone,
-    /// False while the local failure detector holds it unreachable (§4.8.3): it is not asked, and counts as failed.
+    /// False while the local failure detector marks the node unreachable (§4.8.3). Requests skip the node, except
+    /// to recheck a primary before a fallback is counted in its place.
     pub reachable: bool,
 }
 

@@ -48,6 +48,8 @@ struct WriteTarget {
     /// Index of the primary that this node is or stands in for.
     place: usize,
     progress: WriteProgress,
+    /// The inconclusive failure after which this primary was rechecked, if it was.
+    rechecked_after: Option<ReplicaFailure>,
 }
 
 /// What nodes have done, or could have done in the best case.
@@ -76,6 +78,8 @@ struct ReplicaPlace {
     open: bool,
     /// The primary may.
     own_open: bool,
+    /// The primary's failure was inconclusive, and it has not been rechecked.
+    own_unconfirmed: bool,
 }
 
 impl WriteTargets {
@@ -108,6 +112,7 @@ impl WriteTargets {
                 } else {
                     unreachable
                 },
+                rechecked_after: None,
             };
             slots.push((slot, places.len()));
             nodes.insert(primary.member.clone(), node);
@@ -148,6 +153,39 @@ impl WriteTargets {
         }
     }
 
+    /// Schedules one final attempt for each primary whose failure was inconclusive, if `needed` slots could then
+    /// be filled by primaries alone.
+    pub(super) fn recheck(&mut self, needed: u32) {
+        let is_possible = |place: &ReplicaPlace| place.own || place.own_open || place.own_unconfirmed;
+        if self.slots_where(&self.summary(), is_possible) < needed {
+            return;
+        }
+        for member in &self.places {
+            if let Some(node) = self.nodes.get_mut(member)
+                && let Some(failure) = node.unconfirmed_failure()
+            {
+                (node.progress, node.rechecked_after) = (WriteProgress::Idle, Some(failure));
+            }
+        }
+    }
+
+    /// Returns true if the write to `member` is a [recheck](Self::recheck).
+    pub(super) fn is_rechecked(&self, member: &MemberId) -> bool {
+        self.nodes
+            .get(member)
+            .is_some_and(|node| node.rechecked_after.is_some())
+    }
+
+    /// Marks the primaries that have not responded to their recheck as failed.
+    pub(super) fn abandon_rechecks(&mut self) {
+        for node in self.nodes.values_mut() {
+            if let Some(failure) = node.rechecked_after.filter(|_| is_open(node.progress)) {
+                let sent = failure.sent || node.progress == WriteProgress::Waiting;
+                node.progress = WriteProgress::Failed(ReplicaFailure { sent, ..failure });
+            }
+        }
+    }
+
     /// The primary that a node stands in for; `None`: it is the primary itself.
     pub(super) fn hint_for(&self, member: &MemberId) -> Option<MemberId> {
         let node = self.nodes.get(member)?;
@@ -177,10 +215,16 @@ impl WriteTargets {
     /// True if some node holds the write, or may come to hold it though nothing more is sent.
     pub(super) fn traces(&self) -> bool {
         self.nodes.values().any(|node| match node.progress {
+            _ if node.rechecked_after.is_some_and(|failure| failure.sent) => true,
             WriteProgress::Idle => false,
             WriteProgress::Waiting | WriteProgress::Accepted { .. } => true,
             WriteProgress::Failed(failure) => failure.sent,
         })
+    }
+
+    pub(super) fn has_failures(&self) -> bool {
+        let mut nodes = self.nodes.values();
+        nodes.any(|node| matches!(node.progress, WriteProgress::Failed(_)))
     }
 
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
@@ -207,6 +251,13 @@ impl WriteTargets {
         }
     }
 
+    /// Returns the tally without any fallback.
+    pub(super) fn tally_of_primaries(&self) -> WriteTally {
+        let mut primaries = self.clone();
+        primaries.nodes.retain(|member, _| self.places.contains(member));
+        primaries.tally()
+    }
+
     /// What will have been accepted if all that have not failed accept and sync: the one definition of "can still
     /// succeed".
     pub(super) fn best_case(&self) -> WriteTally {
@@ -216,7 +267,7 @@ impl WriteTargets {
         let accepted = self.zones_where(is_accepted);
         let mut zones_left = self.zones_where(is_open);
         let copies_left = places.iter().filter(|place| place.open).count();
-        if copies_left > 0 {
+        if places.iter().any(|place| place.open && !place.accepted) {
             zones_left.extend(self.stand_ins.zones());
         }
         let new = zones_left.difference(&accepted).count();
@@ -243,6 +294,7 @@ impl WriteTargets {
             zone,
             place: place.unwrap_or(0),
             progress: WriteProgress::Idle,
+            rechecked_after: None,
         };
         self.nodes.insert(me, node);
     }
@@ -281,6 +333,7 @@ impl WriteTargets {
             zone: stand_in.zone,
             place,
             progress: WriteProgress::Idle,
+            rechecked_after: None,
         };
         self.nodes.insert(stand_in.member, node);
         true
@@ -297,6 +350,7 @@ impl WriteTargets {
                 place.own |= own && accepted;
                 place.open |= open;
                 place.own_open |= own && open;
+                place.own_unconfirmed |= own && node.unconfirmed_failure().is_some();
             }
         }
         places
@@ -318,6 +372,16 @@ impl WriteTargets {
         let nodes = self.nodes.values();
         let nodes = nodes.filter(|node| node.place < self.base && fits(node.progress));
         nodes.map(|node| &node.zone).collect()
+    }
+}
+
+impl WriteTarget {
+    /// Returns the node's failure if it was inconclusive and the node has not been rechecked.
+    fn unconfirmed_failure(&self) -> Option<ReplicaFailure> {
+        let WriteProgress::Failed(failure) = self.progress else {
+            return None;
+        };
+        (failure.kind.is_inconclusive() && self.rechecked_after.is_none()).then_some(failure)
     }
 }
 

@@ -47,6 +47,9 @@ pub enum GetEffect {
         /// It stands in for a primary: read its hints, too.
         fallback: bool,
     },
+    /// Read the record of a primary that was skipped or did not respond. This is the final attempt before a
+    /// fallback counts in its place, so report a failure only if the primary cannot respond by the deadline.
+    Recheck { member: MemberId },
     /// Merge this into a primary's record: the local one, or a peer's.
     Repair {
         member: MemberId,
@@ -63,6 +66,8 @@ pub enum GetEffect {
 pub struct GetOutcome {
     /// Nodes that had answered, as far as they count towards R.
     pub acks: u32,
+    /// The fallbacks among `acks`. If this is not 0, the read used a sloppy quorum and may be stale.
+    pub fallbacks_counted: u32,
     /// What their records come to.
     pub result: GetResult,
 }
@@ -223,13 +228,23 @@ impl GetCoordinator {
     /// Asks the nodes that are still to be asked.
     fn ask(&mut self, effects: &mut Vec<GetEffect>) {
         if self.phase == GetPhase::Reading {
-            let asked = self.reads.ask().into_iter();
-            effects.extend(asked.map(|(member, fallback)| GetEffect::Read { member, fallback }));
+            for (member, fallback) in self.reads.ask() {
+                effects.push(if self.reads.is_rechecked(&member) {
+                    GetEffect::Recheck { member }
+                } else {
+                    GetEffect::Read { member, fallback }
+                });
+            }
         }
     }
 
     /// Replies if the answers suffice, or no longer can.
     fn decide(&mut self, effects: &mut Vec<GetEffect>) {
+        let best = self.best_case();
+        if best.primaries < self.quorum.r && self.meets_quorum(best) {
+            // Only a sloppy quorum is left, unless a primary that seems to be down responds after all.
+            self.reads.recheck();
+        }
         let Some(result) = self.verdict() else {
             if self.hopeless() {
                 self.unavailable(false, effects);
@@ -256,10 +271,9 @@ impl GetCoordinator {
     fn verdict(&self) -> Option<GetResult> {
         let answers = self.reads.answers();
         match self.reads.merged() {
-            Some(merged) if !merged.is_deleted(self.wall_ms) => {
-                let enough = self.counted(answers) >= self.quorum.r && answers.primaries >= self.quorum.pr;
-                enough.then(|| GetResult::Found(merged.clone()))
-            }
+            Some(merged) if !merged.is_deleted(self.wall_ms) => self
+                .meets_quorum(answers)
+                .then(|| GetResult::Found(merged.clone())),
             // An empty fallback proves nothing, so primaries alone can tell that there is nothing.
             merged => {
                 let sure = answers.primaries >= self.quorum.absence();
@@ -268,10 +282,16 @@ impl GetCoordinator {
         }
     }
 
-    /// The answers that count towards R. "I have nothing" of a fallback is no information by itself: it fills up R only
-    /// beside the record of a primary.
+    /// Returns the number of responses that count towards R.
+    ///
+    /// Fallbacks only make up for primaries that have failed. None counts while a primary may still respond or
+    /// is merely rejecting requests, because that primary may be the only one with the latest write. An empty
+    /// fallback counts only together with a primary's record.
     fn counted(&self, answers: ReadTally) -> u32 {
-        if self.read_repair == ReadRepair::Blocking {
+        let is_sloppy = answers.primaries < self.quorum.r
+            && answers.primaries_open + answers.primaries_rejecting == 0
+            && self.read_repair != ReadRepair::Blocking;
+        if !is_sloppy {
             return answers.primaries;
         }
         let empty = if answers.primaries_present > 0 {
@@ -279,20 +299,30 @@ impl GetCoordinator {
         } else {
             0
         };
-        answers.primaries + answers.fallbacks_present + empty
+        (answers.primaries + answers.fallbacks_present + empty).min(self.quorum.r)
     }
 
-    /// True if no answer that may still come can lead to a verdict.
-    fn hopeless(&self) -> bool {
+    fn meets_quorum(&self, answers: ReadTally) -> bool {
+        self.counted(answers) >= self.quorum.r && answers.primaries >= self.quorum.pr
+    }
+
+    /// Returns the tally that results if every outstanding request returns a record.
+    fn best_case(&self) -> ReadTally {
         let answers = self.reads.answers();
-        let open = answers.primaries_open + answers.fallbacks_open;
-        let best = ReadTally {
+        ReadTally {
             primaries: answers.primaries + answers.primaries_open,
             primaries_present: answers.primaries_present + answers.primaries_open,
+            primaries_open: 0,
             fallbacks_present: answers.fallbacks_present + answers.fallbacks_open,
+            fallbacks_open: 0,
             ..answers
-        };
-        open == 0 || self.counted(best) < self.quorum.r || best.primaries < self.quorum.pr
+        }
+    }
+
+    /// Returns true if no outstanding response can lead to a verdict.
+    fn hopeless(&self) -> bool {
+        let answers = self.reads.answers();
+        answers.primaries_open + answers.fallbacks_open == 0 || !self.meets_quorum(self.best_case())
     }
 
     /// Primaries that must hold the merged record before the reply, so that any R of the N meet one of them.
@@ -325,8 +355,13 @@ impl GetCoordinator {
 
     fn reply(&mut self, result: GetResult, effects: &mut Vec<GetEffect>) {
         self.replied = true;
-        let acks = self.counted(self.reads.answers());
-        effects.push(GetEffect::Reply(GetOutcome { acks, result }));
+        let answers = self.reads.answers();
+        let acks = self.counted(answers);
+        effects.push(GetEffect::Reply(GetOutcome {
+            acks,
+            fallbacks_counted: acks - answers.primaries,
+            result,
+        }));
     }
 
     fn unavailable(&mut self, timed_out: bool, effects: &mut Vec<GetEffect>) {

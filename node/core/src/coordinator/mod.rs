@@ -15,8 +15,13 @@
 //! asked.
 //!
 //! A machine counts every node once and replies once. It replies as soon as its quorum is met, as soon as the
-//! quorum can no longer be met, or at the deadline. If a primary is unreachable or fails, the machine asks a
-//! fallback.
+//! quorum can no longer be met, or at the deadline. If a primary is unreachable or fails, the machine sends the
+//! request to a fallback as well.
+//!
+//! R + W > N makes reads overlap writes only among the primaries, so a fallback counts towards a quorum only
+//! when the primaries cannot form one (a sloppy quorum). The failure detector's state, a broken connection and
+//! a peer timeout do not prove that: the primary may have restarted, or may only be slow. Before a machine
+//! counts a fallback, it therefore *rechecks* each such primary with one final attempt.
 //!
 //! Events after the reply are still useful: a put looks for stand-ins until the deadline, and a get repairs
 //! stale replicas. The caller may drop the machine after the reply all the same, because anti-entropy makes
@@ -74,6 +79,11 @@ pub struct FailedReplica {
 }
 
 impl FailureKind {
+    /// Returns true if the replica did not respond, so it may be running all the same.
+    fn is_inconclusive(self) -> bool {
+        matches!(self, Self::Unreachable | Self::TimedOut)
+    }
+
     /// A fixed word for metrics and messages.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -38,6 +38,9 @@ pub enum PutEffect {
         /// The peer is a fallback: it shall keep the write as a hint for that primary.
         hint_for: Option<MemberId>,
     },
+    /// Send the delta to a primary that was skipped or did not respond. This is the final attempt before a
+    /// fallback counts in its place, so report a failure only if the primary cannot respond by the deadline.
+    Recheck { member: MemberId },
     /// Answer the client. Comes exactly once.
     Reply(WriteOutcome),
 }
@@ -57,7 +60,8 @@ pub struct WriteOutcome {
     pub acks: u32,
     /// Of these, primaries.
     pub primaries: u32,
-    /// Of these, fallbacks: the others. Until their hints are delivered, a read of the primaries may miss the write.
+    /// The fallbacks among `acks`; 0 if the primaries alone meet the quorum. Otherwise a read may miss the write
+    /// until the hints are delivered.
     pub fallbacks_counted: u32,
     /// Of the nodes in `acks`, those that have synced it to disk.
     pub durable: u32,
@@ -218,7 +222,11 @@ impl PutCoordinator {
         for member in self.copies.idle() {
             self.copies.set(&member, WriteProgress::Waiting);
             let hint_for = self.copies.hint_for(&member);
-            effects.push(PutEffect::Send { member, hint_for });
+            effects.push(if self.copies.is_rechecked(&member) {
+                PutEffect::Recheck { member }
+            } else {
+                PutEffect::Send { member, hint_for }
+            });
         }
     }
 
@@ -252,10 +260,15 @@ impl PutCoordinator {
         if self.replied {
             return;
         }
-        let got = self.copies.tally();
-        if self.shortfall(got).is_none() {
-            self.replied = true;
-            effects.push(PutEffect::Reply(outcome(WriteState::Applied, got, None)));
+        if self.copies.has_failures() {
+            let best = self.copies.best_case();
+            if best.primaries < self.quorum.w && self.shortfall(best).is_none() {
+                // Only a sloppy quorum is left, unless a primary that seems to be down responds after all.
+                self.copies.recheck(self.quorum.w);
+            }
+        }
+        if self.missing().is_none() {
+            self.reply_applied(effects);
         } else if let Some((field, needed, possible)) = self.shortfall(self.copies.best_case()) {
             let failed = self.copies.failed();
             self.reply_failed(
@@ -271,20 +284,46 @@ impl PutCoordinator {
     }
 
     fn time_out(&mut self, effects: &mut Vec<PutEffect>) {
-        let missing = self.shortfall(self.copies.tally());
-        if let Some((field, needed, got)) = missing.filter(|_| !self.replied) {
-            let failed = self.copies.failed();
-            self.reply_failed(
-                WriteFailure::TimedOut {
+        if !self.replied {
+            self.copies.abandon_rechecks();
+            if let Some((field, needed, got)) = self.missing() {
+                let failure = WriteFailure::TimedOut {
                     field,
                     needed,
                     got,
-                    failed,
-                },
-                effects,
-            );
+                    failed: self.copies.failed(),
+                };
+                self.reply_failed(failure, effects);
+            } else {
+                self.reply_applied(effects);
+            }
         }
         self.phase = PutPhase::Ended;
+    }
+
+    /// Returns the first condition that prevents the acknowledgement, in the form of [`Self::shortfall`].
+    ///
+    /// Fallbacks do not count towards W while W primaries can still accept the write: a read of R primaries
+    /// could miss a write that is acknowledged earlier.
+    fn missing(&self) -> Option<(&'static str, u32, u32)> {
+        let (got, w) = (self.copies.tally(), self.quorum.w);
+        self.shortfall(got).or_else(|| {
+            let awaits_primaries = got.primaries < w && self.copies.best_case().primaries >= w;
+            awaits_primaries.then_some(("w", w, got.primaries))
+        })
+    }
+
+    /// Acknowledges the write. The outcome includes fallbacks only if the quorum needs them.
+    fn reply_applied(&mut self, effects: &mut Vec<PutEffect>) {
+        let mut got = self.copies.tally();
+        if got.acks > got.primaries {
+            let primaries = self.copies.tally_of_primaries();
+            if self.shortfall(primaries).is_none() {
+                got = primaries;
+            }
+        }
+        self.replied = true;
+        effects.push(PutEffect::Reply(outcome(WriteState::Applied, got, None)));
     }
 
     fn reply_failed(&mut self, failure: WriteFailure, effects: &mut Vec<PutEffect>) {

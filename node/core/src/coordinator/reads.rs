@@ -33,6 +33,8 @@ struct ReadTarget {
     /// The last version of `merged` that this node is known to hold in full; `None`: it has never been equal.
     holds: Option<u32>,
     repair: Repair,
+    /// The inconclusive failure after which this primary was rechecked, if it was.
+    rechecked_after: Option<FailureKind>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub(super) struct ReadTally {
     pub(super) primaries_present: u32,
     /// Primaries that have not answered yet.
     pub(super) primaries_open: u32,
+    /// Primaries that are running, but rejected the read because of load or because they use a newer ring.
+    pub(super) primaries_rejecting: u32,
     /// Fallbacks that hold a record.
     pub(super) fallbacks_present: u32,
     /// Fallbacks that hold none.
@@ -154,6 +158,26 @@ impl Reads {
         }
     }
 
+    /// Schedules one final attempt for each primary whose failure was inconclusive.
+    pub(super) fn recheck(&mut self) {
+        for member in &self.primaries {
+            if let Some(node) = self.nodes.get_mut(member)
+                && let ReadProgress::Failed(kind) = node.answer
+                && kind.is_inconclusive()
+                && node.rechecked_after.is_none()
+            {
+                (node.answer, node.rechecked_after) = (ReadProgress::Idle, Some(kind));
+            }
+        }
+    }
+
+    /// Returns true if the request to `member` is a [recheck](Self::recheck).
+    pub(super) fn is_rechecked(&self, member: &MemberId) -> bool {
+        self.nodes
+            .get(member)
+            .is_some_and(|node| node.rechecked_after.is_some())
+    }
+
     /// Those whose answers are outstanding.
     pub(super) fn awaited(&self) -> impl Iterator<Item = &MemberId> {
         let waiting = self
@@ -197,8 +221,8 @@ impl Reads {
             .collect()
     }
 
-    /// Takes an answer. A primary that is no help gets its next stand-in, if `replace`; but not before those that were held back
-    /// have answered: they know more than a stand-in, whose "nothing" might fill the quorum before they say what it lacks.
+    /// Records a response. If `replace` is set, a failed or suspect primary gets its next fallback, unless other
+    /// primaries are still held back: those are tried first.
     pub(super) fn add(
         &mut self,
         member: &MemberId,
@@ -250,6 +274,9 @@ impl Reads {
                 ReadProgress::HeldBack | ReadProgress::Idle | ReadProgress::Waiting => {
                     answers.fallbacks_open += 1;
                 }
+                ReadProgress::Failed(FailureKind::Overloaded | FailureKind::StaleEpoch) if primary => {
+                    answers.primaries_rejecting += 1;
+                }
                 ReadProgress::Given { suspect: true, .. } | ReadProgress::Failed(_) => {}
                 ReadProgress::Given { present, .. } if primary => {
                     answers.primaries += 1;
@@ -266,9 +293,10 @@ impl Reads {
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {
-            let kind = match node.answer {
-                ReadProgress::Failed(kind) => kind,
-                ReadProgress::Given { suspect: true, .. } => FailureKind::Suspect,
+            let kind = match (node.answer, node.rechecked_after) {
+                (ReadProgress::Failed(kind), _)
+                | (ReadProgress::Idle | ReadProgress::Waiting, Some(kind)) => kind,
+                (ReadProgress::Given { suspect: true, .. }, _) => FailureKind::Suspect,
                 _ => continue,
             };
             failed.push(FailedReplica {
@@ -411,6 +439,7 @@ impl ReadTarget {
             answer,
             holds: None,
             repair: Repair::None,
+            rechecked_after: None,
         }
     }
 }

@@ -14,6 +14,9 @@ mod get;
 /// Tables of both machines with fallbacks.
 mod fallbacks;
 
+/// The conditions under which a fallback counts towards a quorum.
+mod sloppy;
+
 /// Read repair, after the reply and before it.
 mod repair;
 mod slots;
@@ -110,11 +113,30 @@ impl Put {
         })
     }
 
+    /// Fails the rechecks among `effects`, and returns the other effects.
+    fn fail_rechecks(&mut self, mut effects: Vec<PutEffect>) -> Vec<PutEffect> {
+        for effect in std::mem::take(&mut effects) {
+            if let PutEffect::Recheck { member } = effect {
+                let result = Err(failure(false, FailureKind::Unreachable));
+                effects.extend(self.step(PutEvent::PeerDone { member, result }));
+            } else {
+                effects.push(effect);
+            }
+        }
+        effects
+    }
+
+    /// Prepares the local write. Primaries that are marked unreachable fail their rechecks.
+    fn prepare(&mut self) -> Vec<PutEffect> {
+        let effects = self.step(PutEvent::LocalPrepared);
+        self.fail_rechecks(effects)
+    }
+
     /// Up to where the delta has left.
     fn sent(quorum: Quorum, nodes: &str) -> Self {
         let mut put = Self::new(quorum, nodes);
         assert_eq!(put.step(PutEvent::Start), [WRITE_LOCAL]);
-        put.step(PutEvent::LocalPrepared);
+        put.prepare();
         put
     }
 }
@@ -162,7 +184,13 @@ impl Get {
 
     fn started(quorum: Quorum, read_repair: ReadRepair, nodes: &str) -> Self {
         let mut get = Self::new(quorum, read_repair, nodes);
-        get.step(GetEvent::Start);
+        // Primaries that are marked unreachable fail their rechecks.
+        for effect in get.step(GetEvent::Start) {
+            if let GetEffect::Recheck { member } = effect {
+                let result = Err(failure(false, FailureKind::Unreachable));
+                get.step(GetEvent::ReplicaDone { member, result });
+            }
+        }
         get
     }
 
@@ -213,9 +241,39 @@ fn unreadable(index: usize) -> GetEvent {
     }
 }
 
+/// Returns the event for a primary that does not respond.
+fn no_response(index: usize) -> GetEvent {
+    GetEvent::ReplicaDone {
+        member: member(index),
+        result: Err(failure(false, FailureKind::Unreachable)),
+    }
+}
+
+fn recheck_read(index: usize) -> GetEffect {
+    GetEffect::Recheck {
+        member: member(index),
+    }
+}
+
+fn recheck_write(index: usize) -> PutEffect {
+    PutEffect::Recheck {
+        member: member(index),
+    }
+}
+
+/// Returns the reply of a get with R = 2 that counted fallbacks.
+fn found_sloppy(fallbacks_counted: u32, state: KeyState) -> GetEffect {
+    GetEffect::Reply(GetOutcome {
+        acks: 2,
+        fallbacks_counted,
+        result: GetResult::Found(state),
+    })
+}
+
 fn found(acks: u32, state: KeyState) -> GetEffect {
     GetEffect::Reply(GetOutcome {
         acks,
+        fallbacks_counted: 0,
         result: GetResult::Found(state),
     })
 }
@@ -223,6 +281,7 @@ fn found(acks: u32, state: KeyState) -> GetEffect {
 fn absent(acks: u32, state: Option<KeyState>) -> GetEffect {
     GetEffect::Reply(GetOutcome {
         acks,
+        fallbacks_counted: 0,
         result: GetResult::Absent(state),
     })
 }
@@ -230,6 +289,7 @@ fn absent(acks: u32, state: Option<KeyState>) -> GetEffect {
 fn unavailable(needed: u32, got: u32, timed_out: bool, failed: Vec<FailedReplica>) -> GetOutcome {
     GetOutcome {
         acks: got,
+        fallbacks_counted: 0,
         result: GetResult::Unavailable {
             needed,
             got,

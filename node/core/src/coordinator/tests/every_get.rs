@@ -39,6 +39,7 @@ struct Run<'a> {
     get: Get,
     asked: BTreeSet<usize>,
     answered: BTreeSet<usize>,
+    rechecked: BTreeSet<usize>,
     /// Who is being repaired, with what.
     repairing: BTreeMap<usize, KeyState>,
     /// What repairs have made of records.
@@ -70,7 +71,7 @@ impl Says {
     }
 
     fn result(self) -> Result<ReplicaRead, ReplicaFailure> {
-        if self == Error {
+        if !self.answers() {
             return Err(failure(true, FailureKind::Unreachable));
         }
         Ok(ReplicaRead {
@@ -100,6 +101,7 @@ impl Case {
             get: Get::new(self.quorum, self.read_repair, &nodes),
             asked: BTreeSet::new(),
             answered: BTreeSet::new(),
+            rechecked: BTreeSet::new(),
             repairing: BTreeMap::new(),
             repaired: BTreeMap::new(),
             repair_failed: BTreeSet::new(),
@@ -118,8 +120,9 @@ impl Case {
         run.explore()
     }
 
-    /// The verdict that is due on these answers; `None`: too few.
-    fn due(&self, answers: &BTreeMap<usize, Says>) -> Option<bool> {
+    /// Returns whether these answers show a live value, or `None` if there are too few. Fallbacks count only if
+    /// `is_settled`: no request to a primary is outstanding.
+    fn due(&self, answers: &BTreeMap<usize, Says>, is_settled: bool) -> Option<bool> {
         let says = |index: &usize| answers.get(index).copied().filter(|says| says.counts());
         let count = |indexes: std::ops::Range<usize>, wanted: &dyn Fn(Says) -> bool| {
             indexes
@@ -132,6 +135,7 @@ impl Case {
         let beside = count(primaries, &|says| says.state().is_some()) > 0;
         let hints = match self.read_repair {
             ReadRepair::Blocking => 0,
+            _ if !is_settled => 0,
             _ => count(fallbacks, &|says| beside || says.state().is_some()),
         };
         let live = answers.values().any(|says| matches!(says, Value | SuspectValue));
@@ -225,7 +229,10 @@ impl Run<'_> {
             result: self.case.says[index].result(),
         };
         self.event(event.clone());
-        assert_eq!(self.get.step(event), [], "again: {}", self.told());
+        // If this answer caused a recheck of the same node, a repetition would be the recheck's result.
+        if self.answered.contains(&index) {
+            assert_eq!(self.get.step(event), [], "again: {}", self.told());
+        }
     }
 
     fn end_repair(&mut self, index: usize) {
@@ -258,6 +265,13 @@ impl Run<'_> {
                     assert_ne!(self.case.says[index], Unreachable, "{}", self.told());
                     assert!(self.asked.insert(index), "asked once: {}", self.told());
                     assert_eq!(self.reply, None, "{}", self.told());
+                }
+                GetEffect::Recheck { member: who } => {
+                    let index = self.index(&who);
+                    let has_failed = self.answered.remove(&index) || self.asked.insert(index);
+                    let is_silent = index < self.case.n() && !self.case.says[index].answers();
+                    assert!(has_failed && is_silent && self.reply.is_none(), "{}", self.told());
+                    assert!(self.rechecked.insert(index), "rechecked once: {}", self.told());
                 }
                 GetEffect::Repair { member: who, state } => self.repair(&who, state),
                 GetEffect::Reply(outcome) => {
@@ -303,9 +317,23 @@ impl Run<'_> {
 
     fn judge(&self, outcome: &GetOutcome, timed_out: bool) {
         let told = || format!("{outcome:?}: {}", self.told());
-        let due = self.case.due(&self.answers());
+        let due = self.due();
         match &outcome.result {
             GetResult::Found(state) => {
+                let primaries = 0..self.case.n();
+                let counts = |index: &usize| self.answered.contains(index) && self.case.says[*index].counts();
+                let missing = self
+                    .case
+                    .quorum
+                    .r
+                    .saturating_sub(primaries.clone().filter(counts).count() as u32);
+                assert_eq!(outcome.fallbacks_counted, missing, "{}", told());
+                // A fallback counts only after every primary has answered, or has failed its recheck.
+                let is_final = |index: usize| {
+                    self.answered.contains(&index)
+                        && (self.case.says[index].answers() || self.rechecked.contains(&index))
+                };
+                assert!(missing == 0 || primaries.into_iter().all(is_final), "{}", told());
                 assert_eq!(
                     (due, Some(state)),
                     (Some(true), self.merged().as_ref()),
@@ -335,13 +363,15 @@ impl Run<'_> {
     /// No reply yet is right only if it cannot be given yet, and can be later.
     fn judge_silence(&self) {
         let told = || self.told();
-        let due = self.case.due(&self.answers()).is_some();
+        let due = self.due().is_some();
         assert!(!due || !self.held(), "late: {}", told());
         assert!(self.possible(), "nothing can change any more: {}", told());
         self.judge_held_back();
         if !due {
             let useless = |index: &usize| {
-                let known = self.answered.contains(index) || self.case.says[*index] == Unreachable;
+                let known = self.answered.contains(index)
+                    || self.rechecked.contains(index)
+                    || self.case.says[*index] == Unreachable;
                 known && !self.case.says[*index].counts()
             };
             let failed = (0..self.case.n()).filter(useless).count();
@@ -357,9 +387,10 @@ impl Run<'_> {
                     .filter(|index| all.contains(index) && useless(index))
                     .count();
             let asked = self.asked.iter().filter(|index| all.contains(index)).count();
-            // Primaries that were held back come first.
+            // Primaries that were held back or are being rechecked come first.
             let open = |index: &usize| *index < self.case.n() && !self.answered.contains(index);
-            let later = self.case.holds_back && self.asked.iter().any(open);
+            let later =
+                (self.case.holds_back && self.asked.iter().any(open)) || self.rechecked.iter().any(open);
             let expected = failed.min(fallbacks);
             assert!(
                 asked == expected || (later && asked < expected),
@@ -384,7 +415,7 @@ impl Run<'_> {
         let held_back = (0..self.case.n()).filter(|_| self.get.0.holds_back());
         let asked: BTreeSet<usize> = self.asked.iter().copied().chain(held_back).collect();
         let open: Vec<usize> = asked.difference(&self.answered).copied().collect();
-        if self.case.due(&self.answers()).is_some() {
+        if self.due().is_some() {
             let holders = (0..self.case.n()).filter(|index| {
                 open.contains(index)
                     || (self.answered.contains(index)
@@ -397,7 +428,7 @@ impl Run<'_> {
             && [Value, Nothing].iter().any(|says| {
                 let mut answers = self.answers();
                 answers.extend(open.iter().map(|index| (*index, *says)));
-                self.case.due(&answers).is_some()
+                self.case.due(&answers, true).is_some()
             })
     }
 
@@ -410,6 +441,12 @@ impl Run<'_> {
         let sets = (0..1u32 << self.case.n()).filter(|set| set.count_ones() == self.case.quorum.r);
         let mut sets = sets.map(|set| (0..self.case.n()).filter(move |index| set >> index & 1 == 1));
         sets.all(|mut set| set.any(holds))
+    }
+
+    fn due(&self) -> Option<bool> {
+        let mut open = self.asked.difference(&self.answered);
+        let is_settled = !self.get.0.holds_back() && open.all(|index| *index >= self.case.n());
+        self.case.due(&self.answers(), is_settled)
     }
 
     fn answers(&self) -> BTreeMap<usize, Says> {

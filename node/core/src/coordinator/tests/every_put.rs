@@ -43,6 +43,8 @@ struct Run<'a> {
     put: Put,
     /// Who was asked, and for which primary.
     asked: BTreeMap<usize, (usize, Seen)>,
+    rechecked: BTreeSet<usize>,
+    timed_out: bool,
     prepared: bool,
     ended: bool,
     reply: Option<WriteOutcome>,
@@ -81,6 +83,8 @@ impl Case {
             case: self,
             put: Put(PutCoordinator::new(self.quorum, member(self.me), candidates)),
             asked: BTreeMap::new(),
+            rechecked: BTreeSet::new(),
+            timed_out: false,
             prepared: false,
             ended: false,
             reply: None,
@@ -92,6 +96,8 @@ impl Case {
             Durable => Ok(Ack { durable: true }),
             Buffered => Ok(Ack { durable: false }),
             Refused => Err(failure(false, FailureKind::Overloaded)),
+            // The local writer fails conclusively.
+            Lost if index == self.me => Err(failure(true, FailureKind::Storage)),
             Lost | Unreachable => Err(failure(true, FailureKind::TimedOut)),
         }
     }
@@ -147,13 +153,16 @@ impl Run<'_> {
             }
         };
         self.event(event.clone());
-        assert_eq!(self.put.step(event), [], "again: {}", self.told());
+        // If this answer caused a recheck of the same node, a repetition would be the recheck's result.
+        if !self.waiting().contains(&index) {
+            assert_eq!(self.put.step(event), [], "again: {}", self.told());
+        }
     }
 
     fn event(&mut self, event: PutEvent) {
         match event {
             PutEvent::LocalPrepared => self.prepared = true,
-            PutEvent::DeadlineReached => self.ended = true,
+            PutEvent::DeadlineReached => (self.ended, self.timed_out) = (true, true),
             _ => {}
         }
         let over = self.put.0.replied() && !self.put.0.waiting();
@@ -170,6 +179,14 @@ impl Run<'_> {
                     let index = (0..self.case.fates.len()).find(|index| member(*index) == to);
                     self.ask(index.unwrap(), hint_for);
                 }
+                PutEffect::Recheck { member: to } => {
+                    let index = (0..self.case.n()).find(|index| member(*index) == to).unwrap();
+                    let before = self.asked.insert(index, (index, Seen::Waiting));
+                    let has_failed = before.is_none_or(|(_, seen)| seen == Seen::Answered);
+                    let is_silent = matches!(self.case.fates[index], Lost | Unreachable);
+                    assert!(self.prepared && has_failed && is_silent, "{}", self.told());
+                    assert!(self.rechecked.insert(index), "rechecked once: {}", self.told());
+                }
                 PutEffect::Reply(outcome) => {
                     assert_eq!(self.reply, None, "one reply: {}", self.told());
                     self.judge(&outcome);
@@ -181,7 +198,7 @@ impl Run<'_> {
         assert_eq!(self.reply.is_some(), self.put.0.replied());
         if self.reply.is_none() {
             assert!(
-                !self.met(self.got()) && self.met(self.best()),
+                !self.can_acknowledge() && self.met(self.best()),
                 "late: {}",
                 self.told()
             );
@@ -204,7 +221,7 @@ impl Run<'_> {
         assert_eq!(place == index, index < n, "fallbacks get hints: {}", told());
         let stands_in = index >= n && index != self.case.me;
         assert!(
-            !stands_in || !(self.accepted(place) || self.open(place)),
+            !stands_in || !(self.accepted(place) || (self.open(place) && !self.rechecked.contains(&place))),
             "{index} for {place} is not needed: {}",
             told()
         );
@@ -214,17 +231,22 @@ impl Run<'_> {
 
     fn judge(&self, outcome: &WriteOutcome) {
         let told = || format!("{outcome:?}: {}", self.told());
-        let got = self.got();
-        let fallbacks = (0..self.case.n()).filter(|place| self.accepted(*place) && !self.took(*place));
+        let applied = self.can_acknowledge();
+        let own = self.got_by_primaries();
+        let has_hints = self.got()[0] > own[0];
+        let got = if applied && has_hints && self.met(own) {
+            own
+        } else {
+            self.got()
+        };
         assert_eq!(
             [outcome.acks, outcome.primaries, outcome.durable, outcome.zones],
             got,
             "{}",
             told()
         );
-        assert_eq!(outcome.fallbacks_counted, fallbacks.count() as u32, "{}", told());
+        assert_eq!(outcome.fallbacks_counted, got[0] - got[1], "{}", told());
         assert!(outcome.acks <= self.case.quorum.n, "{}", told());
-        let applied = self.met(got);
         assert_eq!(outcome.state == WriteState::Applied, applied, "{}", told());
         assert_eq!(outcome.failure.is_none(), applied, "{}", told());
         let harmless = |(index, (_, seen)): (&usize, &(usize, Seen))| {
@@ -237,6 +259,28 @@ impl Run<'_> {
         if let Some(WriteFailure::QuorumNotMet { .. }) = outcome.failure {
             assert!(!self.met(self.best()), "too early: {}", told());
         }
+    }
+
+    /// Returns true if the quorum is met, and either W primaries have the write or W primaries cannot get it.
+    fn can_acknowledge(&self) -> bool {
+        let may_accept = |place: &usize| {
+            let is_waiting = self.waiting().contains(place);
+            if self.rechecked.contains(place) {
+                return is_waiting && !self.timed_out;
+            }
+            let is_unconfirmed =
+                *place != self.case.me && matches!(self.case.fates[*place], Lost | Unreachable);
+            self.took(*place) || is_waiting || is_unconfirmed
+        };
+        let (got, w) = (self.got(), self.case.quorum.w);
+        self.met(got) && (got[1] >= w || ((0..self.case.n()).filter(may_accept).count() as u32) < w)
+    }
+
+    /// As [`got`](Self::got), without any fallback.
+    fn got_by_primaries(&self) -> [u32; 4] {
+        let mut primaries = self.clone();
+        primaries.asked.retain(|index, _| *index < self.case.n());
+        primaries.got()
     }
 
     fn waiting(&self) -> Vec<usize> {

@@ -48,10 +48,7 @@ fn writes_are_coordinated_by_the_first_n_reachable() {
 fn fallbacks_stand_in_for_unreachable_primaries() {
     let mut put = Put::new(quorum(3, 2, 2), "+--|-++");
     assert_eq!(put.step(PutEvent::Start), [WRITE_LOCAL]);
-    assert_eq!(
-        put.step(PutEvent::LocalPrepared),
-        [send_hint(4, 1), send_hint(5, 2)]
-    );
+    assert_eq!(put.prepare(), [send_hint(4, 1), send_hint(5, 2)]);
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), []);
     assert_eq!(put.peer(5, ACK), [applied(2, 1, 1)]);
 }
@@ -117,7 +114,11 @@ fn a_stand_in_that_declines_is_replaced_by_the_next() {
     assert_eq!(put.peer(1, refused(FailureKind::Overloaded)), [send_hint(3, 1)]);
     assert_eq!(put.peer(3, refused(FailureKind::Declined)), [send_hint(4, 1)]);
     let lost = Err(failure(true, FailureKind::TimedOut));
-    assert_eq!(put.peer(2, lost), [send_hint(5, 2)]);
+    assert_eq!(
+        put.peer(2, lost),
+        [send_hint(5, 2)],
+        "W primaries are out of reach"
+    );
     assert_eq!(put.peer(4, ACK), []);
     assert_eq!(put.peer(2, ACK), [], "it has been replaced: counted once");
     assert_eq!(put.peer(5, ACK), [applied(3, 2, 1)]);
@@ -173,7 +174,7 @@ fn nothing_is_sent_after_not_applied() {
     put.step(PutEvent::Start);
     let effects = put.step(PutEvent::LocalDone(refused(FailureKind::Declined)));
     assert_eq!(outcome(&effects).state, WriteState::NotApplied);
-    assert_eq!(put.step(PutEvent::LocalPrepared), []);
+    assert_eq!(put.prepare(), []);
     assert!(!put.0.waiting());
 }
 
@@ -185,19 +186,20 @@ fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
     };
     let mut put = Put::at(4, quorum(3, 2, 1), "---|-+");
     assert_eq!(put.step(PutEvent::Start), [own_hint(0)]);
-    assert_eq!(put.step(PutEvent::LocalPrepared), []);
+    assert_eq!(put.prepare(), []);
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), [applied(1, 1, 1)]);
 
     let mut put = Put::at(3, quorum(3, 2, 2), "+-+|++");
     assert_eq!(put.step(PutEvent::Start), [own_hint(1)]);
-    assert_eq!(put.step(PutEvent::LocalPrepared), [send(0), send(2)]);
+    assert_eq!(put.prepare(), [send(0), send(2)]);
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), []);
-    assert_eq!(put.peer(2, ACK), [applied(2, 1, 1)]);
+    assert_eq!(put.peer(2, ACK), [], "two primaries can still accept the write");
+    assert_eq!(put.peer(0, ACK), [applied(2, 0, 1)]);
 
     // In the zone of the second.
     let mut put = Put::at(3, quorum(3, 2, 2), "-a-b+c|+b+a");
     assert_eq!(put.step(PutEvent::Start), [own_hint(1)]);
-    assert_eq!(put.step(PutEvent::LocalPrepared), [send_hint(4, 0), send(2)]);
+    assert_eq!(put.prepare(), [send_hint(4, 0), send(2)]);
 }
 
 /// Whoever forwarded the write held a primary unreachable that this node does reach: its hint is one more copy, and
@@ -206,7 +208,7 @@ fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
 fn a_hint_beside_its_own_primary_counts_once() {
     let mut put = Put::at(3, quorum(3, 2, 2), "+++|+");
     put.step(PutEvent::Start);
-    assert_eq!(put.step(PutEvent::LocalPrepared), [send(0), send(1), send(2)]);
+    assert_eq!(put.prepare(), [send(0), send(1), send(2)]);
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), []);
     assert_eq!(put.peer(0, ACK), []);
     assert_eq!(put.peer(1, ACK), [applied(2, 0, 1)]);
@@ -223,7 +225,7 @@ fn stand_ins_come_from_the_primary_s_zone_first() {
     ] {
         let mut put = Put::new(quorum(3, 2, 2), nodes);
         put.step(PutEvent::Start);
-        assert_eq!(put.step(PutEvent::LocalPrepared), expected, "{nodes}");
+        assert_eq!(put.prepare(), expected, "{nodes}");
     }
     let mut put = Put::sent(quorum(3, 2, 2), "+a+b+c|+a+b+c");
     assert_eq!(put.peer(2, refused(FailureKind::Storage)), [send_hint(5, 2)]);
@@ -256,10 +258,7 @@ fn zones_are_counted_over_primaries_and_fallbacks() {
     // The fourth zone comes last in the walk, and is asked first.
     let mut put = Put::new(two_zones, "+a-b-c|+a+a+d");
     put.step(PutEvent::Start);
-    assert_eq!(
-        put.step(PutEvent::LocalPrepared),
-        [send_hint(5, 1), send_hint(3, 2)]
-    );
+    assert_eq!(put.prepare(), [send_hint(5, 1), send_hint(3, 2)]);
     put.step(PutEvent::LocalDone(ACK));
     assert_eq!(put.peer(3, ACK), [], "the same zone again");
     assert_eq!(put.peer(5, ACK), [applied(3, 2, 2)]);
@@ -285,7 +284,8 @@ fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
         [read(0), read_fallback(4), read(2)],
         "of its own zone"
     );
-    assert_eq!(get.step(unreadable(0)), [read_fallback(3)]);
+    assert_eq!(get.step(unreadable(0)), [read_fallback(3), recheck_read(1)]);
+    assert_eq!(get.step(no_response(1)), []);
     assert_eq!(
         get.step(unreadable(3)),
         [read_fallback(6)],
@@ -293,7 +293,7 @@ fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
     );
     assert_eq!(get.step(suspect(2, None)), [read_fallback(5)]);
     assert_eq!(get.step(answer(6, Some(value(1)))), []);
-    assert_eq!(get.step(answer(5, Some(value(1)))), [found(2, value(1))]);
+    assert_eq!(get.step(answer(5, Some(value(1)))), [found_sloppy(2, value(1))]);
 }
 
 /// An empty fallback knows nothing, unless it stands beside the record of a primary.
@@ -309,14 +309,14 @@ fn an_empty_fallback_proves_nothing() {
 
     let mut get = Get::started(q, ReadRepair::Off, "+--|++");
     get.step(answer(3, None));
-    assert_eq!(get.step(answer(0, Some(value(1)))), [found(2, value(1))]);
+    assert_eq!(get.step(answer(0, Some(value(1)))), [found_sloppy(1, value(1))]);
 
     let mut get = Get::started(q, ReadRepair::Off, "+--|++");
     get.step(answer(3, None));
     assert_eq!(get.step(answer(4, Some(value(1)))), [], "a hint and nothing");
     assert_eq!(
         get.step(answer(0, None)),
-        [found(2, value(1))],
+        [found_sloppy(1, value(1))],
         "R is met without it"
     );
 
@@ -326,7 +326,11 @@ fn an_empty_fallback_proves_nothing() {
     let expected = unavailable(2, 1, false, vec![unreachable(1), unreachable(2)]);
     assert_eq!(
         get.step(answer(0, Some(tombstone(1)))),
-        [GetEffect::Reply(GetOutcome { acks: 2, ..expected })]
+        [GetEffect::Reply(GetOutcome {
+            acks: 2,
+            fallbacks_counted: 1,
+            ..expected
+        })]
     );
 }
 
@@ -335,7 +339,7 @@ fn an_empty_fallback_proves_nothing() {
 fn hints_alone_can_be_a_read_quorum() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Off, "---|++");
     assert_eq!(get.step(answer(3, Some(value(1)))), []);
-    assert_eq!(get.step(answer(4, Some(value(2)))), [found(2, value(2))]);
+    assert_eq!(get.step(answer(4, Some(value(2)))), [found_sloppy(2, value(2))]);
 }
 
 /// D33: PR is about primaries that answered; fallbacks may fill R, not PR.
@@ -352,7 +356,7 @@ fn pr_counts_primaries_that_answered() {
         [],
         "one primary is alive and silent"
     );
-    assert_eq!(get.clone().step(answer(1, None)), [found(3, value(1))]);
+    assert_eq!(get.clone().step(answer(1, None)), [found(2, value(1))]);
     let unmet = unavailable(
         2,
         1,
@@ -364,7 +368,11 @@ fn pr_counts_primaries_that_answered() {
     );
     assert_eq!(
         get.step(unreadable(1)),
-        [GetEffect::Reply(GetOutcome { acks: 2, ..unmet })]
+        [GetEffect::Reply(GetOutcome {
+            acks: 2,
+            fallbacks_counted: 1,
+            ..unmet
+        })]
     );
 }
 

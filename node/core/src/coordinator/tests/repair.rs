@@ -103,8 +103,10 @@ fn tombstones_are_repaired() {
 fn neither_fallbacks_nor_those_that_failed_are_repaired() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "++-|++");
     get.step(answer(3, None));
-    assert_eq!(get.step(answer(0, Some(value(1)))), [found(2, value(1))]);
-    assert_eq!(get.step(unreadable(1)), [], "all who answered are current");
+    get.step(answer(0, Some(value(1))));
+    get.step(unreadable(1));
+    assert_eq!(get.step(no_response(2)), [found_sloppy(1, value(1))]);
+    assert_eq!(get.step(answer(4, None)), [], "all who answered are current");
     assert!(get.0.finished());
 
     // A hint is newer than the primary: the hint stays as it is, the primary does not.

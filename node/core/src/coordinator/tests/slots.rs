@@ -78,7 +78,10 @@ fn a_new_node_that_is_down_has_its_own_stand_in() {
     assert_eq!(effects, [send(1), send(2), send_hint(4, 3)]);
     put.step(PutEvent::LocalDone(ACK));
     put.peer(2, ACK);
-    let [PutEffect::Reply(outcome)] = &put.peer(4, ACK)[..] else {
+    assert_eq!(put.peer(4, ACK), [], "node 1 can still accept the write");
+    let storage = Err(failure(false, FailureKind::Storage));
+    assert_eq!(put.peer(1, storage), [recheck_write(3)]);
+    let [PutEffect::Reply(outcome)] = &put.peer(3, refused())[..] else {
         panic!("the slot of nodes 2 and 3 is filled by 2 and by 4 for 3")
     };
     assert_eq!(

@@ -1,0 +1,90 @@
+//! The final attempt to reach a primary before a fallback counts towards a quorum in its place.
+//!
+//! The failure detector learns of a peer's return only with its next periodic probe, and an existing
+//! connection may lead to a process that has since been replaced. A peer therefore counts as down only after
+//! a probe has failed that used a new connection and started after the request did.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use dynamo_core::{
+    coordinator::{FailureKind, ReplicaFailure},
+    types::MemberId,
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::Destination;
+use crate::node::Node;
+
+/// The maximum number of probes of one peer that start within one peer timeout, at any request rate.
+const PROBES_PER_TIMEOUT: u32 = 20;
+
+/// The latest on-demand probe of each peer. All requests that arrive before a probe starts share it.
+#[derive(Default)]
+pub(super) struct SharedProbes(Mutex<BTreeMap<MemberId, SharedProbe>>);
+
+struct SharedProbe {
+    starts_at: Instant,
+    finished: CancellationToken,
+}
+
+/// Runs `call` against a primary that was skipped or did not respond. `call` receives its timeout, which
+/// outlasts `remaining`, the time until the request's deadline.
+///
+/// # Errors
+/// Returns the failure of `call`, or `Unreachable` if the peer does not respond to a probe.
+pub(crate) async fn recheck<T, F: Future<Output = Result<T, ReplicaFailure>>>(
+    node: &Arc<Node>,
+    to: &Destination,
+    remaining: Duration,
+    call: impl Fn(Duration) -> F,
+) -> Result<T, ReplicaFailure> {
+    let ends_at = Instant::now() + remaining + node.peers.call_timeout;
+    let call = || call(ends_at.saturating_duration_since(Instant::now()));
+    let mut failure = ReplicaFailure {
+        sent: false,
+        kind: FailureKind::Unreachable,
+    };
+    if node.peers.reachable(&to.member) {
+        match call().await {
+            Err(broken) if broken.kind == FailureKind::Unreachable => failure = broken,
+            result => return result,
+        }
+    }
+    next_probe(node, to).cancelled().await;
+    if !node.peers.reachable(&to.member) {
+        return Err(failure);
+    }
+    call().await.map_err(|last| ReplicaFailure {
+        sent: last.sent || failure.sent,
+        ..last
+    })
+}
+
+/// Schedules a probe unless one is waiting to start. Returns a token that is cancelled once the probe's result
+/// has reached the failure detector.
+fn next_probe(node: &Arc<Node>, to: &Destination) -> CancellationToken {
+    let (mut probes, now) = (node.peers.shared_probes.0.lock(), Instant::now());
+    let starts_at = match probes.get(&to.member) {
+        Some(probe) if probe.starts_at > now => return probe.finished.clone(),
+        Some(probe) => now.max(probe.starts_at + node.peers.call_timeout / PROBES_PER_TIMEOUT),
+        None => now,
+    };
+    let finished = CancellationToken::new();
+    let probe = SharedProbe {
+        starts_at,
+        finished: finished.clone(),
+    };
+    probes.insert(to.member.clone(), probe);
+    let (node, to, guard) = (Arc::clone(node), to.clone(), finished.clone().drop_guard());
+    tokio::spawn(async move {
+        sleep_until(starts_at).await;
+        let peers = &node.peers;
+        if !peers.reachable(&to.member) && peers.probe_within(&to, peers.call_timeout).await {
+            node.upkeep.hurry_hints();
+        }
+        drop(guard);
+    });
+    finished
+}
