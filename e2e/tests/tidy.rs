@@ -295,6 +295,30 @@ fn every_test_that_the_documents_name_exists() {
 }
 
 #[test]
+fn every_test_that_the_guarantees_name_exists() {
+    let guarantees =
+        fs::read_to_string(root().join("docs/guarantees.md")).expect("there is docs/guarantees.md");
+    let functions: BTreeSet<String> = texts(|path| has_extension(path, "rs"))
+        .into_iter()
+        .flat_map(|(_, text)| functions(&text))
+        .collect();
+    // Field names are shorter than test names, and metric names have a prefix.
+    let is_test_name = |word: &String| {
+        looks_like_a_test(word) && word.matches('_').count() >= 4 && !word.starts_with("dynamo_")
+    };
+    let named: Vec<String> = guarantees
+        .lines()
+        .flat_map(backticked)
+        .filter(is_test_name)
+        .collect();
+    let missing: Vec<&String> = named.iter().filter(|name| !functions.contains(*name)).collect();
+    assert!(
+        !named.is_empty() && missing.is_empty(),
+        "there are no tests {missing:?}"
+    );
+}
+
+#[test]
 fn no_rust_file_is_too_long() {
     let long: Vec<String> = texts(|path| has_extension(path, "rs"))
         .into_iter()

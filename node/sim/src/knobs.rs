@@ -105,12 +105,17 @@ pub struct Knobs {
     pub upkeep: bool,
     /// How long a leaving member goes on serving its clients.
     pub leave_s: u64,
+    /// Additional clients list and watch the `siblings` bucket.
+    pub observers: bool,
 }
 
 impl Knobs {
     /// All that a seed decides.
     pub fn of_seed(seed: u64) -> Self {
-        let plain = Self::plain(seed);
+        let plain = Self {
+            observers: Rng::new(seed, "observers").per_mille(700),
+            ..Self::plain(seed)
+        };
         let mut rng = Rng::new(seed, "buckets");
         if rng.coin() {
             return plain;
@@ -295,12 +300,13 @@ impl Knobs {
             anti_entropy: true,
             upkeep: false,
             leave_s: 0,
+            observers: false,
         }
     }
 
-    /// Any read meets the last acknowledged write, where only primaries count.
+    /// Returns true if acknowledged writes are durable and any R primaries include one that has each of them.
     pub fn reads_meet_writes(&self) -> bool {
-        self.strict && self.r + self.w > self.n && self.sync_interval_ms.is_none()
+        self.r + self.w > self.n && self.sync_interval_ms.is_none()
     }
 
     /// How long anything that an operation sends can be under way: its deadline, calls begun at its end, and the

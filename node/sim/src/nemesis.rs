@@ -45,6 +45,9 @@ pub enum Fault {
     Stop(NodeIx, u64),
     /// The process stands still.
     Pause(NodeIx, u64),
+    /// One node after the other is killed, stopped, paused or loses power; the first number selects the first
+    /// node and the kinds of outage. Each node goes down as soon as the previous one reports that it is ready.
+    Rolling(usize, u64),
     /// Nodes whose bit is set are on one side. Connections across do not survive.
     Split(u32, u64),
     /// Nobody hears the node (`true`), or it hears nobody.

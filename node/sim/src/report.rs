@@ -8,7 +8,7 @@ use crate::host::rare::RareCounts;
 /// A rule that did not hold.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I23`; `panic`; or `start`, if a node or the cluster did not.
+    /// `I1` to `I26`; `panic`; or `start`, if a node or the cluster did not.
     pub invariant: String,
     pub at_ms: u64,
     pub what: String,
@@ -28,6 +28,15 @@ pub struct Stats {
     pub deletes: u64,
     /// Acknowledged writes for which a fallback counted.
     pub sloppy: u64,
+    /// Gets for which a fallback counted.
+    pub sloppy_reads: u64,
+    /// Listings that ran to their end.
+    pub listings: u64,
+    /// Watches that reached `Ready`, and the `Changed` events of all watches.
+    pub watches: u64,
+    pub watch_events: u64,
+    /// Nodes that a rolling outage has taken down and brought back.
+    pub rolled: u64,
     /// Writes that were refused for too many siblings, and the keys of these as bits.
     pub capped: u64,
     pub capped_keys: u64,

@@ -22,6 +22,7 @@ use crate::rng::Rng;
 use crate::world::{CLUSTER, RunPhase, SWEEP_MS, World};
 use crate::{NodeIx, host, operations};
 
+pub mod observers;
 pub mod streams;
 
 use streams::NoResponse;
@@ -169,6 +170,7 @@ impl SimulatedClient {
                     .collect(),
                 typed: found.typed.clone().and_then(operations::from_proto),
                 context: self.seen_in(&found.context),
+                is_sloppy: found.info.as_ref().is_some_and(|info| info.fallbacks_counted > 0),
             };
             tracing::debug!("c{} reads key {key}: {reading:?}", self.me);
             let oracle = &mut self.world.oracle();

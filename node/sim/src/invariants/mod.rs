@@ -1,4 +1,4 @@
-//! What must hold, I1 to I23; `docs/simulation.md` lists them. Each file has the checks of one kind of occasion, and each
+//! What must hold, I1 to I26; `docs/simulation.md` lists them. Each file has the checks of one kind of occasion, and each
 //! check names its invariant.
 //!
 //! I14 (a seed is the same run twice) is a test, and the host ends a run that starts a thread. I11 and the
@@ -13,6 +13,7 @@ use crate::oracle::Oracle;
 pub mod backups;
 pub mod end;
 pub mod names;
+pub mod observers;
 pub mod records;
 pub mod replies;
 pub mod rings;

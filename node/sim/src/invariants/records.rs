@@ -81,7 +81,8 @@ fn writes_in(oracle: &Oracle, key: KeyIx, state: &KeyState) -> u64 {
 fn too_many(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let entry = &oracle.ledger.keys[key];
     let most = oracle.knobs.clients as u64 + entry.loose;
-    let bounded = oracle.knobs.reads_meet_writes()
+    let bounded = oracle.knobs.strict
+        && oracle.knobs.reads_meet_writes()
         && oracle.keys.get(key).conflict == Conflict::Siblings
         && entry.unpromised.is_empty();
     (bounded && writes_in(oracle, key, state) > most).then(|| format!("there were {most} concurrent writers"))

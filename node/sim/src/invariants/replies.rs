@@ -19,11 +19,18 @@ pub struct Reading {
     pub writes: Vec<u32>,
     pub typed: Option<ValueView>,
     pub context: Seen,
+    /// The reply counted a fallback towards R.
+    pub is_sloppy: bool,
 }
 
 /// Checks a get, before which `promised` had been acknowledged. Gives what its client has truly seen now.
 pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen) -> Seen {
-    knows_what_was_promised(oracle, key, &reading.context, promised);
+    if reading.is_sloppy {
+        oracle.stats.sloppy_reads += 1;
+        counted_fallback(oracle, &format!("a get of key {key}"));
+    } else {
+        knows_what_was_promised(oracle, key, &reading.context, promised);
+    }
     let frontier = oracle.ledger.frontier(key, &reading.context);
     let mut truth = Seen::new();
     for dot in &frontier {
@@ -54,20 +61,41 @@ pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen)
     truth
 }
 
-/// I15: with R + W > N, and primaries alone counted, a read knows every write that was acknowledged before it began,
-/// whatever disks were lost meanwhile. Paper: §4.5.
-fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, promised: &Seen) {
-    if !oracle.knobs.reads_meet_writes() || context.descends(promised) {
-        return;
+/// I24: while at most one node is down at a time, no request counts a fallback, so I15 applies to all of them.
+fn counted_fallback(oracle: &mut Oracle, request: &str) {
+    if oracle.one_down_at_most {
+        oracle.violated(
+            "I24",
+            format!("{request} counted a fallback with at most one node down"),
+        );
+    }
+}
+
+/// Returns a write in `promised` that `context` does not cover, unless the write has since been garbage
+/// collected or its last copy was destroyed on purpose.
+pub fn missed_write(oracle: &Oracle, key: KeyIx, context: &Seen, promised: &Seen) -> Option<(Dot, u32)> {
+    if context.descends(promised) {
+        return None;
     }
     let entry = &oracle.ledger.keys[key];
     let mut known = context.clone();
     known.union(&entry.reaped);
     known.union(&entry.unpromised);
-    // A write that was tried twice has two names; what survives a lost disk may be either.
-    let unknown =
+    // A retried write has several dots, and any one of them may be the one that survives a lost disk.
+    let is_missed =
         |(dot, number): &(&Dot, &u32)| promised.contains(dot) && !oracle.ledger.is_in(**number, &known);
-    let Some((dot, number)) = entry.dots.iter().find(unknown) else {
+    entry
+        .dots
+        .iter()
+        .find(is_missed)
+        .map(|(dot, number)| (*dot, *number))
+}
+
+/// I15: with R + W > N, a get that counted no fallback includes every write that was acknowledged without a
+/// fallback before the get began. Paper: §4.5.
+fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, promised: &Seen) {
+    let missed = missed_write(oracle, key, context, promised);
+    let Some((dot, number)) = missed.filter(|_| oracle.knobs.reads_meet_writes()) else {
         return;
     };
     if oracle.believes_old_store() {
@@ -205,5 +233,10 @@ pub fn acknowledged(
     if let Some((invariant, what)) = broken {
         oracle.violated(invariant, format!("the reply to write {number}: {what}"));
     }
-    oracle.ledger.acknowledged(number, w, by, outcome.primaries >= w);
+    if outcome.fallbacks_counted > 0 {
+        counted_fallback(oracle, &format!("write {number}"));
+    }
+    oracle
+        .ledger
+        .acknowledged(number, w, by, outcome.fallbacks_counted == 0);
 }

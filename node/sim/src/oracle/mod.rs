@@ -74,6 +74,8 @@ pub struct Oracle {
     pub changed_rule: Option<Conflict>,
     /// Until then a read may have counted a store that was put back and had reached nobody.
     pub old_reads_until_ms: u64,
+    /// The plan's only fault is a [rolling outage](crate::nemesis::Fault::Rolling).
+    pub one_down_at_most: bool,
     pub stats: Stats,
     pub violations: Vec<Violation>,
 }
@@ -117,6 +119,7 @@ impl Oracle {
             outlawed: BTreeSet::new(),
             changed_rule: None,
             old_reads_until_ms: 0,
+            one_down_at_most: false,
             stats: Stats::default(),
             violations: Vec::new(),
         }

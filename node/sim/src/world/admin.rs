@@ -192,3 +192,9 @@ pub(super) async fn pause_task(node: NodeIx, task: Task, paused: bool) {
         host::sleep(AGAIN_MS).await;
     }
 }
+
+/// Returns true if the node passes its readiness check.
+pub(super) async fn is_ready(node: NodeIx) -> bool {
+    let status = admin(node).status(StatusRequest {}).await;
+    status.is_ok_and(|status| status.into_inner().not_ready_reason.is_empty())
+}

@@ -8,9 +8,9 @@ use dynamo_node::storage::writer::free_bytes_min;
 use dynamo_proto::v1::{PutRequest, request::Request};
 use futures::future::join_all;
 
-use super::World;
-use super::admin::pause_task;
+use super::admin::{is_ready, pause_task};
 use super::members::WantedMembers;
+use super::{RunPhase, World};
 use crate::NodeIx;
 use crate::host;
 use crate::host::disk::{DISK_BYTES, DiskFaults};
@@ -35,6 +35,7 @@ impl World {
                 self.lasts(ms).await;
                 self.pause(node, 0);
             }
+            Fault::Rolling(first, ms) => self.roll(first, ms).await,
             Fault::Split(side, ms) => {
                 self.obstruct(Obstacle::Cut, ms, |from, to| (side >> from ^ side >> to) & 1 == 1)
                     .await;
@@ -127,6 +128,21 @@ impl World {
             Fault::Status(node) => self.check_status(node).await,
         }
         tracing::info!("OVER {fault:?}");
+    }
+
+    async fn roll(self: &Rc<Self>, first: usize, ms: u64) {
+        for round in first.. {
+            if self.phase.get() != RunPhase::Safety {
+                return;
+            }
+            let node = round % self.knobs.nodes;
+            let outage = [Fault::Kill, Fault::Pause, Fault::Stop, Fault::Power][(first + round / 2) % 4];
+            Box::pin(self.inflict(outage(node, ms))).await;
+            while !self.has_run_since(node, host::now_ms()) || !is_ready(node).await {
+                host::sleep(1).await;
+            }
+            self.oracle().stats.rolled += 1;
+        }
     }
 
     /// Leaves a fault out.

@@ -25,6 +25,7 @@ use tokio::task::spawn_local;
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::SimulatedClient;
+use crate::clients::observers::Observers;
 use crate::clients::streams::NodeStreams;
 use crate::host::net::{self, NetworkQuality};
 use crate::host::node::Volume;
@@ -271,6 +272,8 @@ impl World {
     async fn phases(self: &Rc<Self>, plan: FaultPlan) {
         self.restores.borrow_mut().awaited =
             plan.iter().any(|(_, fault)| matches!(fault, Fault::Restore(..)));
+        self.oracle().one_down_at_most = matches!(plan[..], [(_, Fault::Rolling(..))]);
+        let observers = self.knobs.observers.then(|| Observers::start(self));
         let clients = 0..self.knobs.clients + self.knobs.other_clients;
         let clients: Vec<_> = clients
             .map(|me| spawn_local(SimulatedClient::new(Rc::clone(self), me).run()))
@@ -303,6 +306,9 @@ impl World {
         self.heal(RunPhase::Quiet).await;
         join_all(clients).await;
         self.become_quiet().await;
+        if let Some(observers) = observers {
+            observers.finish().await;
+        }
     }
 
     /// Ends all faults.

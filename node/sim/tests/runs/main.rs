@@ -13,6 +13,8 @@ mod members;
 
 mod people;
 
+mod quorums;
+
 mod scenarios;
 
 mod seeds;

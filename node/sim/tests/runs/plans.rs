@@ -6,7 +6,7 @@ use dynamo_sim::knobs::Mix;
 use dynamo_sim::nemesis::{Fault, FaultPlan, RULES};
 use dynamo_sim::{Job, Knobs, Report};
 
-use crate::support::{ANNOUNCED_MS, DELETES, cluster, job, one_answer, three_quick};
+use crate::support::{ANNOUNCED_MS, DELETES, cluster, job, one_answer, strict, three_quick};
 
 /// N = 3 on three nodes, all of which hold everything, or on five.
 fn shape(seed: u64) -> Knobs {
@@ -404,4 +404,40 @@ pub(crate) fn members_hear_late_of_a_change(seed: u64) -> Job {
 /// stand-in.
 pub(crate) fn writes_are_half_done(report: &Report) -> bool {
     report.stats.partial + report.stats.sloppy > 0
+}
+
+/// Six nodes with default quorums go down one at a time. Hint delivery is slow, so a node that has just returned
+/// is still stale when the next one goes down.
+pub(crate) fn rolling_outage(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 6,
+        strict: false,
+        observers: true,
+        clients: 10,
+        keys: 60,
+        write_ms: 10,
+        safety_ms: 9000,
+        ..strict(seed)
+    };
+    let down_ms = [300, 1500, 800][seed as usize % 3];
+    job(&knobs, &[(500, Fault::Rolling(seed as usize, down_ms))])
+}
+
+/// Listings and watches run while a node without hints misses writes and deletes, and a network partition heals.
+pub(crate) fn observed_outages(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        observers: true,
+        mix: DELETES,
+        keys: 60,
+        think_ms: 150,
+        safety_ms: 8000,
+        ..strict(seed)
+    };
+    let plan = [
+        (1000, Fault::Kill(0, 2000)),
+        (4000, Fault::Split(0b010, 1500)),
+        (6000, Fault::Split(0b100, 1900)),
+    ];
+    job(&knobs, &plan)
 }

@@ -30,6 +30,10 @@ fn all_hold(first: u64) {
     let sum = |of: fn(&dynamo_sim::report::Stats) -> u64| all.iter().map(of).sum::<u64>();
     assert!(sum(|stats| stats.acked) > 100 * count, "{all:?}");
     assert!(
+        sum(|stats| stats.listings) > count && sum(|stats| stats.watches) > count,
+        "{all:?}"
+    );
+    assert!(
         sum(|stats| stats.starts) > 6 * count && sum(|stats| stats.hints_kept) > 5 * count,
         "{all:?}"
     );

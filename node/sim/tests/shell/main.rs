@@ -13,3 +13,5 @@ mod drain;
 mod limits;
 
 mod reconnect;
+
+mod sloppy;

@@ -1,0 +1,40 @@
+//! The freshness of gets, listings and watches with default quorums (I15, I24, I25, I26).
+
+use dynamo_history::explored;
+use dynamo_sim::Knobs;
+use dynamo_sim::nemesis::Fault;
+
+use crate::plans;
+use crate::support::{cluster, holds};
+
+#[test]
+fn no_read_is_stale_with_one_node_down_at_a_time() {
+    for job in (0..explored(60, 4)).map(plans::rolling_outage) {
+        let stats = holds(&job.knobs, &job.plan).stats;
+        assert!(stats.rolled >= 3 && stats.hints_kept > 50, "{stats:?}");
+        assert!(stats.reads > 200 && stats.watches > 1, "{stats:?}");
+    }
+}
+
+#[test]
+fn q_d32_reads_and_writes_report_fallbacks_with_two_primaries_down() {
+    for outage in [Fault::Kill, Fault::Power] {
+        let knobs = Knobs {
+            safety_ms: 7000,
+            ..cluster(1)
+        };
+        let stats = holds(&knobs, &[(2000, outage(0, 5000)), (2000, outage(1, 5000))]).stats;
+        assert!(stats.sloppy_reads > 0 && stats.sloppy > 0, "{stats:?}");
+    }
+}
+
+#[test]
+fn d14_d15_listings_and_watches_are_correct_across_outages() {
+    for job in (0..explored(40, 2)).map(plans::observed_outages) {
+        let stats = holds(&job.knobs, &job.plan).stats;
+        assert!(
+            stats.listings > 3 && stats.watches > 3 && stats.watch_events > 50,
+            "{stats:?}"
+        );
+    }
+}
