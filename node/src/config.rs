@@ -10,9 +10,11 @@ use clap::{Parser, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 mod background;
+mod cors;
 mod ui;
 
 pub use background::BackgroundConfig;
+pub use cors::CorsConfig;
 pub use ui::{UiConfig, UiMode};
 
 /// A Dynamo storage node.
@@ -91,6 +93,14 @@ pub struct Flags {
     /// everything].
     #[arg(long, env = "DYNAMO_SECURITY_DIR", value_name = "DIR")]
     pub security_dir: Option<PathBuf>,
+    /// Origin whose pages may use the HTTP API, such as `https://app.example.net`; repeatable [default: none].
+    #[arg(
+        long = "cors-origin",
+        env = "DYNAMO_CORS_ORIGINS",
+        value_name = "ORIGIN",
+        value_delimiter = ','
+    )]
+    pub cors_origins: Vec<String>,
     /// Prints the configuration in effect as YAML, and exits.
     #[arg(long)]
     pub print_config: bool,
@@ -165,6 +175,8 @@ pub struct Config {
     pub log: LogConfig,
     /// The page for people.
     pub ui: UiConfig,
+    /// Cross-origin requests from browsers.
+    pub cors: CorsConfig,
     /// Seconds that requests in flight get at the end.
     pub shutdown_grace_s: u64,
     /// Seconds before that in which the node is not ready, but still takes connections and requests.
@@ -299,6 +311,7 @@ impl Default for Config {
             limits: LimitsConfig::default(),
             log: LogConfig::default(),
             ui: UiConfig::default(),
+            cors: CorsConfig::default(),
             shutdown_grace_s: 20,
             drain_s: 0,
             leave_s: 8,
@@ -439,6 +452,9 @@ impl Config {
         );
         self.replication.read_quorum = flags.read_quorum.or(self.replication.read_quorum);
         self.replication.write_quorum = flags.write_quorum.or(self.replication.write_quorum);
+        if !flags.cors_origins.is_empty() {
+            self.cors.allowed_origins.clone_from(&flags.cors_origins);
+        }
         if !flags.seeds.is_empty() {
             self.seeds.clone_from(&flags.seeds);
         }
@@ -533,6 +549,7 @@ impl Config {
             ));
         }
         faults.extend(self.ui.faults());
+        faults.extend(self.cors.faults());
         for seed in &self.seeds {
             let port = seed
                 .rsplit_once(':')

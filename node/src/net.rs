@@ -6,6 +6,8 @@ mod info;
 
 mod pace;
 
+mod reset;
+
 use std::{
     future::{Future as _, ready},
     io,
@@ -66,6 +68,8 @@ pub(crate) struct Connection<S> {
     stuck: Option<Pin<Box<Sleep>>>,
     /// None if what it goes over has one.
     permit: Option<OwnedSemaphorePermit>,
+    /// True while closing the socket sends a TCP reset; see [`reset`].
+    resets_on_close: bool,
 }
 
 impl<L> BoundedListener<L> {
@@ -151,6 +155,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
                     line: ConnectionInfo::default(),
                     stuck: None,
                     permit: Some(permit),
+                    resets_on_close: false,
                 };
                 return (connection, peer);
             }
@@ -206,6 +211,7 @@ impl<S> Connection<S> {
             line: self.line,
             stuck: self.stuck,
             permit: self.permit,
+            resets_on_close: self.resets_on_close,
         }
     }
 }
@@ -251,8 +257,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+impl<S: AsyncWrite + Unpin + 'static> AsyncWrite for Connection<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.arm_reset()?;
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.unless_stuck(cx, written)
     }
@@ -263,6 +270,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.disarm_reset()?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
@@ -271,6 +279,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.arm_reset()?;
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.unless_stuck(cx, written)
     }

@@ -42,6 +42,9 @@ pub(crate) struct Cli {
     /// Without --tls, whoever reaches the machine may then read, write and administer the ring.
     #[arg(long)]
     expose: bool,
+    /// Origin whose pages may use the HTTP API, such as `http://localhost:5173`; repeatable
+    #[arg(long, value_name = "ORIGIN")]
+    cors_origin: Vec<String>,
     /// First port [default: the first free block from 7700]
     ///
     /// Node 1 uses four ports from here, node 2 uses four ports that begin ten higher, and so on.
@@ -139,6 +142,11 @@ impl Cli {
             tls: self.tls,
             expose: self.expose,
             log_level: self.log_level.clone(),
+            options: self
+                .cors_origin
+                .iter()
+                .map(|origin| format!("--cors-origin={origin}"))
+                .collect(),
             ..Settings::new(dir, node_program)
         }
     }

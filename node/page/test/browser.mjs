@@ -16,7 +16,10 @@ export class Browser {
       [
         '--headless=new',
         '--remote-debugging-pipe',
-        '--no-sandbox',
+        // Chromium cannot use its sandbox as root.
+        ...(process.getuid?.() === 0 ? ['--no-sandbox'] : []),
+        '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1',
+        '--disable-quic',
         '--disable-gpu',
         '--hide-scrollbars',
         '--no-first-run',

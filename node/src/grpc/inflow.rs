@@ -20,7 +20,7 @@ use http_body::Frame;
 use pin_project_lite::pin_project;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Sleep, sleep},
+    time::{Instant, Sleep, sleep_until},
 };
 use tonic::{
     Status,
@@ -34,11 +34,42 @@ use crate::failure::{Failure, Reason};
 
 /// Messages of fewer bytes do not count, so that large ones do not hold them up.
 pub(crate) const SMALL_BYTES: u64 = 64 << 10;
-/// A message that has room must arrive within this time: a client that sends only its header would keep it
-/// from others.
-pub(crate) const ARRIVAL: Duration = Duration::from_secs(5);
+/// The longest time that a request body may make no progress.
+const STALL_MAX: Duration = Duration::from_secs(5);
+/// The lowest sustained rate of a request body. It bounds how long a slow client holds part of the budget.
+const BYTES_PER_S_MIN: u32 = 32 << 10;
 /// Room is counted in KiB.
 const UNIT: u64 = 1 << 10;
+
+/// The deadline for the next part of a request body.
+///
+/// It starts [`STALL_MAX`] ahead. Every [`BYTES_PER_S_MIN`] bytes extend it by a second, but never to more
+/// than [`STALL_MAX`] from now.
+pub(crate) struct UploadDeadline(Instant);
+
+impl UploadDeadline {
+    pub(crate) fn start() -> Self {
+        Self(Instant::now() + STALL_MAX)
+    }
+
+    pub(crate) fn instant(&self) -> Instant {
+        self.0
+    }
+
+    pub(crate) fn on_received(&mut self, bytes: usize) {
+        let earned = Duration::from_secs(bytes as u64) / BYTES_PER_S_MIN;
+        self.0 = (self.0 + earned).min(Instant::now() + STALL_MAX);
+    }
+
+    /// Returns the error message for a missed deadline.
+    pub(crate) fn message() -> String {
+        format!(
+            "the request body stalled for {} s or arrived at less than {} KiB/s; send the whole request again",
+            STALL_MAX.as_secs(),
+            BYTES_PER_S_MIN >> 10
+        )
+    }
+}
 
 /// A service whose large requests share one budget of bytes.
 #[derive(Clone)]
@@ -176,8 +207,8 @@ struct MeteredBody {
 enum BodyState {
     First,
     Waiting(Frame<Bytes>, BoxFuture<'static, Option<OwnedSemaphorePermit>>),
-    /// With room: until when.
-    Flowing(Option<Pin<Box<Sleep>>>),
+    /// Has a deadline and its timer if the message holds part of the budget.
+    Flowing(Option<(UploadDeadline, Pin<Box<Sleep>>)>),
 }
 
 impl ByteBudget {
@@ -248,21 +279,22 @@ impl http_body::Body for MeteredBody {
             if let Some(permit) = ready!(room.as_mut().poll(context)) {
                 let _ = self.held.set(permit);
             }
-            let flowing = BodyState::Flowing(Some(Box::pin(sleep(ARRIVAL))));
+            let deadline = UploadDeadline::start();
+            let timer = Box::pin(sleep_until(deadline.instant()));
+            let flowing = BodyState::Flowing(Some((deadline, timer)));
             if let BodyState::Waiting(frame, _) = std::mem::replace(&mut self.state, flowing) {
                 return Poll::Ready(Some(Ok(frame)));
             }
         }
         let frame = Pin::new(&mut self.body).poll_frame(context);
-        if frame.is_pending()
-            && let BodyState::Flowing(Some(end)) = &mut self.state
-        {
-            ready!(end.as_mut().poll(context));
-            let why = format!(
-                "the rest of the request did not come within {} s",
-                ARRIVAL.as_secs()
-            );
-            return Poll::Ready(Some(Err(Status::deadline_exceeded(why))));
+        if let BodyState::Flowing(Some((deadline, timer))) = &mut self.state {
+            if let Poll::Ready(Some(Ok(frame))) = &frame {
+                deadline.on_received(frame.data_ref().map_or(0, Bytes::len));
+            } else if frame.is_pending() {
+                timer.as_mut().reset(deadline.instant());
+                ready!(timer.as_mut().poll(context));
+                return Poll::Ready(Some(Err(Status::deadline_exceeded(UploadDeadline::message()))));
+            }
         }
         frame
     }

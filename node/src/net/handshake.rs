@@ -143,6 +143,7 @@ impl Handshaker {
             line: ConnectionInfo::to(self.security.meets(chain)),
             stuck: None,
             permit: None,
+            resets_on_close: false,
         })
     }
 }

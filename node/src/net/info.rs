@@ -11,6 +11,7 @@ use std::{
 use futures::task::AtomicWaker;
 use tonic::codegen::http::Extensions;
 
+use super::reset::CloseDelimited;
 use crate::security::RemoteEnd;
 
 /// A connection, as its requests see it.
@@ -18,14 +19,22 @@ use crate::security::RemoteEnd;
 pub(crate) struct ConnectionInfo {
     /// The other end; none if callers are not identified.
     pub(crate) other: Option<Arc<RemoteEnd>>,
-    cut: Arc<(AtomicBool, AtomicWaker)>,
+    shared: Arc<SharedState>,
+}
+
+/// The state through which requests control their connection.
+#[derive(Default)]
+struct SharedState {
+    is_cut: AtomicBool,
+    waker: AtomicWaker,
+    close_delimited: CloseDelimited,
 }
 
 impl ConnectionInfo {
     pub(super) fn to(other: Arc<RemoteEnd>) -> Self {
         Self {
             other: Some(other),
-            cut: Arc::default(),
+            shared: Arc::default(),
         }
     }
 
@@ -35,13 +44,17 @@ impl ConnectionInfo {
 
     /// Closes the connection. Nothing else ends a stream whose client reads no more.
     pub(crate) fn cut(&self) {
-        self.cut.0.store(true, SeqCst);
-        self.cut.1.wake();
+        self.shared.is_cut.store(true, SeqCst);
+        self.shared.waker.wake();
+    }
+
+    pub(crate) fn close_delimited(&self) -> &CloseDelimited {
+        &self.shared.close_delimited
     }
 
     /// If not, the task is woken when it is.
     pub(super) fn is_cut(&self, context: &Context<'_>) -> bool {
-        self.cut.1.register(context.waker());
-        self.cut.0.load(SeqCst)
+        self.shared.waker.register(context.waker());
+        self.shared.is_cut.load(SeqCst)
     }
 }

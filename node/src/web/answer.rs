@@ -16,6 +16,7 @@ use crate::failure::{Failure, reason_word};
 
 pub(super) const REASON: &str = "dynamo-reason";
 pub(super) const CONTEXT: &str = "dynamo-context";
+pub(super) const METHODS: &str = "GET, HEAD, PUT, POST, DELETE";
 const OUTCOME: &str = "dynamo-outcome";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -76,7 +77,8 @@ impl HttpError {
         }
         match self.status {
             StatusCode::UNAUTHORIZED => set(&mut answer, "www-authenticate", "Bearer"),
-            StatusCode::METHOD_NOT_ALLOWED => set(&mut answer, "allow", "GET, HEAD, PUT, POST, DELETE"),
+            StatusCode::METHOD_NOT_ALLOWED => set(&mut answer, "allow", METHODS),
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => set(&mut answer, "accept-encoding", "identity"),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 set(&mut answer, "retry-after", "1");
             }
@@ -158,13 +160,19 @@ pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> HttpResponse {
     answer
 }
 
-/// A condition does not hold. The answer shows what is there, as a get would.
-pub(super) fn in_the_way(there: &v1::GetResponse) -> HttpResponse {
-    let mut answer = found(there, false);
-    *answer.status_mut() = StatusCode::PRECONDITION_FAILED;
-    set(&mut answer, REASON, "CONDITION_FAILED");
-    set(&mut answer, OUTCOME, "not_applied");
-    answer
+/// Builds the 412 response to a read. The body is the current value.
+pub(super) fn precondition_failed(current: &v1::GetResponse, as_json: bool) -> HttpResponse {
+    let mut response = found(current, as_json);
+    *response.status_mut() = StatusCode::PRECONDITION_FAILED;
+    set(&mut response, REASON, "CONDITION_FAILED");
+    response
+}
+
+/// Builds the 412 response to a write. The body is the current value.
+pub(super) fn in_the_way(current: &v1::GetResponse) -> HttpResponse {
+    let mut response = precondition_failed(current, false);
+    set(&mut response, OUTCOME, "not_applied");
+    response
 }
 
 pub(super) fn describe(answer: &mut HttpResponse, found: &v1::GetResponse) {
@@ -177,9 +185,9 @@ pub(super) fn describe(answer: &mut HttpResponse, found: &v1::GetResponse) {
     }
 }
 
-pub(super) fn name_context(answer: &mut HttpResponse, context: &[u8], has_value: bool) {
+pub(super) fn name_context(answer: &mut HttpResponse, context: &[u8], is_etag: bool) {
     let context = token(context);
-    if has_value {
+    if is_etag {
         set(answer, "etag", &format!("\"{context}\""));
     }
     if !context.is_empty() {

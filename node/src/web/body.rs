@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body::Body as _;
 use tokio::{
     sync::OwnedSemaphorePermit,
-    time::{Instant, timeout, timeout_at},
+    time::{timeout, timeout_at},
 };
 use tonic::{
     Status,
@@ -17,13 +17,49 @@ use tonic::{
 use super::answer::HttpError;
 use crate::{
     failure::{Failure, Reason},
-    grpc::inflow::{ARRIVAL, ByteBudget, SMALL_BYTES},
+    grpc::inflow::{ByteBudget, SMALL_BYTES, UploadDeadline},
 };
 
 /// How long the rest of a body is read that nobody wants.
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 
-/// The value, and its room among the requests in flight.
+/// Rejects a body that is only a part or an encoding of the value, because it would be stored as the value.
+pub(super) fn check_is_whole_value(head: &Parts) -> Result<(), HttpError> {
+    let has_coding_other_than = |name, supported: &[u8]| {
+        let lines = head.headers.get_all(name).iter();
+        lines
+            .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
+            .map(<[u8]>::trim_ascii)
+            .any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(supported))
+    };
+    // RFC 9110, section 14.5.
+    if head.headers.contains_key(header::CONTENT_RANGE) {
+        let message = "partial PUT is not supported; send the whole value without Content-Range";
+        return Err(Failure::invalid(message).into());
+    }
+    // RFC 9110, section 15.5.16.
+    if has_coding_other_than(header::CONTENT_ENCODING, b"identity") {
+        let message = "Content-Encoding is not supported, because values are stored without metadata; omit the \
+                       header to store the bytes as they are";
+        return Err(HttpError::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "UNSUPPORTED_ENCODING",
+            message,
+        ));
+    }
+    // RFC 9112, section 6.1. hyper decodes only `chunked`.
+    if has_coding_other_than(header::TRANSFER_ENCODING, b"chunked") {
+        let message = "the only supported Transfer-Encoding is chunked";
+        return Err(HttpError::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "UNSUPPORTED_ENCODING",
+            message,
+        ));
+    }
+    Ok(())
+}
+
+/// Reads the whole body. Also returns the permit that a large body holds of the in-flight byte budget.
 pub(super) async fn read(
     body: &mut Body,
     bytes_max: usize,
@@ -40,18 +76,17 @@ pub(super) async fn read(
     if length.is_some_and(|length| length > bytes_max as u64) {
         return Err(too_large().into());
     }
-    let (mut value, mut held, mut until) = (Vec::new(), None, Instant::now() + ARRIVAL);
+    let (mut value, mut held, mut deadline) = (Vec::new(), None, UploadDeadline::start());
     loop {
         if held.is_none() && length.unwrap_or(value.len() as u64) >= SMALL_BYTES {
             held = room.take(length.unwrap_or(bytes_max as u64)).await;
-            until = Instant::now() + ARRIVAL;
+            deadline = UploadDeadline::start();
         }
-        let Ok(part) = timeout_at(until, next(body)).await else {
-            let message = format!("the body did not come within {} s", ARRIVAL.as_secs());
+        let Ok(part) = timeout_at(deadline.instant(), next(body)).await else {
             return Err(HttpError::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "BODY_TIMED_OUT",
-                message,
+                UploadDeadline::message(),
             ));
         };
         let Some(part) = part
@@ -65,6 +100,7 @@ pub(super) async fn read(
             read_on(body).await;
             return Err(too_large().into());
         }
+        deadline.on_received(part.len());
         value.extend_from_slice(&part);
     }
 }

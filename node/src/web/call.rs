@@ -1,31 +1,32 @@
 //! Turns a request into calls of the gRPC service.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, sync::Arc, task::Poll};
 
 use axum::body::Body as Content;
 use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
     bucket::Conflict,
-    types::KeyHash,
-    version::Seen,
+    types::{ClusterId, KeyHash},
+    version::{Context, Seen},
 };
 use dynamo_proto::v1::{
     self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, put_if_response,
     update_if_response, update_request::Operation,
 };
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::{
-    Request,
+    Request, Status,
     body::Body,
-    codegen::http::{HeaderMap, Method, StatusCode, header::AUTHORIZATION, request::Parts},
+    codegen::http::{HeaderMap, Method, StatusCode, Version, header::AUTHORIZATION, request::Parts},
     metadata::MetadataMap,
 };
 
 use super::{
-    answer::{self, CONTEXT, HttpError, HttpResponse, TEXT},
+    answer::{self, HttpError, HttpResponse, TEXT},
     body,
-    parse::{self, ParsedRequest, Tag},
+    etag::{self, EntityTags},
+    parse::{self, ParsedRequest},
     watch,
 };
 use crate::{
@@ -37,6 +38,7 @@ use crate::{
         kv::{KvService, authorize},
     },
     messages::{convert, write::ClientWrite},
+    net::ConnectionInfo,
     node::Node,
     request::{Deadline, read},
     security::Requester,
@@ -44,6 +46,9 @@ use crate::{
 
 /// How often a write with `If-Match: *` is tried while others change the value.
 const ANY_ROUNDS: usize = 8;
+/// The size above which the context in a write's response is shortened. A response carries the context twice,
+/// in base64, and nginx by default accepts only 4 KiB of response headers.
+const REPLY_CONTEXT_BYTES_MAX: usize = 1024;
 
 pub(super) struct Call<'a> {
     node: &'a Arc<Node>,
@@ -87,6 +92,9 @@ impl<'a> Call<'a> {
             (&Method::PUT | &Method::POST | &Method::DELETE, Some(key)) => {
                 // Strangers get no room for a body.
                 self.authorize(Right::Write)?;
+                if method == Method::PUT {
+                    body::check_is_whole_value(self.head)?;
+                }
                 let (value, _room) = body::read(body, self.node.config.limits.value_bytes_max, room).await?;
                 let change = self.change(value)?;
                 self.write(key, change).await
@@ -107,13 +115,21 @@ impl<'a> Call<'a> {
         };
         let as_json = self.parsed.flag("json")?;
         self.parsed.finish()?;
+        let if_match = etag::list(&self.head.headers, "if-match")?;
+        // Ignoring a malformed `If-None-Match` is safe: the client receives the whole value.
+        let if_none_match = etag::list(&self.head.headers, "if-none-match").unwrap_or(None);
         let found = self.kv.get(self.request(request)).await?.into_inner();
-        // Tags of others, as from caches, are no reason to refuse a read.
-        let known = parse::tag(&self.head.headers, "if-none-match").unwrap_or(None);
-        if answer::values(&found) == 1 && known.is_some_and(|known| self.matches(&known, &found)) {
-            let mut answer = answer::empty(StatusCode::NOT_MODIFIED);
-            answer::describe(&mut answer, &found);
-            return Ok(answer);
+        // Preconditions apply only if the status would otherwise be 2xx (RFC 9110, section 13.2.1).
+        let values = answer::values(&found);
+        if values == 1 || (values > 1 && as_json) {
+            if if_match.is_some_and(|tags| !self.matches(&tags, &found)) {
+                return Ok(answer::precondition_failed(&found, as_json));
+            }
+            if if_none_match.is_some_and(|tags| self.matches(&tags, &found)) {
+                let mut response = answer::empty(StatusCode::NOT_MODIFIED);
+                answer::describe(&mut response, &found);
+                return Ok(response);
+            }
         }
         Ok(answer::found(&found, as_json))
     }
@@ -141,7 +157,7 @@ impl<'a> Call<'a> {
                 .map(|key| parse::escape(key) + "\n")
                 .collect::<String>()
         };
-        // A status can tell only of what fails before the first key is sent.
+        // The status can report only errors that occur before the response starts, so buffer the first keys.
         let (mut text, mut after) = (String::new(), Bytes::new());
         while (limit.is_some() || text.len() < 1 << 16)
             && let Some(page) = pages.next().await.transpose()?
@@ -151,14 +167,30 @@ impl<'a> Call<'a> {
         }
         if limit.is_none() && !after.is_empty() {
             let rest = pages.map_ok(move |page| lines(&page.keys));
-            let all = Content::from_stream(stream::once(ready(Ok(text))).chain(rest));
-            return Ok(answer::with_body(StatusCode::OK, TEXT, all));
+            let lines = stream::once(ready(Ok(text))).chain(rest);
+            return Ok(answer::with_body(StatusCode::OK, TEXT, self.streamed_body(lines)));
         }
         let mut answer = answer::with_body(StatusCode::OK, TEXT, text);
         if !after.is_empty() {
             answer::set(&mut answer, "dynamo-after", &parse::token(&after));
         }
         Ok(answer)
+    }
+
+    /// Builds a body of unknown length whose truncation the client can detect. HTTP/1.1 and HTTP/2 mark the
+    /// end of a body themselves. An HTTP/1.0 connection is reset unless the stream ends without an error.
+    fn streamed_body(&self, parts: impl Stream<Item = Result<String, Status>> + Send + 'static) -> Content {
+        if self.head.version != Version::HTTP_10 || self.head.method == Method::HEAD {
+            return Content::from_stream(parts);
+        }
+        let connection = ConnectionInfo::of(&self.head.extensions);
+        connection.close_delimited().start();
+        // hyper does not poll a body again after an error.
+        let end = stream::poll_fn(move |_| {
+            connection.close_delimited().complete();
+            Poll::Ready(None)
+        });
+        Content::from_stream(parts.chain(end))
     }
 
     async fn ensure_bucket(mut self) -> Result<HttpResponse, HttpError> {
@@ -238,8 +270,12 @@ impl<'a> Call<'a> {
         let blind = matches!(change, Change::Put(_)) && self.parsed.flag("blind")?;
         let write = self.write_request(key.clone(), change)?;
         self.parsed.finish()?;
-        let tag = |name| parse::tag(&self.head.headers, name);
-        match (tag(CONTEXT)?, tag("if-match")?, tag("if-none-match")?) {
+        let tags = |name| etag::list(&self.head.headers, name);
+        match (
+            etag::context(&self.head.headers)?,
+            tags("if-match")?,
+            tags("if-none-match")?,
+        ) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
             (None, None, None) => {
                 // As for a delete with `force`, the right to write is enough: the client is shown no value.
@@ -253,11 +289,11 @@ impl<'a> Call<'a> {
                 }
                 self.send(write, there.context).await
             }
-            (Some(Tag::Context(context)), None, None) => self.send(write, context).await,
-            (None, None, Some(Tag::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
+            (Some(context), None, None) => self.send(write, context).await,
+            (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
                 self.send_if(write, Bytes::new()).await
             }
-            (None, Some(tag), None) => self.write_if_match(key, write, &tag).await,
+            (None, Some(tags), None) => self.write_if_match(key, write, &tags).await,
             _ => {
                 let message = "a write takes one of Dynamo-Context, If-Match and If-None-Match: *, and a DELETE not the last";
                 Err(Failure::invalid(message).into())
@@ -265,66 +301,83 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Reads first: `PutIf` also writes where the value that was seen has expired, and HTTP refuses that.
+    /// Serves a write with `If-Match`. Reads first, because the condition never holds for a key without a
+    /// value, and because `*` and lists must be resolved to single contexts.
     async fn write_if_match(
         &self,
         key: Bytes,
         write: ClientWrite,
-        tag: &Tag,
+        tags: &EntityTags,
     ) -> Result<HttpResponse, HttpError> {
         let mut rounds = 1..ANY_ROUNDS;
         loop {
-            let there = self
+            let current = self
                 .kv
                 .get(self.request(self.get_request(key.clone())))
                 .await?
                 .into_inner();
             let is_delete = matches!(write, ClientWrite::Delete(_));
-            if answer::values(&there) == 0 || (is_delete && !self.matches(tag, &there)) {
-                return Ok(answer::in_the_way(&there));
+            if answer::values(&current) == 0 || (is_delete && !self.matches(tags, &current)) {
+                return Ok(answer::in_the_way(&current));
             }
-            let context = match tag {
-                // It removes what was checked. A write that comes in between stays.
-                _ if is_delete => return self.send(write, there.context).await,
-                Tag::Any => there.context,
-                // An empty one would mean that nothing may be there.
-                Tag::Context(context) if self.seen(context).is_none() => {
-                    return Ok(answer::in_the_way(&there));
+            if is_delete {
+                // Not atomic with the check: the delete removes the versions that were just read.
+                return self.send(write, current.context).await;
+            }
+            let mut failed = None;
+            for context in self.candidates(tags, &current) {
+                let response = self.send_if(write.clone(), context).await?;
+                if response.status().is_success() {
+                    return Ok(response);
                 }
-                Tag::Context(context) => context.clone(),
-            };
-            let answer = self.send_if(write.clone(), context).await?;
-            if *tag != Tag::Any || answer.status().is_success() || rounds.next().is_none() {
-                return Ok(answer);
+                failed = Some(response);
+            }
+            if *tags != EntityTags::Any || rounds.next().is_none() {
+                return Ok(failed.unwrap_or_else(|| answer::in_the_way(&current)));
             }
         }
     }
 
+    /// Returns the contexts to try a conditional write with, those that cover `current` first. The others
+    /// can still succeed: the write may be a retry, or the tag may come from a blind write.
+    fn candidates(&self, tags: &EntityTags, current: &v1::GetResponse) -> Vec<Bytes> {
+        let EntityTags::Contexts(contexts) = tags else {
+            return vec![current.context.clone()];
+        };
+        // An empty context would turn the write into a create.
+        let valid = contexts.iter().filter(|context| self.seen(context).is_some());
+        let mut candidates: Vec<Bytes> = valid.cloned().collect();
+        candidates.sort_by_cached_key(|context| !self.covers(context, current));
+        candidates
+    }
+
     async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
-        let sent = match write {
+        let request_context = context.clone();
+        let response = match write {
             ClientWrite::Put(put) => {
-                let sent = self.kv.put(self.request(v1::PutRequest { context, ..put })).await;
-                sent.map(|sent| self.written(&sent.get_ref().context, None))
+                let reply = self.kv.put(self.request(v1::PutRequest { context, ..put })).await;
+                reply.map(|reply| self.written(&request_context, &reply.get_ref().context))
             }
             ClientWrite::Delete(delete) => {
-                let sent = self
+                let reply = self
                     .kv
                     .delete(self.request(v1::DeleteRequest { context, ..delete }))
                     .await;
-                sent.map(|sent| self.written(&sent.get_ref().context, None))
+                reply.map(|reply| self.written(&request_context, &reply.get_ref().context))
             }
             ClientWrite::Update(update) => {
-                let sent = self
+                let reply = self
                     .kv
                     .update(self.request(v1::UpdateRequest { context, ..update }))
                     .await;
-                sent.map(|sent| self.written(&sent.get_ref().context, sent.get_ref().typed.as_ref()))
+                reply.map(|reply| self.updated(&request_context, reply.get_ref()))
             }
         };
-        sent.map_err(HttpError::of_write)
+        response.map_err(HttpError::of_write)
     }
 
     async fn send_if(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
+        let request_context = context.clone();
         let answer = match write {
             ClientWrite::Put(put) => {
                 let put = Some(v1::PutRequest { context, ..put });
@@ -333,7 +386,7 @@ impl<'a> Call<'a> {
                     .into_inner()
                     .result
                     .map(|result| match result {
-                        put_if_response::Result::Written(put) => self.written(&put.context, None),
+                        put_if_response::Result::Written(put) => self.written(&request_context, &put.context),
                         put_if_response::Result::There(there) => answer::in_the_way(&there),
                     })
             }
@@ -348,7 +401,7 @@ impl<'a> Call<'a> {
                     .result
                     .map(|result| match result {
                         update_if_response::Result::Written(update) => {
-                            self.written(&update.context, update.typed.as_ref())
+                            self.updated(&request_context, &update)
                         }
                         update_if_response::Result::There(there) => answer::in_the_way(&there),
                     })
@@ -358,10 +411,42 @@ impl<'a> Call<'a> {
         answer.ok_or_else(|| Failure::invalid("this write cannot have a condition").into())
     }
 
-    fn written(&self, context: &[u8], value: Option<&v1::TypedValue>) -> HttpResponse {
-        let mut answer = value.map_or_else(|| answer::empty(StatusCode::NO_CONTENT), answer::typed);
-        answer::name_context(&mut answer, context, self.head.method != Method::DELETE);
-        answer
+    /// Builds the response to a plain PUT or DELETE.
+    ///
+    /// The context of a reply is the request's context plus the new version. It grows with every write if
+    /// clients take turns and never read. An oversized context is therefore reduced to the new version, which
+    /// already supersedes the rest.
+    fn written(&self, request_context: &Bytes, reply_context: &Bytes) -> HttpResponse {
+        let mut context = reply_context.clone();
+        if context.len() > REPLY_CONTEXT_BYTES_MAX
+            && let Some(seen) = self.added_versions(request_context, reply_context)
+            && let Some((cluster, hash)) = self.context_scope()
+        {
+            context = Context { seen }.encode(cluster, hash);
+        }
+        let mut response = answer::empty(StatusCode::NO_CONTENT);
+        answer::name_context(&mut response, &context, self.head.method != Method::DELETE);
+        response
+    }
+
+    /// Builds the response to an update of a data type.
+    ///
+    /// If the update was applied on top of versions that the request's context does not cover, the reply
+    /// repeats that context. It does not identify the new value, so it is not sent as an `ETag`.
+    fn updated(&self, request_context: &Bytes, reply: &v1::UpdateResponse) -> HttpResponse {
+        let value = reply.typed.as_ref();
+        let mut response = value.map_or_else(|| answer::empty(StatusCode::NO_CONTENT), answer::typed);
+        let is_etag = self.added_versions(request_context, &reply.context).is_some();
+        answer::name_context(&mut response, &reply.context, is_etag);
+        response
+    }
+
+    /// Returns the versions that a reply's context covers beyond the request's, if there are any.
+    fn added_versions(&self, request_context: &Bytes, reply_context: &Bytes) -> Option<Seen> {
+        let added = self
+            .seen(reply_context)?
+            .without(&self.seen(request_context).unwrap_or_default());
+        (!added.is_empty()).then_some(added)
     }
 
     /// Without its context.
@@ -424,19 +509,33 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether a tag covers all that is there. The context of a write's answer may be spelled otherwise than
-    /// that of the next get.
-    fn matches(&self, tag: &Tag, there: &v1::GetResponse) -> bool {
-        let Tag::Context(context) = tag else { return true };
-        let both = self.seen(context).zip(self.seen(&there.context));
-        both.is_some_and(|(seen, there)| seen.descends(&there))
+    /// Returns true if one of the tags identifies `current`, which must have a value.
+    fn matches(&self, tags: &EntityTags, current: &v1::GetResponse) -> bool {
+        match tags {
+            EntityTags::Any => true,
+            EntityTags::Contexts(contexts) => contexts.iter().any(|context| self.covers(context, current)),
+        }
     }
 
-    /// What a context of this key covers; none if it is empty, or no such context.
+    /// Returns true if `context` covers every version of `current`. The contexts of a write and of the
+    /// next read may differ, so their bytes cannot be compared.
+    fn covers(&self, context: &Bytes, current: &v1::GetResponse) -> bool {
+        let both = self.seen(context).zip(self.seen(&current.context));
+        both.is_some_and(|(seen, current)| seen.descends(&current))
+    }
+
+    /// Decodes a context. Returns `None` if it is empty, damaged, or belongs to another key or cluster.
     fn seen(&self, context: &Bytes) -> Option<Seen> {
+        let (cluster, hash) = self.context_scope()?;
+        convert::context(context, cluster, hash)
+            .ok()
+            .filter(|seen| !seen.is_empty())
+    }
+
+    /// Returns the cluster and the key that this request's contexts are bound to.
+    fn context_scope(&self) -> Option<(ClusterId, KeyHash)> {
         let hash = KeyHash::of(&self.parsed.bucket, self.parsed.key.as_ref()?);
-        let seen = convert::context(context, self.node.membership.cluster_id()?, hash);
-        seen.ok().filter(|seen| !seen.is_empty())
+        Some((self.node.membership.cluster_id()?, hash))
     }
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   request ─▶ gRPC? ─▶ grpc
-//!                └─▶ origin: may a browser send it? ─▶ asked: what does it say? ─▶ call ─▶ grpc::kv
-//!                                                                    answer ◀──────┘
+//!                └─▶ origin check ─▶ CORS preflight? ─▶ parse ─▶ call ─▶ grpc::kv
+//!                                                     answer ◀───┘
 //! ```
 //!
 //! Each request becomes calls of the gRPC service. So rights, limits, overload and metrics have one home.
@@ -15,6 +15,10 @@ mod parse;
 mod body;
 
 mod call;
+
+mod cors;
+
+mod etag;
 
 mod origin;
 
@@ -32,7 +36,7 @@ use tonic::{
     body::Body,
     codegen::{
         Service,
-        http::{HeaderValue, Method, Request, Response, Version, header},
+        http::{HeaderValue, Method, Request, Response, StatusCode, Version, header},
     },
 };
 
@@ -98,8 +102,11 @@ async fn serve(node: Arc<Node>, room: Arc<ByteBudget>, request: Request<Body>) -
     let (head, mut body) = request.into_parts();
     let served = async {
         origin::check(&node.config, &head)?;
-        let asked = ParsedRequest::of(&head)?;
-        Box::pin(Call::new(&node, &head, asked).serve(&mut body, &room)).await
+        if let Some(response) = cors::preflight(&node.config.cors, &head) {
+            return Ok(response);
+        }
+        let parsed = ParsedRequest::of(&head)?;
+        Box::pin(Call::new(&node, &head, parsed).serve(&mut body, &room)).await
     };
     let served: Result<_, HttpError> = served.await;
     let mut response = served.unwrap_or_else(|refusal| refusal.into_response(!head.method.is_safe()));
@@ -109,7 +116,9 @@ async fn serve(node: Arc<Node>, room: Arc<ByteBudget>, request: Request<Body>) -
             .headers_mut()
             .insert(name, HeaderValue::from_static(value));
     }
-    if head.method == Method::HEAD {
+    cors::add_headers(&node.config.cors, &head, &mut response);
+    // A 304 has no body, and must not claim that the value is empty (RFC 9110, section 8.6).
+    if head.method == Method::HEAD && response.status() != StatusCode::NOT_MODIFIED {
         let length = std::mem::take(response.body_mut()).size_hint().exact();
         response
             .headers_mut()

@@ -1,16 +1,16 @@
-//! Refuses what a foreign website can make a browser send. Such a request comes from inside the network, and
-//! with the user's certificate.
+//! Rejects cross-site request forgery and DNS rebinding. A website can make a visitor's browser send requests
+//! from inside the visitor's network, and with the visitor's client certificate.
 
 use tonic::codegen::http::{Method, StatusCode, request::Parts, uri::Authority};
 
-use super::answer::HttpError;
+use super::{answer::HttpError, cors};
 use crate::{
     config::Config,
     net::ConnectionInfo,
     ui::host::{self, BrowserHeaders},
 };
 
-/// What a form can post. Older browsers do not say whose form it is.
+/// The content types of HTML forms. Older browsers submit cross-site forms without an `Origin` header.
 const FORMS: [&str; 3] = [
     "application/x-www-form-urlencoded",
     "multipart/form-data",
@@ -45,19 +45,26 @@ pub(super) fn check(config: &Config, head: &Parts) -> Result<(), HttpError> {
             return refuse("UNKNOWN_HOST", message);
         }
     }
+    if cors::allowed_origin(&config.cors, head).is_some() {
+        return Ok(());
+    }
     if !sender.is_own_page()
         || sender
             .fetch_site
             .is_some_and(|site| !matches!(site, "same-origin" | "none"))
     {
-        let message = "pages of other sites may not use this store; serve it below your own site, by a proxy";
+        let message = "cross-origin request rejected; add the page's origin to `cors.allowedOrigins` in the \
+                       configuration, or proxy the store under the page's own origin";
         return refuse("FOREIGN_SITE", message.to_owned());
     }
     let kind = said("content-type").unwrap_or_default().to_ascii_lowercase();
     let is_form = head.method == Method::POST && FORMS.iter().any(|form| kind.starts_with(form));
-    if is_form && sender.origin.is_none() && said("authorization").is_none() {
-        let message = "a form of any website could send this; POST without a body and without a Content-Type, \
-                       or store a value with PUT";
+    // A form cannot set these headers.
+    let is_from_program = said("authorization").or(said("idempotency-key")).is_some();
+    if is_form && sender.origin.is_none() && !is_from_program {
+        let message = "POST rejected because it has the Content-Type of an HTML form, which any website could \
+                       submit; send an Idempotency-Key header or Content-Type: application/json, or use PUT to \
+                       store a value";
         return refuse("FOREIGN_SITE", message.to_owned());
     }
     Ok(())

@@ -6,6 +6,7 @@ use dynamo_proto::v1::{
     Replicas,
     replicas::{Amount, Level},
 };
+use jiff::{Span, SpanRelativeTo};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use ring::digest::{SHA256, digest};
 use tonic::codegen::http::{HeaderMap, StatusCode, request::Parts};
@@ -20,14 +21,6 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b':');
 const ESCAPED_BUT_SLASH: &AsciiSet = &ESCAPED.remove(b'/');
-const UNITS: [(&str, u64); 6] = [
-    ("ms", 1),
-    ("", 1000),
-    ("s", 1000),
-    ("m", 60_000),
-    ("h", 3_600_000),
-    ("d", 86_400_000),
-];
 
 pub(super) struct ParsedRequest {
     pub(super) bucket: String,
@@ -35,13 +28,6 @@ pub(super) struct ParsedRequest {
     pub(super) key: Option<Bytes>,
     /// Those that nobody has taken yet.
     parameters: Vec<(Bytes, Bytes)>,
-}
-
-/// What `If-Match` or `If-None-Match` names.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Tag {
-    Any,
-    Context(Bytes),
 }
 
 impl ParsedRequest {
@@ -115,7 +101,11 @@ impl ParsedRequest {
 
     /// 0 if there is none.
     pub(super) fn ttl_ms(&mut self) -> Result<u64, Failure> {
-        let ttl = self.parsed("ttl", "a time such as 500ms, 30s, 15m, 2h or 7d", milliseconds);
+        let ttl = self.parsed(
+            "ttl",
+            "a positive duration such as 500ms, 30s, 1h30m or 7d",
+            milliseconds,
+        );
         Ok(ttl?.unwrap_or(0))
     }
 
@@ -143,9 +133,12 @@ impl ParsedRequest {
     }
 }
 
-/// A key as it can be appended to the address of its bucket.
+/// Percent-encodes a key so that it can be appended to the URL of its bucket.
 pub(super) fn escape(key: &[u8]) -> String {
-    // Clients resolve these parts of a path before they send it.
+    // Clients remove the segments `.` and `..` from a path before they send it (RFC 3986, section 5.2.4).
+    if key == b"." || key == b".." {
+        return "%2E".repeat(key.len());
+    }
     let has_dots = key
         .split(|byte| *byte == b'/')
         .any(|part| part == b"." || part == b"..");
@@ -161,27 +154,6 @@ pub(super) fn from_token(text: &str) -> Option<Bytes> {
     URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
 }
 
-/// A header that names one context, as an `ETag` or without its quotation marks.
-pub(super) fn tag(headers: &HeaderMap, name: &str) -> Result<Option<Tag>, Failure> {
-    let mut values = headers.get_all(name).iter();
-    let Some(value) = values.next() else {
-        return Ok(None);
-    };
-    let text = value
-        .to_str()
-        .ok()
-        .filter(|_| values.next().is_none())
-        .map(str::trim);
-    if text == Some("*") {
-        return Ok(Some(Tag::Any));
-    }
-    // Proxies that compress make an ETag weak.
-    let context = text.and_then(|text| from_token(text.trim_start_matches("W/").trim_matches('"')));
-    let context = context
-        .ok_or_else(|| Failure::invalid(format!("{name} must hold one context as a reply gave it")))?;
-    Ok(Some(Tag::Context(context)))
-}
-
 /// The op id for an `Idempotency-Key`, which may be any text; empty without one.
 pub(super) fn op_id(headers: &HeaderMap) -> Bytes {
     let key = headers.get("idempotency-key").filter(|key| !key.is_empty());
@@ -190,15 +162,16 @@ pub(super) fn op_id(headers: &HeaderMap) -> Bytes {
     })
 }
 
-/// Without a unit: seconds. Never 0.
+/// Parses a positive duration, rounded up to milliseconds. A number without a unit is in seconds.
 fn milliseconds(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let (_, unit_ms) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    number
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(*unit_ms)
-        .filter(|ms| *ms > 0)
+    let ms = if let Ok(seconds) = text.parse::<u64>() {
+        seconds.checked_mul(1000)?
+    } else {
+        let span: Span = text.parse().ok()?;
+        let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+        u64::try_from(u128::try_from(duration.as_nanos()).ok()?.div_ceil(1_000_000)).ok()?
+    };
+    (ms > 0).then_some(ms)
 }
 
 #[cfg(test)]
@@ -212,15 +185,19 @@ mod tests {
     fn times_have_a_unit_or_are_seconds() {
         let read = ["30", "30s", "5ms", "2h", "7d"].map(milliseconds);
         assert_eq!(read, [30_000, 30_000, 5, 7_200_000, 604_800_000].map(Some));
+        // As Go and Java print durations.
+        let read = ["30m0s", "1h30m", "1.5s", "1m0.0001s", "PT30M"].map(milliseconds);
+        assert_eq!(read, [1_800_000, 5_400_000, 1500, 60_001, 1_800_000].map(Some));
         for bad in [
             "",
             "s",
             "0",
             "0s",
             "-1",
-            "1.5s",
-            "1 s",
-            "1w",
+            "-1s",
+            "1h30",
+            "1M",
+            "1mo",
             "1\u{e9}",
             "99999999999999999d",
         ] {
@@ -235,8 +212,7 @@ mod tests {
             key in vec(prop_oneof![any::<u8>(), select(&b"./%+&=?#"[..])], 1..12),
         ) {
             let escaped = escape(&key);
-            let resolved = format!("/{escaped}/").contains("/../");
-            prop_assert!(!resolved || key == b"..");
+            prop_assert!(escaped.split('/').all(|segment| segment != "." && segment != ".."));
             let request = Request::get(format!("/v1/carts/{escaped}?add={escaped}&add=a+b")).body(());
             let mut asked = ParsedRequest::of(&request.unwrap().into_parts().0).unwrap();
             prop_assert!(asked.finish().is_err());

@@ -1,5 +1,11 @@
 //! HTTP on the port for clients, spoken byte by byte.
 
+mod conformance;
+
+mod cors;
+
+mod nginx;
+
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
@@ -350,6 +356,7 @@ async fn what_a_foreign_website_would_send_is_refused() {
         "host: demo:7700",
         "host: demo.shop.svc",
         "host: [::1]:7700",
+        "content-type: application/x-www-form-urlencoded\nidempotency-key: a",
         "origin: https://shop.example\nsec-fetch-site: same-origin",
     ];
     for (before, own) in own.into_iter().enumerate() {

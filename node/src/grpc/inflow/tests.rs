@@ -144,6 +144,35 @@ async fn who_sends_a_head_and_no_more_gives_its_room_back() {
     assert_eq!(whole.unwrap(), Ok(()));
 }
 
+/// Sends a message of 1 MiB in parts of `part_bytes`, with a pause before each part.
+async fn upload(part_bytes: usize, pause_ms: u64) -> Result<(), tonic::Code> {
+    let head = futures::stream::iter([Bytes::from_static(&[0, 0, 0x10, 0, 0])]);
+    let parts = futures::stream::iter(0..MIB / part_bytes).then(move |_| async move {
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        Bytes::from(vec![7; part_bytes])
+    });
+    let frames = head
+        .chain(parts)
+        .map(|part| Ok::<_, Infallible>(Frame::data(part)));
+    let service = service_fn(async |request: http::Request<Body>| {
+        let body = request.into_body().collect().await;
+        Ok::<_, Infallible>(body.map(drop).map_err(|status| status.code()))
+    });
+    let mut inflow = Inflow::new(service, MIB, 4 * MIB, OTHERS);
+    inflow
+        .call(request("/", Body::new(StreamBody::new(frames))))
+        .await
+        .unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_upload_succeeds_but_a_trickle_or_a_stall_times_out() {
+    assert_eq!(upload(32 << 10, 990).await, Ok(()));
+    assert_eq!(upload(16 << 10, 1000).await, Err(tonic::Code::DeadlineExceeded));
+    assert_eq!(upload(512 << 10, 4900).await, Ok(()));
+    assert_eq!(upload(512 << 10, 5100).await, Err(tonic::Code::DeadlineExceeded));
+}
+
 /// What a stream's messages become if they arrive in parts of so many bytes.
 async fn streamed(messages: &[usize], part: usize) -> Result<usize, Status> {
     let service = service_fn(|request: http::Request<Body>| async move {

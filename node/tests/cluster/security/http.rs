@@ -7,15 +7,24 @@ use dynamo_tls::Credentials;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use super::{Operator, alone};
-use crate::http::ask_on;
+use super::{Operator, node_of};
+use crate::{
+    harness::{Cluster, Shape},
+    http::ask_on,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn d69_http_knows_callers_by_token_and_by_certificate() {
     let peers = Authority::new("peers").unwrap();
     let grants = [json!({"serviceAccount": "writer", "write": ["carts"]})];
     let operator = Operator::new(&[&peers], &grants);
-    let cluster = alone(&operator, &peers).await;
+    operator.writes("require", &node_of(&peers), &[&peers]);
+    let shape = Shape {
+        security: Some(operator.path()),
+        configure_node: |_, config| config.cors.allowed_origins = vec!["https://app.example".to_owned()],
+        ..Shape::quick(1, 1).with_factor(1)
+    };
+    let cluster = Cluster::start(shape).await;
     let connect = || async { TcpStream::connect(cluster.node(0).client).await.unwrap() };
     let ask = async |folder: &Path, line: &str, body: &str| {
         let mut tls = Arc::unwrap_or_clone(Arc::clone(Credentials::read(folder).unwrap().tls()));
@@ -65,4 +74,23 @@ async fn d69_http_knows_callers_by_token_and_by_certificate() {
     )
     .await;
     assert_eq!(foreign.why(), (403, "FOREIGN_SITE"));
+
+    // A listed origin passes the preflight without credentials, but gains no rights.
+    for (request, status) in [
+        (
+            "OPTIONS /v1/carts/alice\naccess-control-request-method: PUT".to_owned(),
+            204,
+        ),
+        ("PUT /v1/carts/alice".to_owned(), 401),
+        (format!("GET /v1/carts/alice\n{token}"), 403),
+        (format!("PUT /v1/carts/alice\n{token}"), 204),
+    ] {
+        let response = ask(&nobody, &format!("{request}\norigin: https://app.example"), "").await;
+        let allowed = response.header("access-control-allow-origin");
+        assert_eq!(
+            (response.status, allowed),
+            (status, "https://app.example"),
+            "{request}"
+        );
+    }
 }
