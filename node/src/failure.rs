@@ -14,7 +14,7 @@ use tonic::{
 };
 use tonic_types::pb;
 
-use crate::storage::writer::WriteError;
+use crate::{limit::Limit, storage::writer::WriteError};
 
 /// Why, for programs. Each belongs to one gRPC code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,6 +189,21 @@ impl Reason {
         }
     }
 
+    /// Returns the limit that this reason always stands for. `Overloaded` and `InvalidArgument` stand for several
+    /// limits, so their callers use [`Failure::at_limit`].
+    fn limit(self) -> Option<Limit> {
+        match self {
+            Self::PutTooLarge => Some(Limit::ValueBytes),
+            Self::RequestTooLarge => Some(Limit::RequestBytes),
+            Self::ValueTooLarge | Self::ReplyFull => Some(Limit::ReplyBytes),
+            Self::TooManySiblings => Some(Limit::Siblings),
+            Self::DiskFull => Some(Limit::DiskSpace),
+            Self::HintDeclined => Some(Limit::HintBytes),
+            Self::WatchTooLarge => Some(Limit::WatchBytes),
+            _ => None,
+        }
+    }
+
     /// The word on the wire and in metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -281,7 +296,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    /// Creates a failure. If the reason [stands for a limit](Reason::limit), also records that limit.
     pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
+        if let Some(limit) = reason.limit() {
+            limit.record();
+        }
         Self {
             reason,
             message: message.into(),
@@ -292,6 +311,12 @@ impl Failure {
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(Reason::InvalidArgument, message)
+    }
+
+    /// Records the limit that caused this failure, where the reason alone does not identify it.
+    pub(crate) fn at_limit(self, limit: Limit) -> Self {
+        limit.record();
+        self
     }
 
     pub(crate) fn with_outcome(mut self, outcome: v1::WriteOutcome) -> Self {

@@ -16,6 +16,8 @@ mod clock;
 
 mod failure;
 
+mod limit;
+
 mod faults;
 
 pub mod storage;

@@ -2,16 +2,18 @@
 
 use bytes::Bytes;
 use dynamo_core::{
+    bucket::BUCKET_NAME_BYTES_MAX,
     quorum::{Quorum, QuorumOverrides, ReplicaCount},
     ring::Ring,
     types::{ClusterId, KeyHash, OpId},
-    version::{Context, KeyState, Seen, Sibling},
+    version::{CONTEXT_BYTES_MAX, Context, KeyState, Seen, Sibling},
 };
 use dynamo_proto::v1;
 
 use crate::{
     config::KEY_BYTES_MAX,
     failure::{Failure, Reason},
+    limit::Limit,
     storage::DataKey,
 };
 
@@ -26,6 +28,9 @@ pub(crate) fn record_key(bucket: &str, key: &[u8]) -> Result<DataKey, Failure> {
     let bucket = bucket_name(bucket)?;
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
+        if length > KEY_BYTES_MAX {
+            Limit::KeyBytes.record();
+        }
         return Err(Failure::invalid(format!(
             "the key has {length} bytes but must have 1..={KEY_BYTES_MAX}"
         )));
@@ -39,12 +44,16 @@ pub(crate) fn record_key(bucket: &str, key: &[u8]) -> Result<DataKey, Failure> {
 /// INVALID_ARGUMENT with the rule.
 pub(crate) fn bucket_name(bucket: &str) -> Result<&str, Failure> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let invalid = || {
+        Failure::invalid(format!(
+            "the bucket must have 1 to {BUCKET_NAME_BYTES_MAX} characters of a-z, 0-9, '-'"
+        ))
+    };
     match bucket {
         "" => Ok(DEFAULT_BUCKET),
-        name if name.len() <= 63 && name.chars().all(good) => Ok(name),
-        _ => Err(Failure::invalid(
-            "the bucket must have 1 to 63 characters of a-z, 0-9, '-'",
-        )),
+        name if name.len() > BUCKET_NAME_BYTES_MAX => Err(invalid().at_limit(Limit::BucketNameBytes)),
+        name if name.chars().all(good) => Ok(name),
+        _ => Err(invalid()),
     }
 }
 
@@ -85,6 +94,9 @@ pub(crate) fn op_id(bytes: &Bytes) -> Result<Option<OpId>, Failure> {
 pub(crate) fn context(bytes: &Bytes, cluster: ClusterId, hash: KeyHash) -> Result<Seen, Failure> {
     if bytes.is_empty() {
         return Ok(Seen::new());
+    }
+    if bytes.len() > CONTEXT_BYTES_MAX {
+        Limit::ContextBytes.record();
     }
     match Context::decode(bytes, cluster, hash) {
         Ok(context) => Ok(context.seen),

@@ -24,6 +24,7 @@ use crate::{
     config::Config,
     failure::{Failure, Reason, not_ready},
     faults::Faults,
+    limit::Limit,
     membership::Membership,
     peers::{Connector, Peers},
     request::key_locks::ConditionalWrites,
@@ -166,6 +167,7 @@ impl Node {
     pub(crate) fn admit(&self) -> Result<Permit, Failure> {
         self.room.take().map_err(|bound| {
             self.metrics.shed();
+            Limit::RequestsInFlight.record();
             let message = format!("{bound} requests are in flight here; try another node, or later");
             Failure::new(Reason::Overloaded, message).not_applied()
         })

@@ -7,7 +7,10 @@ use dynamo_lane::{Flow, Traffic};
 use opentelemetry::{KeyValue, metrics::Meter};
 use parking_lot::Mutex;
 
-use crate::storage::{Disk, Store, StoreCounters};
+use crate::{
+    limit::Limit,
+    storage::{Disk, Store, StoreCounters},
+};
 
 /// The other members, and whether this node reaches them.
 pub(super) type PeerReachability = Arc<Mutex<Vec<(String, bool)>>>;
@@ -176,6 +179,19 @@ pub(super) fn stores(meter: &Meter, stores: &[(&'static str, Arc<dyn Store>); 2]
         "Syncs of a store's write-ahead log",
         |of| of.log_syncs,
     );
+}
+
+/// Registers `dynamo_limit_reached_total`, with one series for each [`Limit`].
+pub(super) fn limits(meter: &Meter) {
+    meter
+        .u64_observable_counter("dynamo_limit_reached")
+        .with_description("Times that a limit was reached; docs/limits.md describes each limit")
+        .with_callback(|counter| {
+            for (label, count) in Limit::counts() {
+                counter.observe(count, &[KeyValue::new("limit", label)]);
+            }
+        })
+        .build();
 }
 
 /// Metrics of the disk below a store, if there is one.

@@ -1,0 +1,72 @@
+//! The limits that a node can reach, and the counters behind `dynamo_limit_reached_total`.
+//!
+//! Each limit has a row in `docs/limits.md`. The counters are process-wide, so that request validation and the
+//! storage writer can record a limit without a reference to the node. Nodes that share a process, as in tests,
+//! share the counters.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+macro_rules! limits {
+    ($($variant:ident = $label:literal,)*) => {
+        /// A value of the metric's `limit` label. Released labels must not change.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub(crate) enum Limit {
+            $($variant,)*
+        }
+
+        /// Indexed by [`Limit`].
+        const LABELS: &[(Limit, &str)] = &[$((Limit::$variant, $label),)*];
+    };
+}
+
+limits! {
+    KeyBytes = "key_bytes",
+    BucketNameBytes = "bucket_name_bytes",
+    ValueBytes = "value_bytes",
+    RequestBytes = "request_bytes",
+    ReplyBytes = "reply_bytes",
+    ContextBytes = "context_bytes",
+    Siblings = "siblings",
+    BatchKeys = "batch_keys",
+    PageKeys = "page_keys",
+    RequestTimeout = "request_timeout",
+    UpdateSize = "update_size",
+    CounterRange = "counter_range",
+    OpIds = "op_ids",
+    ConditionalResults = "conditional_results",
+    BucketPolicies = "bucket_policies",
+    CountedBuckets = "counted_buckets",
+    Connections = "connections",
+    StalledConnection = "stalled_connection",
+    StalledListing = "stalled_listing",
+    RequestsInFlight = "requests_in_flight",
+    WriteQueue = "write_queue",
+    PeerQueue = "peer_queue",
+    DiskSpace = "disk_space",
+    HintBytes = "hint_bytes",
+    Watches = "watches",
+    WatchedBuckets = "watched_buckets",
+    WatchBytes = "watch_bytes",
+    Members = "members",
+    AdminArgument = "admin_argument",
+    RingChanges = "ring_changes",
+    QuarantinedStores = "quarantined_stores",
+    UnconfirmedRestarts = "unconfirmed_restarts",
+    ReturnedKeys = "returned_keys",
+}
+
+static COUNTS: [AtomicU64; LABELS.len()] = [const { AtomicU64::new(0) }; LABELS.len()];
+
+impl Limit {
+    /// Counts one event in which the limit was reached.
+    pub(crate) fn record(self) {
+        COUNTS[self as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Returns the label and the count of every limit.
+    pub(crate) fn counts() -> impl Iterator<Item = (&'static str, u64)> {
+        LABELS
+            .iter()
+            .map(|&(limit, label)| (label, COUNTS[limit as usize].load(Relaxed)))
+    }
+}
