@@ -26,7 +26,7 @@
 //!   confirmed    empty
 //!   listed       starts ‖ 1, or 0 ‖ the last data key whose entry is in the index of listings
 //!   restored     number of the restore
-//!   view, seeds, suspect, copy, moved: opaque
+//!   view, excess-policies, seeds, suspect, copy, moved: opaque
 //! ```
 //! Each record is in the envelope of [`format`](crate::storage::format). Numbers without a width are varints.
 //! A name is preceded by its length.
@@ -46,6 +46,8 @@ use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed
 
 /// Version of every record's layout.
 const RECORD_FORMAT: u8 = 1;
+/// The key of the record with [`View::encode_excess_policies`]. Older releases ignore it.
+const EXCESS_POLICIES: &[u8] = b"excess-policies";
 
 /// This node's identity: given once, at bootstrap or join, kept whatever its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +90,8 @@ pub struct Started {
     pub suspect: Option<Bytes>,
     /// The gossip view, if one was kept.
     pub view: Option<Bytes>,
+    /// The bucket policies that are stored outside the view, if there ever were any.
+    pub excess_policies: Option<Bytes>,
     /// The peer address that the member announced last, if that is another one than it has now.
     pub home: Option<String>,
     /// There if the store was found to be a copy: where its member lives.
@@ -201,6 +205,7 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         fresh: !confirmed,
         suspect,
         view,
+        excess_policies: opaque(store, EXCESS_POLICIES, "reading bucket policies")?,
         seeds: opaque(store, meta::SEEDS, "reading the seeds")?,
         moved: opaque(store, meta::MOVED, "reading where the member lived")?,
         copy: opaque(store, meta::COPY, "reading whose copy this is")?.filter(|_| home.is_some()),
@@ -268,6 +273,15 @@ pub fn identity(identity: &Identity) -> Batch {
 /// Stores the gossip view.
 pub fn view(bytes: &[u8]) -> Batch {
     meta_batch(meta::VIEW, bytes)
+}
+
+/// Stores the gossip view together with the policies that its encoding leaves out.
+pub fn whole_view(view: &View) -> Batch {
+    let mut batch = self::view(&view.encode());
+    if let Some(excess) = view.encode_excess_policies() {
+        batch.append(meta_batch(EXCESS_POLICIES, &excess));
+    }
+    batch
 }
 
 /// Stores the addresses of seeds, joined by commas.

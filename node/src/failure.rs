@@ -82,6 +82,8 @@ pub(crate) enum Reason {
     BucketChanged,
     /// FAILED_PRECONDITION: the bucket has another policy than the one asked for.
     OtherPolicy,
+    /// FAILED_PRECONDITION: the policy of a bucket that still has keys is deleted only by force.
+    BucketNotEmpty,
     /// RESOURCE_EXHAUSTED: a value is larger than the reply that the client takes.
     ValueTooLarge,
     /// RESOURCE_EXHAUSTED: the reply to a batch has no room for this key; it is to be asked for again.
@@ -105,7 +107,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 41] = [
+    const ALL: [Self; 42] = [
         Self::KeyNotFound,
         Self::InvalidArgument,
         Self::InvalidContext,
@@ -137,6 +139,7 @@ impl Reason {
         Self::StaleBucket,
         Self::BucketChanged,
         Self::OtherPolicy,
+        Self::BucketNotEmpty,
         Self::ValueTooLarge,
         Self::ReplyFull,
         Self::WatchAgain,
@@ -180,6 +183,7 @@ impl Reason {
             | Self::NodesOnly
             | Self::OlderRelease
             | Self::OtherPolicy
+            | Self::BucketNotEmpty
             | Self::TlsRequired => Code::FailedPrecondition,
             Self::NoIdentity | Self::InvalidToken => Code::Unauthenticated,
             Self::NotGranted => Code::PermissionDenied,
@@ -236,6 +240,7 @@ impl Reason {
             Self::StaleBucket => "STALE_BUCKET",
             Self::BucketChanged => "BUCKET_CHANGED",
             Self::OtherPolicy => "OTHER_POLICY",
+            Self::BucketNotEmpty => "BUCKET_NOT_EMPTY",
             Self::PutTooLarge | Self::ValueTooLarge => "VALUE_TOO_LARGE",
             Self::WrongKind => "WRONG_KIND",
             Self::ReplyFull => "REPLY_FULL",

@@ -14,10 +14,10 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_core::{
-    bucket::{BucketPolicy, Buckets},
+    bucket::Buckets,
     membership::{
-        Announcer, Changes, Delta, DeltaRequest, Detector, DigestReply, FORMATS_NAME, Gossip, GossipPartner,
-        LogEntry, MemberEntry, RingVersion, SelfHistory, View, ViewDigest,
+        Announcer, Changes, Delta, DeltaRefusal, DeltaRequest, Detector, DigestReply, Gossip, GossipPartner,
+        LogEntry, MemberEntry, PolicyEntryError, RingVersion, SelfHistory, View, ViewDigest,
     },
     ring::{Member, Ring},
     transition::{LocalProgress, ProposeRefused, StepMark, Transition},
@@ -31,6 +31,7 @@ use crate::{
     clock,
     durable::{self, Identity, Started},
     failure::{Failure, Reason, not_ready},
+    limit::Limit,
     peers::Destination,
     rollback::kept,
     storage::{Batch, writer::Writer},
@@ -133,15 +134,11 @@ impl MembershipState {
         })
     }
 
-    /// Reads the view's policies again; one that cannot be read, of a later release say, is left out.
+    /// Decodes the view's bucket policies again. A policy that cannot be decoded is logged and left out.
     fn read_policies(&mut self) {
-        let mut buckets = Buckets::new();
-        let settings = self.view.as_ref().into_iter().flat_map(View::policies);
-        for (name, policy) in settings.filter(|(name, _)| *name != FORMATS_NAME) {
-            match BucketPolicy::decode(policy.bytes.clone()) {
-                Ok(policy) => buckets.insert(policy),
-                Err(error) => tracing::warn!(bucket = name, %error, "the policy of a bucket cannot be read"),
-            }
+        let (buckets, unreadable) = self.view.as_ref().map(View::buckets).unwrap_or_default();
+        for (name, error) in unreadable {
+            tracing::warn!(bucket = name, %error, "the policy of a bucket cannot be read");
         }
         self.buckets = buckets;
     }
@@ -211,6 +208,9 @@ impl Membership {
                 env!("CARGO_PKG_VERSION"),
                 identity.cluster
             );
+            if let Some(excess) = started.excess_policies.clone() {
+                view.merge_excess_policies(excess)?;
+            }
             let entry = membership.entry_of(identity);
             view.update_self(|me| {
                 *me = MemberEntry {
@@ -383,7 +383,7 @@ impl Membership {
         let no_ring = || Failure::new(Reason::NoRing, "this node belongs to no cluster yet");
         let mut kept = self.state.lock().view.as_ref().cloned().ok_or_else(no_ring)?;
         change(&mut kept)?;
-        self.persist(writer, durable::view(&kept.encode())).await?;
+        self.persist(writer, durable::whole_view(&kept)).await?;
         let mut state = self.state.lock();
         change(state.view.as_mut().ok_or_else(no_ring)?)
     }
@@ -510,6 +510,11 @@ impl Membership {
         };
         for refusal in &changes.refused {
             tracing::warn!(%refusal, "a part of a gossip message was refused");
+            match refusal {
+                DeltaRefusal::Policy(PolicyEntryError::Full(_)) => Limit::BucketPolicies.record(),
+                DeltaRefusal::Full(_) => Limit::Members.record(),
+                _ => {}
+            }
         }
         if changes == Changes::default() {
             return GossipOutcome::default();
@@ -545,9 +550,9 @@ impl Membership {
 
     /// While the ring changes, what was heard is synced before it is answered: of whose life this node knows, that member counts on.
     async fn keep(&self, writer: &Writer, sync: bool) {
-        let bytes = self.state.lock().view.as_ref().map(View::encode);
-        if let Some(bytes) = bytes.filter(|_| !self.sealed.load(Ordering::Relaxed))
-            && let Err(error) = writer.meta(durable::view(&bytes), sync).await
+        let batch = self.state.lock().view.as_ref().map(durable::whole_view);
+        if let Some(batch) = batch.filter(|_| !self.sealed.load(Ordering::Relaxed))
+            && let Err(error) = writer.meta(batch, sync).await
         {
             tracing::warn!(%error, "cannot keep the membership that gossip brought");
         }

@@ -4,13 +4,20 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dynamo_core::{bucket::BucketPolicy, membership::DeltaRequest, transition::Transition, types::MemberId};
+use dynamo_core::{
+    bucket::{BucketPolicy, PolicyError},
+    formats::POLICY_PURGE,
+    membership::DeltaRequest,
+    transition::Transition,
+    types::MemberId,
+};
 use dynamo_proto::peer::GossipRequest;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
     failure::{Failure, Reason},
+    limit::Limit,
     membership::GossipTarget,
     messages::gossip::{delta_to_proto, digest_to_proto},
     node::Node,
@@ -25,33 +32,115 @@ const TELL_PAUSE: Duration = Duration::from_millis(50);
 /// Least time between two rounds in which all members are asked for news, whatever versions clients name.
 const NEWS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Sets what holds for a bucket, and tells everybody. Gives the policy and those who could not be reached. `first`: only
-/// if it has no policy yet.
+/// Sets a bucket's policy and sends it to all members. Returns the policy and the unreachable members. With
+/// `only_if_absent`, an existing policy is kept.
 ///
 /// # Errors
-/// As [`Membership::set_bucket`](crate::membership::Membership::set_bucket); ABORTED if another policy was set at the same
-/// time elsewhere, and that one holds.
+/// INVALID_ARGUMENT if the policy is invalid or no slot is free; ABORTED if a concurrent change won.
 pub(crate) async fn set(
     node: &Arc<Node>,
     policy: BucketPolicy,
-    first: bool,
+    only_if_absent: bool,
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
-    let before = node.membership.buckets();
-    let set = node
-        .membership
-        .set_bucket(&node.records.writer, policy, first)
-        .await?;
-    node.policies_changed(&before).await;
+    let store = async || {
+        let before = node.membership.buckets();
+        let stored = node
+            .membership
+            .set_bucket(&node.records.writer, &policy, only_if_absent)
+            .await;
+        node.policies_changed(&before).await;
+        stored
+    };
+    let (mut stored, mut unreached) = (store().await?, BTreeSet::new());
+    if stored == Err(PolicyError::TooMany) {
+        unreached = announce_and_purge(node).await?;
+        stored = store().await?;
+    }
+    let set = stored.map_err(|error| match error {
+        PolicyError::TooMany => no_free_slot(node, &policy.name, &unreached),
+        error => Failure::invalid(error.to_string()),
+    })?;
     let unreached = announce(node).await;
-    let holds = node.bucket(&set.name);
-    if holds != set {
-        let message = format!(
-            "the bucket {:?} was set at another node at the same time, and that holds as version {}; look at it, and set it again",
-            set.name, holds.version
-        );
-        return Err(Failure::new(Reason::BucketChanged, message));
+    if node.bucket(&set.name) != set {
+        return Err(changed_concurrently(&set.name));
     }
     Ok((set, unreached))
+}
+
+/// Deletes a bucket's policy on all members, and frees its slot if possible. Returns whether the bucket had a
+/// policy, and the unreachable members.
+///
+/// # Errors
+/// ABORTED if a concurrent change won.
+pub(crate) async fn delete(node: &Arc<Node>, bucket: &str) -> Result<(bool, BTreeSet<MemberId>), Failure> {
+    let before = node.membership.buckets();
+    let existed = node
+        .membership
+        .delete_bucket(&node.records.writer, bucket)
+        .await?;
+    node.policies_changed(&before).await;
+    let unreached = announce_and_purge(node).await?;
+    if node.membership.has_policy(bucket) {
+        return Err(changed_concurrently(bucket));
+    }
+    Ok((existed, unreached))
+}
+
+/// Exchanges policies with all members. If all respond and the upgrade is finished, also purges the tombstones
+/// that they have received. Returns the unreachable members.
+async fn announce_and_purge(node: &Arc<Node>) -> Result<BTreeSet<MemberId>, Failure> {
+    let (tombstones, version) = node.membership.deleted_buckets();
+    let members = others(node);
+    let unreached = announce(node).await;
+    // A member that was added during the exchange has not taken part in it.
+    let all_responded = unreached.is_empty() && others(node).is_subset(&members);
+    if tombstones > 0 && all_responded && node.membership.formats().may_write(POLICY_PURGE) {
+        node.membership
+            .purge_deleted_buckets(&node.records.writer, version)
+            .await?;
+        announce(node).await;
+    }
+    Ok(unreached)
+}
+
+/// Returns why deleted policies still occupy their slots, with the remedy; `None` if nothing blocks a purge.
+pub(crate) fn purge_blocker(node: &Node, unreached: &BTreeSet<MemberId>) -> Option<String> {
+    if !node.membership.formats().may_write(POLICY_PURGE) {
+        return Some("`dynamoctl finish-upgrade --yes` has been run, which rules out a rollback".to_owned());
+    }
+    let members: Vec<&str> = unreached.iter().map(MemberId::as_str).collect();
+    (!members.is_empty()).then(|| format!("these members are reachable or removed: {}", members.join(", ")))
+}
+
+fn no_free_slot(node: &Node, bucket: &str, unreached: &BTreeSet<MemberId>) -> Failure {
+    let (tombstones, _) = node.membership.deleted_buckets();
+    let blocker = purge_blocker(node, unreached).map_or_else(String::new, |blocker| {
+        format!(". Deleted policies (now {tombstones}) count towards the limit until {blocker}")
+    });
+    let message = format!(
+        "cannot create a policy for bucket {bucket:?}: {}; delete unused policies with `dynamoctl bucket \
+         delete-policy NAME`{blocker}",
+        PolicyError::TooMany
+    );
+    Failure::invalid(message).at_limit(Limit::BucketPolicies)
+}
+
+fn changed_concurrently(bucket: &str) -> Failure {
+    let message = format!(
+        "the policy of bucket {bucket:?} was changed at another node at the same time, and that change won; check \
+         `dynamoctl bucket list` and try again"
+    );
+    Failure::new(Reason::BucketChanged, message)
+}
+
+/// Returns true if the bucket has a policy. If this node knows none, first queries the reachable members, for at
+/// most half of the remaining time.
+pub(crate) async fn exists(node: &Arc<Node>, bucket: &str, deadline: Deadline) -> bool {
+    let has_policy = || node.membership.has_policy(bucket);
+    if !has_policy() {
+        let _ = timeout(deadline.remaining() / 2, fetch_until(node, has_policy)).await;
+    }
+    has_policy()
 }
 
 /// What holds for a bucket by a request that names the version `at_least`. A node that knows only an older
@@ -69,7 +158,8 @@ pub(crate) async fn of(
     if known.version >= at_least {
         return Ok(known);
     }
-    let _ = timeout(deadline.remaining() / 2, hear(node, bucket, at_least)).await;
+    let is_current = || node.bucket(bucket).version >= at_least;
+    let _ = timeout(deadline.remaining() / 2, fetch_until(node, is_current)).await;
     let known = node.bucket(bucket);
     if known.version >= at_least {
         return Ok(known);
@@ -81,12 +171,11 @@ pub(crate) async fn of(
     Err(Failure::new(Reason::StaleBucket, message))
 }
 
-/// Asks all members for news until one knows that version. Requests that wait for the same round share it.
-async fn hear(node: &Arc<Node>, bucket: &str, at_least: u64) {
+/// Gossips with all reachable members, and returns early once `is_done`. Concurrent callers share one round.
+async fn fetch_until(node: &Arc<Node>, is_done: impl Fn() -> bool) {
     let asked = Instant::now();
     let mut last = node.policies_asked.lock().await;
-    let knows = || node.bucket(bucket).version >= at_least;
-    if knows() || last.is_some_and(|began| began >= asked) {
+    if is_done() || last.is_some_and(|began| began >= asked) {
         return;
     }
     if let Some(began) = *last {
@@ -98,7 +187,7 @@ async fn hear(node: &Arc<Node>, bucket: &str, at_least: u64) {
         .filter(|member| node.peers.reachable(member))
         .map(|member| gossip_with(node, GossipTarget::Member(member)))
         .collect();
-    while !knows() && rounds.next().await.is_some() {}
+    while !is_done() && rounds.next().await.is_some() {}
 }
 
 /// Tells all other members what holds for buckets, and how far upgrades are finished. Gives those that could

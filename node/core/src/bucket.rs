@@ -17,13 +17,13 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 pub mod former;
 
-/// Most policies that [`Buckets::put`] lets a cluster have.
+/// Maximum number of bucket policies in a cluster, including deleted policies that are not purged yet.
 pub const BUCKETS_MAX: usize = 1_000;
 /// Longest bucket name, in bytes.
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 /// Longest time to live: a hundred years, in milliseconds.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3_600 * 1_000;
-/// Versions end here, so that counting never overflows.
+/// Highest policy version. Unreachable: a change adds 1 and a deletion about 100, and each is a synced write.
 pub const BUCKET_VERSION_MAX: u64 = (1 << 48) - 1;
 
 const FORMAT_VERSION: u8 = 1;
@@ -33,7 +33,8 @@ const FORMAT_VERSION: u8 = 1;
 pub struct BucketPolicy {
     /// 1..=63 characters of `[a-z0-9-]`.
     pub name: String,
-    /// 1..=[`BUCKET_VERSION_MAX`], one more with every change; 0: no policy was ever set.
+    /// 1..=[`BUCKET_VERSION_MAX`]; grows with every change. A bucket without a policy has version 0 until a policy
+    /// is deleted, so use [`Buckets::get`] to test whether it has one.
     pub version: u64,
     /// Replicas of each key, 1..=[`Quorum::N_MAX`].
     pub n: Option<u32>,
@@ -86,6 +87,10 @@ pub enum ReadRepair {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Buckets {
     policies: BTreeMap<String, BucketPolicy>,
+    /// The versions of deleted policies that are not purged yet.
+    tombstones: BTreeMap<String, u64>,
+    /// The version of every other bucket: at least that of every purged policy.
+    floor: u64,
 }
 
 /// Why a policy is not one, or was not taken.
@@ -110,8 +115,8 @@ pub enum PolicyError {
         /// Its version here.
         found: u64,
     },
-    /// There are [`BUCKETS_MAX`] already.
-    #[error("the cluster has {max} buckets with policies, which is the most", max = BUCKETS_MAX)]
+    /// All [`BUCKETS_MAX`] slots are in use.
+    #[error("the cluster has reached its limit of {max} bucket policies", max = BUCKETS_MAX)]
     TooMany,
 }
 
@@ -238,16 +243,45 @@ impl Buckets {
         Self::default()
     }
 
+    /// Creates an empty set in which buckets without a policy have the version `floor`.
+    pub(crate) fn with_floor(floor: u64) -> Self {
+        Self {
+            floor,
+            ..Self::default()
+        }
+    }
+
     /// The policy of a bucket, if one was set.
     pub fn get(&self, name: &str) -> Option<&BucketPolicy> {
         self.policies.get(name)
     }
 
-    /// The policy in force for a bucket: [unset](BucketPolicy::unset) where none was set.
+    /// Returns the effective policy of a bucket: its own, or else the default.
     pub fn policy(&self, name: &str) -> BucketPolicy {
+        self.get(name).cloned().unwrap_or_else(|| BucketPolicy {
+            version: self.tombstones.get(name).copied().unwrap_or(self.floor),
+            ..BucketPolicy::unset(name)
+        })
+    }
+
+    /// Returns the names and versions of the deleted policies that still occupy a slot.
+    pub fn tombstones(&self) -> impl ExactSizeIterator<Item = (&str, u64)> {
+        self.tombstones
+            .iter()
+            .map(|(name, version)| (name.as_str(), *version))
+    }
+
+    /// Returns an upper bound of the versions of all known deletions; 0 if there was none.
+    pub fn deleted_version(&self) -> u64 {
+        self.tombstones.values().copied().fold(self.floor, u64::max)
+    }
+
+    /// Returns the version of a bucket's next policy. A new policy starts above every known deletion, so that no
+    /// purge mistakes it for a deleted policy.
+    pub fn next_version(&self, name: &str) -> u64 {
         self.get(name)
-            .cloned()
-            .unwrap_or_else(|| BucketPolicy::unset(name))
+            .map_or_else(|| self.deleted_version(), |policy| policy.version)
+            + 1
     }
 
     /// All policies, by name.
@@ -260,23 +294,27 @@ impl Buckets {
         self.policies.insert(policy.name.clone(), policy);
     }
 
-    /// Takes an administrator's new policy, whose version is one more than the present one's. The same policy once
-    /// more is no error.
+    pub(crate) fn insert_tombstone(&mut self, policy: BucketPolicy) {
+        self.tombstones.insert(policy.name, policy.version);
+    }
+
+    /// Stores a policy that has the bucket's [next version](Self::next_version). Storing the current policy again
+    /// succeeds.
     ///
     /// # Errors
-    /// If the policy is not one, was made from an old one, or is one too many.
+    /// If the policy is invalid, has another version, or needs a slot when none is free.
     pub fn put(&mut self, policy: BucketPolicy) -> Result<(), PolicyError> {
         policy.check()?;
-        let found = self.policy(&policy.name);
-        if found == policy {
+        let name = policy.name.clone();
+        if self.get(&name) == Some(&policy) {
             return Ok(());
         }
-        let name = policy.name.clone();
-        if policy.version != found.version + 1 {
-            let found = found.version;
+        let found = self.next_version(&name) - 1;
+        if policy.version != found + 1 {
             return Err(PolicyError::Outdated { name, found });
         }
-        if found.version == 0 && self.policies.len() >= BUCKETS_MAX {
+        let has_slot = self.policies.contains_key(&name) || self.tombstones.remove(&name).is_some();
+        if !has_slot && self.policies.len() + self.tombstones.len() >= BUCKETS_MAX {
             return Err(PolicyError::TooMany);
         }
         self.policies.insert(name, policy);

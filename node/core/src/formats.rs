@@ -9,7 +9,9 @@
 /// The generation of the first release. A node that does not say which formats it supports reads this one.
 pub const FORMATS_FIRST: u32 = 1;
 /// The newest generation that this release reads. One more with each release that changes a format.
-pub const FORMATS: u32 = 2;
+pub const FORMATS: u32 = 3;
+/// The generation from which the tombstones of bucket policies may be purged.
+pub const POLICY_PURGE: u32 = 3;
 
 /// How far a cluster has finished its upgrades. Only ever grows, and is the same for all its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,19 +1,23 @@
 //! The policies of buckets, as administrators and programs set them.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
-use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair};
+use bytes::Bytes;
+use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair, TTL_MS_MAX};
 use dynamo_proto::{
-    admin::{Bucket, SetBucketResponse, bucket},
+    admin::{Bucket, DeleteBucketPolicyResponse, SetBucketResponse, bucket},
     v1,
 };
+use futures::TryStreamExt as _;
+use tokio::time::timeout;
 
 use crate::{
     failure::{Failure, Reason},
+    limit::Limit,
     messages::convert,
     node::{Node, RingsInUse},
     policies,
-    request::Deadline,
+    request::{Deadline, list},
 };
 
 pub(crate) async fn set(
@@ -41,10 +45,41 @@ pub(crate) fn list(node: &Node) -> Vec<Bucket> {
     node.membership.buckets().iter().map(policy_to_proto).collect()
 }
 
-/// Gives a bucket its policy if it has none. Of several programs that ask for the same at once, each succeeds.
+/// Deletes a bucket's policy, so that the bucket has the default policy again. Stored values are not changed.
 ///
 /// # Errors
-/// FAILED_PRECONDITION if it has another.
+/// FAILED_PRECONDITION if the bucket has keys, and UNAVAILABLE if that cannot be checked; `force` skips the check.
+pub(crate) async fn delete_policy(
+    node: &Arc<Node>,
+    name: &str,
+    force: bool,
+    deadline: Deadline,
+) -> Result<DeleteBucketPolicyResponse, Failure> {
+    let name = convert::bucket_name(name)?;
+    if policies::exists(node, name, deadline).await && !force && has_keys(node, name, deadline).await? {
+        let message = format!(
+            "cannot delete the policy of bucket {name:?}: the bucket has keys. Delete them with `dynamoctl bucket \
+             drop {name}`, or keep them under the default policy with `dynamoctl bucket delete-policy {name} --force`"
+        );
+        return Err(Failure::new(Reason::BucketNotEmpty, message));
+    }
+    let (existed, unreached) = policies::delete(node, name).await?;
+    if existed {
+        tracing::info!(bucket = name, ?unreached, "bucket policy deleted");
+    }
+    let blocker = policies::purge_blocker(node, &unreached).filter(|_| existed);
+    Ok(DeleteBucketPolicyResponse {
+        existed,
+        unreached: unreached.iter().map(ToString::to_string).collect(),
+        slot_held_until: blocker.unwrap_or_default(),
+    })
+}
+
+/// Creates a bucket's policy, unless that would change the effective policy of a bucket that has a policy or keys.
+/// Concurrent calls for the same policy all succeed.
+///
+/// # Errors
+/// FAILED_PRECONDITION if the bucket is in use with another policy; UNAVAILABLE if that cannot be checked.
 pub(crate) async fn ensure(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -52,24 +87,30 @@ pub(crate) async fn ensure(
     deadline: Deadline,
 ) -> Result<(), Failure> {
     let wanted = wanted(asked)?;
-    // This node may have missed the first policy, which its own would replace on all nodes.
-    if policies::of(node, &wanted.name, 1, deadline).await.is_err() {
+    let name = &wanted.name;
+    // This node may have missed the policy, and must not replace it on all nodes.
+    if !policies::exists(node, name, deadline).await {
         in_use.quorum_of(&wanted)?;
-        match policies::set(node, wanted.clone(), true).await {
-            Err(failure) if failure.reason == Reason::BucketChanged => {}
-            set => {
-                let (set, unreached) = set?;
-                tracing::info!(
-                    bucket = set.name,
-                    version = set.version,
-                    ?unreached,
-                    "bucket made"
-                );
+        let is_default = fits(&BucketPolicy::unset(name), &wanted);
+        if !is_default && has_keys(node, name, deadline).await? {
+            // Another instance of the application may have created the policy, and then written these keys.
+            policies::exists(node, name, deadline).await;
+        } else {
+            match policies::set(node, wanted.clone(), true).await {
+                Ok((set, unreached)) => {
+                    tracing::info!(bucket = name, version = set.version, ?unreached, "bucket made");
+                }
+                // A concurrent policy won; it is compared below.
+                Err(failure)
+                    if failure.reason == Reason::BucketChanged && node.membership.has_policy(name) => {}
+                // The default policy is in effect even without a free slot.
+                Err(failure) if failure.reason == Reason::InvalidArgument && is_default => {}
+                Err(failure) => return Err(failure),
             }
         }
     }
-    let holds = node.bucket(&wanted.name);
-    if fits(&holds, &wanted) {
+    let current = node.bucket(name);
+    if fits(&current, &wanted) {
         return Ok(());
     }
     let describe = |policy: &BucketPolicy| {
@@ -79,20 +120,50 @@ pub(crate) async fn ensure(
         let conflict = format!("{:?}", policy.conflict).to_lowercase();
         format!("the conflict rule {conflict} and {ttl}")
     };
+    let keys = if node.membership.has_policy(name) {
+        ""
+    } else {
+        "keys under the default policy, which is "
+    };
     let message = format!(
-        "the bucket {:?} has {}, not {}; `dynamoctl bucket set` changes it",
-        holds.name,
-        describe(&holds),
+        "the bucket {name:?} has {keys}{}, not {}; `dynamoctl bucket set` changes it",
+        describe(&current),
         describe(&wanted)
     );
     Err(Failure::new(Reason::OtherPolicy, message))
 }
 
-/// Whether the bucket has the policy that a program asks for, as far as this node knows.
+/// Returns true if the bucket has a live key. Like any listing, this sees every write acknowledged before it began.
+async fn has_keys(node: &Arc<Node>, bucket: &str, deadline: Deadline) -> Result<bool, Failure> {
+    let listing = list::Listing {
+        bucket: bucket.to_owned(),
+        prefix: Bytes::new(),
+        page_token: Bytes::new(),
+        page_size: 1,
+        limit: 1,
+        with_contexts: false,
+    };
+    let pages = list::stream(
+        Arc::clone(node),
+        node.reading()?,
+        listing,
+        node.admit()?.untimed(),
+    )?;
+    let found = pin!(pages.try_any(|page| async move { !page.keys.is_empty() }));
+    let (reason, cause) = match timeout(deadline.remaining(), found).await {
+        Ok(Ok(found)) => return Ok(found),
+        Ok(Err(_)) => (Reason::QuorumNotMet, "too few replicas responded"),
+        Err(_) => (Reason::ReadTimedOut, "the listing timed out"),
+    };
+    let message =
+        format!("cannot check whether bucket {bucket:?} has keys: {cause}; its policy was not changed");
+    Err(Failure::new(reason, message).not_applied())
+}
+
+/// Returns true if this node knows a policy of the bucket, and it matches the request.
 pub(crate) fn is_there(node: &Node, asked: v1::EnsureBucketRequest) -> Result<bool, Failure> {
     let wanted = wanted(asked)?;
-    let holds = node.bucket(&wanted.name);
-    Ok(holds.version > 0 && fits(&holds, &wanted))
+    Ok(node.membership.has_policy(&wanted.name) && fits(&node.bucket(&wanted.name), &wanted))
 }
 
 /// In all that a program can ask for.
@@ -129,6 +200,9 @@ fn policy_from_proto(asked: &Bucket) -> Result<BucketPolicy, Failure> {
         bucket::ReadRepair::Blocking => ReadRepair::Blocking,
         bucket::ReadRepair::Off => ReadRepair::Off,
     };
+    if asked.ttl_ms > TTL_MS_MAX {
+        Limit::AdminArgument.record();
+    }
     Ok(BucketPolicy {
         name: convert::bucket_name(&asked.name)?.to_owned(),
         version: 0,

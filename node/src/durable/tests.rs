@@ -215,6 +215,7 @@ fn an_empty_directory_begins_the_first_life(subject: &mut impl Subject) {
         fresh: true,
         suspect: None,
         view: None,
+        excess_policies: None,
         seeds: None,
         home: None,
         copy: None,

@@ -10,13 +10,14 @@ use dynamo_core::{
 };
 use dynamo_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, BootstrapRequest, BootstrapResponse, CommitRequest,
-    CommitResponse, CountBucketsRequest, CountBucketsResponse, DeleteSetAsideRequest, DeleteSetAsideResponse,
-    ExchangesRequest, ExchangesResponse, FinishUpgradeRequest, FinishUpgradeResponse, HintsRequest,
-    HintsResponse, InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest,
-    ListBucketsResponse, LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberShare,
-    MembershipLogEntry, MembershipLogRequest, MembershipLogResponse, MerkleRootRequest, MerkleRootResponse,
-    MovedRequest, MovedResponse, NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse,
-    PeerInfo, PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
+    CommitResponse, CountBucketsRequest, CountBucketsResponse, DeleteBucketPolicyRequest,
+    DeleteBucketPolicyResponse, DeleteSetAsideRequest, DeleteSetAsideResponse, ExchangesRequest,
+    ExchangesResponse, FinishUpgradeRequest, FinishUpgradeResponse, HintsRequest, HintsResponse,
+    InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse,
+    LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberShare, MembershipLogEntry,
+    MembershipLogRequest, MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest,
+    MovedResponse, NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo,
+    PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
     PreferenceListResponse, RepairRequest, RepairResponse, RingRequest, RingResponse, SalvageProgress,
     SalvageRequest, SetBucketRequest, SetBucketResponse, StatusRequest, StatusResponse, TasksRequest,
     TasksResponse, TransitionRequest, TransitionResponse, admin_server::Admin,
@@ -29,11 +30,14 @@ use crate::{
     admin::{buckets, change, copies, set_aside, status, upgrade, upkeep},
     background::salvage,
     clock::wall_ms,
+    config::REQUEST_TIMEOUT_MS_MAX,
     copy_check,
     failure::{Failure, Reason},
+    limit::Limit,
     membership::member,
     messages::convert,
     node::{Node, RingsInUse},
+    request::Deadline,
     request::count,
     security::Requester,
     ui,
@@ -47,6 +51,10 @@ const FACTOR_DEFAULT: u32 = 3;
 const FACTOR_MAX: u32 = 7;
 /// Seeds that a join may add.
 const SEEDS_MAX: usize = 100;
+
+fn too_many_seeds() -> Failure {
+    Failure::invalid(format!("a request may name at most {SEEDS_MAX} seeds")).at_limit(Limit::AdminArgument)
+}
 
 pub(crate) struct AdminService {
     node: Arc<Node>,
@@ -147,7 +155,7 @@ impl Admin for AdminService {
         let cluster = cluster_id(&request.cluster_id)?;
         let me = member(&request.member_id, &request.zone, request.weight)?;
         if request.seeds.len() > SEEDS_MAX {
-            return Err(Failure::invalid(format!("at most {SEEDS_MAX} seeds")).into());
+            return Err(too_many_seeds().into());
         }
         let joined = self
             .node
@@ -171,7 +179,7 @@ impl Admin for AdminService {
             Some(cluster_id(&request.cluster_id)?)
         };
         if request.seeds.len() > SEEDS_MAX {
-            return Err(Failure::invalid(format!("at most {SEEDS_MAX} seeds")).into());
+            return Err(too_many_seeds().into());
         }
         let (cluster, created) = copy_check::begin_cluster(&self.node, asked, request.seeds).await?;
         Ok(Response::new(NewClusterResponse {
@@ -373,6 +381,19 @@ impl Admin for AdminService {
         self.may_set(&requester, &asked.name)?;
         let in_use = self.ring_in_use()?;
         Ok(Response::new(buckets::set(&self.node, &in_use, asked).await?))
+    }
+
+    async fn delete_bucket_policy(
+        &self,
+        request: Request<DeleteBucketPolicyRequest>,
+    ) -> Result<Response<DeleteBucketPolicyResponse>, Status> {
+        let requester = Requester::of(&request);
+        let DeleteBucketPolicyRequest { name, force } = request.into_inner();
+        self.may_set(&requester, &name)?;
+        self.ring_in_use()?;
+        let deadline = Deadline::within(None, REQUEST_TIMEOUT_MS_MAX);
+        let deleted = buckets::delete_policy(&self.node, &name, force, deadline).await?;
+        Ok(Response::new(deleted))
     }
 
     /// Those that the caller may set.

@@ -19,7 +19,8 @@ use tonic::{
 use crate::{node::Node, security::Requester};
 
 /// Methods that look themselves whether they may be called, by the bucket that they are about.
-const BY_BUCKET: [&str; 2] = [
+const BY_BUCKET: [&str; 3] = [
+    "/dynamo.admin.v1.Admin/DeleteBucketPolicy",
     "/dynamo.admin.v1.Admin/SetBucket",
     "/dynamo.admin.v1.Admin/ListBuckets",
 ];

@@ -2,9 +2,9 @@
 //! was finished.
 
 use dynamo_core::{
-    bucket::BucketPolicy,
+    bucket::{BucketPolicy, PolicyError},
     formats::{FORMATS, Formats},
-    membership::{PolicyEntry, View},
+    membership::View,
 };
 
 use super::Membership;
@@ -21,40 +21,58 @@ impl Membership {
         self.state.lock().buckets.iter().cloned().collect()
     }
 
-    /// Takes an administrator's policy, once it is on the disk. The same one once more changes nothing. With
-    /// `first`, neither does one for a bucket that has any: that may arrive from a peer until the last moment.
+    /// Returns true if the bucket has a policy of its own.
+    pub(crate) fn has_policy(&self, name: &str) -> bool {
+        self.state.lock().buckets.get(name).is_some()
+    }
+
+    /// Returns the number of deleted policies that still occupy a slot, and the version up to which a purge would
+    /// remove them.
+    pub(crate) fn deleted_buckets(&self) -> (usize, u64) {
+        let buckets = &self.state.lock().buckets;
+        (buckets.tombstones().len(), buckets.deleted_version())
+    }
+
+    /// Applies [`View::set_bucket`] durably. The inner error is the rejection of the policy.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT if it is none; FAILED_PRECONDITION without a ring.
+    /// If the node has no ring or cannot persist its view.
     pub(crate) async fn set_bucket(
         &self,
         writer: &Writer,
-        mut policy: BucketPolicy,
-        first: bool,
-    ) -> Result<BucketPolicy, Failure> {
-        let mut buckets = self.state.lock().buckets.clone();
-        let known = buckets.policy(&policy.name);
-        policy.version = known.version;
-        if known == policy {
-            return Ok(policy);
-        }
-        policy.version += 1;
-        let invalid = |error: &dyn std::fmt::Display| Failure::invalid(error.to_string());
-        buckets.put(policy.clone()).map_err(|error| invalid(&error))?;
-        let opaque = PolicyEntry {
-            version: policy.version,
-            bytes: policy.encode(),
-        };
-        let put = |view: &mut View| {
-            if first && view.policy(&policy.name).is_some() {
-                return Ok(false);
-            }
-            let put = view.put_policy(&policy.name, opaque.clone());
-            put.map_err(|error| invalid(&error))
-        };
-        self.change_view(writer, put).await?;
+        policy: &BucketPolicy,
+        only_if_absent: bool,
+    ) -> Result<Result<BucketPolicy, PolicyError>, Failure> {
+        let set = |view: &mut View| view.set_bucket(policy.clone(), only_if_absent);
+        self.change_policies(writer, set).await
+    }
+
+    /// Applies [`View::delete_bucket`] durably.
+    ///
+    /// # Errors
+    /// If the node has no ring or cannot persist its view.
+    pub(crate) async fn delete_bucket(&self, writer: &Writer, name: &str) -> Result<bool, Failure> {
+        self.change_policies(writer, |view| view.delete_bucket(name))
+            .await
+    }
+
+    /// Applies [`View::purge_deleted_buckets`] durably; see there for the precondition.
+    ///
+    /// # Errors
+    /// If the node has no ring or cannot persist its view.
+    pub(crate) async fn purge_deleted_buckets(&self, writer: &Writer, version: u64) -> Result<(), Failure> {
+        let purge = |view: &mut View| view.purge_deleted_buckets(version);
+        self.change_policies(writer, purge).await
+    }
+
+    async fn change_policies<T>(
+        &self,
+        writer: &Writer,
+        change: impl Fn(&mut View) -> T,
+    ) -> Result<T, Failure> {
+        let result = self.change_view(writer, |view| Ok(change(view))).await?;
         self.state.lock().read_policies();
-        Ok(policy)
+        Ok(result)
     }
 
     /// How far the cluster has finished its upgrades.

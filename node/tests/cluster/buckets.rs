@@ -9,6 +9,8 @@ use dynamo_proto::{
 use futures::future::join_all;
 use tonic::Code;
 
+mod lifecycle;
+
 use crate::harness::{Cluster, Shape, count, detail, get, index_of, put, until, values, why};
 
 fn bucket(name: &str, conflict: Conflict) -> admin::Bucket {

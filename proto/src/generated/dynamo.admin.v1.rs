@@ -974,6 +974,26 @@ pub struct SetBucketResponse {
     #[prost(string, repeated, tag = "2")]
     pub unreached: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteBucketPolicyRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Delete the policy even if the bucket has keys.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteBucketPolicyResponse {
+    /// False if the bucket had no policy.
+    #[prost(bool, tag = "1")]
+    pub existed: bool,
+    /// Unreachable members. They use the old policy until gossip reaches them.
+    #[prost(string, repeated, tag = "2")]
+    pub unreached: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Empty if the deleted policy no longer counts towards the limit of policies. Otherwise the condition for that, as text.
+    #[prost(string, tag = "3")]
+    pub slot_held_until: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListBucketsRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1692,6 +1712,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "SetBucket"));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes a bucket's policy, so that the default policy applies again. Stored values are not changed. Succeeds if the
+        /// bucket has no policy. FAILED_PRECONDITION, BUCKET_NOT_EMPTY, if the bucket has keys and `force` is not set.
+        pub async fn delete_bucket_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteBucketPolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteBucketPolicyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Admin/DeleteBucketPolicy",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "DeleteBucketPolicy"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Every bucket with a policy of its own.
         pub async fn list_buckets(
             &mut self,
@@ -2029,6 +2075,15 @@ pub mod admin_server {
             request: tonic::Request<super::SetBucketRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetBucketResponse>,
+            tonic::Status,
+        >;
+        /// Deletes a bucket's policy, so that the default policy applies again. Stored values are not changed. Succeeds if the
+        /// bucket has no policy. FAILED_PRECONDITION, BUCKET_NOT_EMPTY, if the bucket has keys and `force` is not set.
+        async fn delete_bucket_policy(
+            &self,
+            request: tonic::Request<super::DeleteBucketPolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteBucketPolicyResponse>,
             tonic::Status,
         >;
         /// Every bucket with a policy of its own.
@@ -3062,6 +3117,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetBucketSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Admin/DeleteBucketPolicy" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteBucketPolicySvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::DeleteBucketPolicyRequest>
+                    for DeleteBucketPolicySvc<T> {
+                        type Response = super::DeleteBucketPolicyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteBucketPolicyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::delete_bucket_policy(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteBucketPolicySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -161,12 +161,13 @@ Examples:
     },
 }
 
-/// Show buckets with their sizes, set the policy of a bucket, or delete all its keys
+/// Show buckets with their sizes, set or delete the policy of a bucket, or delete all its keys
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl bucket list
   dynamoctl bucket drop old
+  dynamoctl bucket delete-policy old
   dynamoctl bucket set sessions --conflict lww --ttl 1h
   dynamoctl bucket set likes --conflict counter")]
 pub(crate) struct Bucket {
@@ -192,13 +193,14 @@ To count the keys, the nodes read every record once. That takes about a second f
         no_count: bool,
     },
     Drop(BucketDrop),
+    DeletePolicy(BucketDeletePolicy),
 }
 
 /// Delete all keys of a bucket, after asking
 ///
 /// The command deletes the keys that it has listed. What is written meanwhile or later stays, and so does the
-/// bucket's policy. The disk space is free again once every member has agreed to the removal. `dynamoctl
-/// bucket list` shows how much space the deleted keys still take.
+/// bucket's policy, which `dynamoctl bucket delete-policy` deletes. The disk space is free again once every
+/// member has agreed to the removal. `dynamoctl bucket list` shows how much space the deleted keys still take.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -212,7 +214,26 @@ pub(crate) struct BucketDrop {
     pub(crate) yes: bool,
 }
 
-/// Give a bucket its policy if it has none; fail if it has another
+/// Delete the policy of a bucket, so that it no longer counts towards the limit of 1000 policies
+///
+/// The bucket returns to the default policy: siblings, no expiry, and the cluster's N, R and W. The command fails
+/// if the bucket still has keys, unless you pass --force. The deleted policy counts towards the limit until every
+/// member has received the deletion and `dynamoctl finish-upgrade --yes` has been run.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl bucket delete-policy tenant-7
+  dynamoctl bucket delete-policy orders --force")]
+pub(crate) struct BucketDeletePolicy {
+    /// Name of the bucket
+    pub(crate) name: String,
+    /// Delete the policy even if the bucket has keys. Values stay readable, but counters, sets and other data
+    /// types can no longer be updated
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+/// Give a bucket its policy if it has none; fail if it has another, or keys under the default policy
 ///
 /// This is for scripts that make the bucket they need: it never changes a policy. It uses the nodes' client
 /// port (--endpoint), as programs do.

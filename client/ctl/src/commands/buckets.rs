@@ -4,19 +4,24 @@ use std::{collections::BTreeMap, process::ExitCode};
 
 use dynamo_proto::{
     admin::{
-        Bucket as Policy, ListBucketsRequest, LocateRequest, LocateResponse, SetBucketRequest,
+        Bucket as Policy, DeleteBucketPolicyRequest, ListBucketsRequest, LocateRequest, LocateResponse,
+        SetBucketRequest,
         admin_client::AdminClient,
         bucket::{Conflict as WireConflict, ReadRepair as WireReadRepair},
     },
     v1::{BucketCount, located_copy::Role},
 };
 use serde_json::{Value, json};
+use tonic::{Code, Response};
 
 use super::contents::{self, Contents};
 use crate::{
     cli::{
         Global,
-        admin::{Bucket, BucketAction, BucketEnsure, BucketSet, Conflict, Locate, ReadRepair, ttl_ms},
+        admin::{
+            Bucket, BucketAction, BucketDeletePolicy, BucketEnsure, BucketSet, Conflict, Locate, ReadRepair,
+            ttl_ms,
+        },
     },
     connect::{self, Admin},
     failure::Failure,
@@ -28,6 +33,7 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
     match &options.action {
         BucketAction::Ensure(wanted) => ensure(global, wanted, output).await,
         BucketAction::Drop(dropped) => return contents::drop(global, dropped, output).await,
+        BucketAction::DeletePolicy(options) => delete_policy(global, options, output).await,
         BucketAction::List { no_count } => {
             let admin = Admin::first(global).await?;
             let policies = list(&admin).await?;
@@ -78,6 +84,55 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
         }
     }
     .map(|()| ExitCode::SUCCESS)
+}
+
+async fn delete_policy(global: &Global, options: &BucketDeletePolicy, output: Output) -> Result<(), Failure> {
+    let name = &options.name;
+    let request = DeleteBucketPolicyRequest {
+        name: name.clone(),
+        force: options.force,
+    };
+    let send = |mut stub: AdminClient<_>, request| async move {
+        match stub.delete_bucket_policy(request).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+            result => result.map(|reply| reply.map(Some)),
+        }
+    };
+    let attempted = format!("cannot delete the policy of bucket {name:?}");
+    let reply = Admin::first(global)
+        .await?
+        .call(attempted.clone(), request, send)
+        .await?;
+    let reply = reply.ok_or_else(|| {
+        Failure::new(
+            attempted,
+            "the node runs an older release; use --admin to select an upgraded node",
+        )
+    })?;
+    let json = json!({
+        "name": name, "existed": reply.existed, "unreached": reply.unreached,
+        "slot_held_until": reply.slot_held_until,
+    });
+    output.print(&json, |_| {
+        let mut lines = vec![if reply.existed {
+            format!("deleted the policy of bucket {name:?}")
+        } else {
+            format!("bucket {name:?} has no policy")
+        }];
+        if !reply.unreached.is_empty() {
+            let names = reply.unreached.join(", ");
+            lines.push(format!(
+                "not reached: {names}; these members use the old policy until they reconnect"
+            ));
+        }
+        if !reply.slot_held_until.is_empty() {
+            let condition = &reply.slot_held_until;
+            lines.push(format!(
+                "the deleted policy counts towards the limit of policies until {condition}"
+            ));
+        }
+        lines.join("\n")
+    })
 }
 
 async fn ensure(global: &Global, wanted: &BucketEnsure, output: Output) -> Result<(), Failure> {

@@ -344,6 +344,25 @@ async fn a_bucket_is_dropped_after_a_look_at_it() {
 }
 
 #[tokio::test]
+async fn delete_policy_reports_unreached_members_and_older_releases() {
+    let admin = admin::start().await;
+    ask(&admin, &["bucket", "set", "old", "--conflict", "lww"])
+        .await
+        .good();
+    let refused = ask(&admin, &["bucket", "delete-policy", "old"]).await;
+    assert!(
+        refused.code != 0 && refused.stderr.contains("older release"),
+        "{refused}"
+    );
+    let force = ["bucket", "delete-policy", "old", "--force"];
+    let text = ask(&admin, &force).await.good().text();
+    for part in ["deleted the policy", "not reached: n3", "until n3 is back"] {
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(ask(&admin, &force).await.good().text().contains("has no policy"));
+}
+
+#[tokio::test]
 async fn k39_an_upgrade_is_finished_only_with_a_yes() {
     let admin = admin::start().await;
     for _ in 0..2 {

@@ -27,6 +27,8 @@ pub mod log;
 
 pub mod policies;
 
+mod buckets;
+
 pub mod message;
 
 pub mod view;

@@ -1,28 +1,39 @@
-//! Named settings of the whole cluster. The view carries them without reading them. They are the policies of
-//! buckets and, under a name that no bucket can have, the last upgrade that was [finished](crate::formats).
+//! Named cluster-wide entries that gossip replicates: the bucket policies and, under names that no bucket can
+//! have, two settings. The merge treats their contents as opaque.
 //!
-//! Under each name the larger (version, bytes) wins. If there are more than [`POLICIES_MAX`] buckets, the
-//! first ones in order are kept. So all views end with the same set, whatever the order in which the news
-//! arrives.
+//! Gossip always carries the whole set. For each name the larger (version, bytes) wins. A name that is missing
+//! from a set counts as deleted up to that set's *floor*. So a purged policy needs no tombstone, and a node with
+//! an outdated view cannot bring it back. All views converge, whatever the order of messages.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::view::View;
-use crate::formats::Formats;
+use crate::formats::{Formats, POLICY_PURGE};
 use crate::types::digest_u64;
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 /// The setting whose version is the generation of formats that the cluster has finished its upgrades to. The first release
 /// carries it like any other, and finds that it is no bucket's policy.
 pub const FORMATS_NAME: &str = "!formats";
-/// Most bucket policies that a view holds.
+/// The setting whose version is the floor. Written only from generation [`POLICY_PURGE`].
+pub const FLOOR_NAME: &str = "!floor";
+/// Number of bucket policies at which a node stops creating more.
 pub const POLICIES_MAX: usize = 1000;
-/// Longest name in bytes.
+/// Number of bucket policies that a view keeps when nodes have concurrently created more than [`POLICIES_MAX`].
+/// Reaching it takes more than eight mutually isolated nodes that each create a thousand policies.
+pub const POLICIES_MERGED_MAX: usize = 8000;
+/// Maximum length of a name. Unreachable: bucket names are limited to 63 bytes.
 pub const POLICY_NAME_BYTES_MAX: usize = 255;
-/// Longest contents in bytes.
+/// Maximum size of an entry's contents. Unreachable: an encoded policy has fewer than 100 bytes.
 pub const POLICY_BYTES_MAX: usize = 512;
+
+/// Returns true for the name of a setting, which is not a bucket policy and occupies no slot.
+pub(super) fn is_setting(name: &str) -> bool {
+    [FORMATS_NAME, FLOOR_NAME].contains(&name)
+}
 
 /// One setting; the larger wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,34 +78,99 @@ impl Policies {
         self.0.get(name)
     }
 
-    /// Takes a policy that somebody keeps already; false if it changes nothing.
-    pub(super) fn merge(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
-        check(name, &policy)?;
-        if self.0.get(name).is_some_and(|known| *known >= policy) {
-            return Ok(false);
-        }
-        self.0.insert(name.to_owned(), policy);
-        if self.0.len() > self.most()
-            && let Some((dropped, _)) = self.0.pop_last()
-            && dropped == name
-        {
-            return Err(PolicyEntryError::Full(dropped));
-        }
-        Ok(true)
+    /// Returns the version up to which a missing name counts as deleted.
+    pub(super) fn floor(&self) -> u64 {
+        self.get(FLOOR_NAME).map_or(0, |floor| floor.version)
     }
 
-    /// Takes a policy that is new to the cluster: it displaces no other.
+    fn formats(&self) -> Formats {
+        self.get(FORMATS_NAME).map_or_else(Formats::default, |setting| {
+            Formats::finished(setting.version.try_into().unwrap_or(u32::MAX))
+        })
+    }
+
+    /// Merges another node's whole set. Returns the names whose entries changed or disappeared, ascending, and the
+    /// errors for entries that were rejected or evicted.
+    pub(super) fn merge(
+        &mut self,
+        theirs: Vec<(String, PolicyEntry)>,
+    ) -> (Vec<String>, Vec<PolicyEntryError>) {
+        let (mut changed, mut errors) = (BTreeSet::new(), Vec::new());
+        let (floor, theirs) = (self.floor(), Self(theirs.into_iter().collect()));
+        let is_purged = |name: &str, entry: &PolicyEntry, set: &Self, floor: u64| {
+            floor > 0 && entry.version <= floor && !is_setting(name) && set.get(name).is_none()
+        };
+        let their_floor = theirs.floor();
+        let purged = self
+            .0
+            .extract_if(.., |name, entry| is_purged(name, entry, &theirs, their_floor));
+        changed.extend(purged.map(|(name, _)| name));
+        let mut added = BTreeSet::new();
+        for (name, entry) in theirs.0 {
+            if let Err(error) = check(&name, &entry) {
+                errors.push(error);
+            } else if !is_purged(&name, &entry, self, floor) && self.get(&name) < Some(&entry) {
+                if self.0.insert(name.clone(), entry).is_none() {
+                    added.insert(name.clone());
+                }
+                changed.insert(name);
+            }
+        }
+        // Every node evicts the last names in order, so that the views still converge.
+        while self.slots_used() > POLICIES_MERGED_MAX
+            && let Some((name, _)) = self.0.pop_last()
+        {
+            if added.contains(&name) {
+                changed.remove(&name);
+            } else {
+                changed.insert(name.clone());
+            }
+            errors.push(PolicyEntryError::Full(name));
+        }
+        (changed.into_iter().collect(), errors)
+    }
+
+    /// Stores an entry that this node has created; it never evicts another. Returns false if the known entry is the
+    /// same or larger.
     pub(super) fn put(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
-        if name != FORMATS_NAME && self.0.len() >= self.most() && !self.0.contains_key(name) {
+        check(name, &policy)?;
+        if !is_setting(name) && self.get(name).is_none() && self.slots_used() >= POLICIES_MAX {
             return Err(PolicyEntryError::Full(name.to_owned()));
         }
-        self.merge(name, policy)
+        let is_newer = self.get(name) < Some(&policy);
+        if is_newer {
+            self.0.insert(name.to_owned(), policy);
+        }
+        Ok(is_newer)
     }
 
-    /// Names that there is room for. The first release has read no more than [`POLICIES_MAX`] of all kinds, but what is not
-    /// a bucket's is there only once it is gone for good.
-    fn most(&self) -> usize {
-        POLICIES_MAX + usize::from(self.0.contains_key(FORMATS_NAME))
+    /// Removes entries, and raises the floor to `version` so that they cannot return.
+    pub(super) fn purge<'a>(&mut self, names: impl Iterator<Item = &'a str>, version: u64) {
+        for name in names {
+            self.0.remove(name);
+        }
+        if version > self.floor() {
+            let bytes = Bytes::new();
+            self.0
+                .insert(FLOOR_NAME.to_owned(), PolicyEntry { version, bytes });
+        }
+    }
+
+    /// Splits the set for storage. Older releases refuse to load a view with more than [`POLICIES_MAX`] policies,
+    /// so until the upgrade is finished the excess, returned second, is stored separately.
+    pub(super) fn split_for_storage(&self) -> (Cow<'_, Self>, Option<Self>) {
+        let first_excess = self.0.keys().filter(|name| !is_setting(name)).nth(POLICIES_MAX);
+        let Some(name) = first_excess.filter(|_| !self.formats().may_write(POLICY_PURGE)) else {
+            return (Cow::Borrowed(self), None);
+        };
+        let mut loadable = self.0.clone();
+        let excess = loadable.split_off(name);
+        (Cow::Owned(Self(loadable)), Some(Self(excess)))
+    }
+
+    fn slots_used(&self) -> usize {
+        // The names of settings sort before those of buckets.
+        self.0.len() - self.0.keys().take_while(|name| is_setting(name)).count()
     }
 
     pub(super) fn digest(&self) -> PoliciesDigest {
@@ -118,7 +194,7 @@ impl Policies {
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = reader.count(4)?;
-        if count > POLICIES_MAX + 1 {
+        if count > POLICIES_MERGED_MAX + 2 {
             return Err(DecodeError::Invalid("number of policies"));
         }
         let mut policies = BTreeMap::new();
@@ -140,12 +216,29 @@ impl Policies {
 }
 
 impl View {
+    /// Encodes the policies that [`View::encode`] leaves out so that older releases can load the view; `None` if it
+    /// leaves out nothing, which is the usual case.
+    pub fn encode_excess_policies(&self) -> Option<Bytes> {
+        let mut out = Vec::new();
+        self.policy_set().split_for_storage().1?.encode(&mut out);
+        Some(out.into())
+    }
+
+    /// Merges a result of [`View::encode_excess_policies`]. An outdated one does no harm.
+    ///
+    /// # Errors
+    /// If the bytes are damaged.
+    pub fn merge_excess_policies(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
+        let mut reader = Reader::new(bytes);
+        let excess = Policies::decode(&mut reader)?;
+        reader.finish()?;
+        self.policy_set_mut().merge(excess.0.into_iter().collect());
+        Ok(())
+    }
+
     /// How far the cluster has finished its upgrades.
     pub fn formats(&self) -> Formats {
-        let finished = self.policy(FORMATS_NAME);
-        finished.map_or_else(Formats::default, |setting| {
-            Formats::finished(setting.version.try_into().unwrap_or(u32::MAX))
-        })
+        self.policy_set().formats()
     }
 
     /// Finishes the upgrade to a generation of formats. To be on disk before anybody is told of it.

@@ -23,7 +23,7 @@ use super::log::{LOG_ENTRIES_MAX, LogEntry, MembershipLog};
 use super::message::{
     DELTA_ENTRIES_MAX, Delta, DeltaRequest, DigestReply, MemberDigest, RingVersion, ViewDigest,
 };
-use super::policies::{POLICIES_MAX, Policies, PolicyEntry, PolicyEntryError};
+use super::policies::{Policies, PolicyEntry, PolicyEntryError};
 use crate::ring::Ring;
 use crate::transition::{LocalProgress, NextRings, ProposeRefused, StepMark, Transition, TransitionState};
 use crate::types::{ClusterId, Incarnation, MemberId};
@@ -68,7 +68,7 @@ pub struct Changes {
     pub ring: bool,
     /// The log has rings that it did not have.
     pub log: bool,
-    /// Whose policies are new or newer, ascending.
+    /// The names of the policies that were added, changed or removed, ascending.
     pub policies: Vec<String>,
     /// Somebody else lives under this node's id, or has: the largest such incarnation. This node must not go on as
     /// it is (its volume is a copy or was rolled back, or another process took its identity): it needs a new
@@ -505,6 +505,10 @@ impl View {
         &self.policies
     }
 
+    pub(super) fn policy_set_mut(&mut self) -> &mut Policies {
+        &mut self.policies
+    }
+
     fn all_policies(&self) -> Vec<(String, PolicyEntry)> {
         let all = self.policies.iter();
         all.map(|(name, policy)| (name.to_owned(), policy.clone()))
@@ -591,15 +595,9 @@ impl View {
     }
 
     fn hear_of_policies(&mut self, policies: Vec<(String, PolicyEntry)>, changes: &mut Changes) {
-        for (name, policy) in policies.into_iter().take(POLICIES_MAX + 1) {
-            match self.policies.merge(&name, policy) {
-                Ok(true) => changes.policies.push(name),
-                Ok(false) => {}
-                Err(error) => changes.refused.push(error.into()),
-            }
-        }
-        changes.policies.sort();
-        changes.policies.dedup();
+        let (changed, errors) = self.policies.merge(policies);
+        changes.policies = changed;
+        changes.refused.extend(errors.into_iter().map(Into::into));
     }
 
     fn check_ring(&self, bytes: Bytes) -> Result<Ring, DeltaRefusal> {

@@ -4,6 +4,7 @@
 // Helpers of tests may unwrap as tests do.
 #![allow(clippy::unwrap_used)]
 
+mod buckets;
 mod cluster;
 mod detector;
 mod encoding;

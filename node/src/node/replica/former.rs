@@ -96,7 +96,8 @@ impl Node {
         clock::monotonic_ms() + self.config.background.recovery_delay_ms
     }
 
-    /// Notes which policies have given way since there were those `before`.
+    /// Records the replica counts of the policies that were changed or deleted since `before`, a result of
+    /// `Membership::buckets` (sorted by name).
     pub(crate) async fn policies_changed(&self, before: &[BucketPolicy]) {
         self.former();
         let former = &self.upkeep.checks.former;
@@ -106,15 +107,26 @@ impl Node {
         let kept = {
             let mut policies = policies.lock();
             let mut news = false;
-            for now in self.membership.buckets() {
-                let known = before.iter().find(|known| known.name == now.name);
-                let unset = BucketPolicy::unset(&now.name);
-                news |= policies.replaced(known.unwrap_or(&unset), &now, self.no_longer_written_ms());
+            let current = self.membership.buckets();
+            let by_name = |all: &'_ [BucketPolicy], name: &str| {
+                let found = all.binary_search_by(|policy| policy.name.as_str().cmp(name));
+                found.map_or_else(|_| BucketPolicy::unset(name), |index| all[index].clone())
+            };
+            let names: BTreeSet<&str> = before
+                .iter()
+                .chain(&current)
+                .map(|policy| &*policy.name)
+                .collect();
+            for name in names {
+                let (old, new) = (by_name(before, name), by_name(&current, name));
+                news |= policies.replaced(&old, &new, self.no_longer_written_ms());
             }
             news.then(|| former.changed(&policies))
         };
         if let Some(kept) = kept {
             self.keep_former(&kept).await;
+            // Deleted buckets are never read again, so reads alone would not prune their entries.
+            self.forget_former().await;
         }
     }
 

@@ -7,17 +7,18 @@ use dynamo_proto::{
     admin::{
         AcceptLossRequest, AcceptLossResponse, ActorCounter, Availability, BootstrapRequest,
         BootstrapResponse, Bucket, CommitRequest, CommitResponse, CountBucketsRequest, CountBucketsResponse,
-        DataStatus, DeleteSetAsideRequest, DeleteSetAsideResponse, ExchangeInfo, ExchangesRequest,
-        ExchangesResponse, FinishUpgradeRequest, FinishUpgradeResponse, HintCount, HintsRequest,
-        HintsResponse, InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest,
-        ListBucketsResponse, LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberChange,
-        MemberShare, MembershipLogRequest, MembershipLogResponse, MerkleRootRequest, MerkleRootResponse,
-        MovedRequest, MovedResponse, NewClusterRequest, NewClusterResponse, PauseTaskRequest,
-        PauseTaskResponse, PeerInfo, PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry,
-        PreferenceListRequest, PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState,
-        RingRequest, RingResponse, RingTarget, SalvageProgress, SalvageRequest, SetAsideStore,
-        SetBucketRequest, SetBucketResponse, SiblingInfo, StatusRequest, StatusResponse, TaskInfo,
-        TasksRequest, TasksResponse, TransitionRequest, TransitionResponse,
+        DataStatus, DeleteBucketPolicyRequest, DeleteBucketPolicyResponse, DeleteSetAsideRequest,
+        DeleteSetAsideResponse, ExchangeInfo, ExchangesRequest, ExchangesResponse, FinishUpgradeRequest,
+        FinishUpgradeResponse, HintCount, HintsRequest, HintsResponse, InspectRequest, InspectResponse,
+        JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse, LocalGetRequest,
+        LocalGetResponse, LocateRequest, LocateResponse, MemberChange, MemberShare, MembershipLogRequest,
+        MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest, MovedResponse,
+        NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo, PeersRequest,
+        PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
+        PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState, RingRequest, RingResponse,
+        RingTarget, SalvageProgress, SalvageRequest, SetAsideStore, SetBucketRequest, SetBucketResponse,
+        SiblingInfo, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse, TransitionRequest,
+        TransitionResponse,
         admin_server::{Admin, AdminServer},
         status_response::State,
     },
@@ -440,6 +441,23 @@ impl Admin for Fake {
         Ok(Response::new(SetBucketResponse {
             bucket: Some(bucket),
             unreached: vec!["n3".into()],
+        }))
+    }
+
+    async fn delete_bucket_policy(
+        &self,
+        request: Request<DeleteBucketPolicyRequest>,
+    ) -> Result<Response<DeleteBucketPolicyResponse>, Status> {
+        let request = request.into_inner();
+        if !request.force {
+            return Err(Status::unimplemented("as an older release responds"));
+        }
+        let mut buckets = self.buckets.lock().unwrap();
+        let deleted = buckets.extract_if(.., |bucket| bucket.name == request.name);
+        Ok(Response::new(DeleteBucketPolicyResponse {
+            existed: deleted.count() > 0,
+            unreached: vec!["n3".into()],
+            slot_held_until: "n3 is back".into(),
         }))
     }
 

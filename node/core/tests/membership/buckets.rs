@@ -1,0 +1,198 @@
+//! Deletion of bucket policies: tombstones, the purge, and compatibility with older releases.
+
+use std::collections::BTreeMap;
+
+use dynamo_core::bucket::{BUCKETS_MAX, BucketPolicy, Conflict, PolicyError};
+use dynamo_core::formats::FORMATS;
+use dynamo_core::membership::{Delta, DeltaRequest, View};
+
+use super::support::{Random, exchange, view};
+
+fn counter(name: &str) -> BucketPolicy {
+    BucketPolicy {
+        conflict: Conflict::Counter,
+        ..BucketPolicy::unset(name)
+    }
+}
+
+fn names(view: &View) -> Vec<String> {
+    view.buckets()
+        .0
+        .iter()
+        .map(|policy| policy.name.clone())
+        .collect()
+}
+
+fn all_policies(view: &View) -> Delta {
+    view.delta_for(&DeltaRequest {
+        policies: true,
+        ..DeltaRequest::default()
+    })
+}
+
+fn full_view() -> View {
+    let mut view = view(0);
+    for number in 0..BUCKETS_MAX {
+        view.set_bucket(counter(&format!("b{number}")), false).unwrap();
+    }
+    view
+}
+
+fn purge(view: &mut View) {
+    view.purge_deleted_buckets(view.buckets().0.deleted_version());
+}
+
+#[test]
+fn deleted_policies_free_their_slots_once_the_upgrade_is_finished() {
+    let mut view = full_view();
+    assert!(view.delete_bucket("b0") && !view.delete_bucket("b0"));
+    purge(&mut view);
+    assert_eq!(view.set_bucket(counter("t0"), false), Err(PolicyError::TooMany));
+    assert!(
+        view.clone().set_bucket(counter("b0"), false).is_ok(),
+        "reuses its own slot"
+    );
+    view.finish_upgrade(FORMATS);
+    for number in 0..50 {
+        purge(&mut view);
+        let name = format!("t{number}");
+        view.set_bucket(counter(&name), false).unwrap();
+        assert_eq!(view.set_bucket(counter("more"), false), Err(PolicyError::TooMany));
+        assert_eq!(view.policies().len(), BUCKETS_MAX + 2, "and two settings");
+        assert!(view.delete_bucket(&name));
+    }
+    assert_eq!(View::decode(view.encode()).unwrap(), view);
+}
+
+/// An older release decodes every entry as a policy, and changes it by adding 1 to the decoded version.
+#[test]
+fn older_releases_read_a_tombstone_as_the_default_policy_and_can_replace_it() {
+    let mut view = view(0);
+    view.set_bucket(counter("a"), false).unwrap();
+    view.delete_bucket("a");
+    purge(&mut view);
+    let entries: Vec<_> = view.policies().collect();
+    let [("a", entry)] = entries[..] else {
+        panic!("{entries:?}")
+    };
+    let decoded = BucketPolicy::decode(entry.bytes.clone()).unwrap();
+    assert_eq!(decoded, view.buckets().0.policy("a"));
+    assert!(decoded.version > 1 && decoded.version + 1 > entry.version);
+    assert_eq!(
+        BucketPolicy {
+            version: 0,
+            ..decoded
+        },
+        BucketPolicy::unset("a")
+    );
+}
+
+#[test]
+fn outdated_view_does_not_bring_back_a_purged_policy() {
+    let mut current = view(0);
+    current.finish_upgrade(FORMATS);
+    for name in ["gone", "stays"] {
+        current.set_bucket(counter(name), false).unwrap();
+    }
+    let mut outdated = view(1);
+    exchange(&mut outdated, &mut current);
+    current.delete_bucket("gone");
+    purge(&mut current);
+    assert!(current.policy("gone").is_none());
+    let mut new_node = view(2);
+    exchange(&mut new_node, &mut current);
+    exchange(&mut outdated, &mut new_node);
+    for view in [&current, &outdated, &new_node] {
+        assert_eq!(names(view), ["stays"]);
+    }
+}
+
+#[test]
+fn policies_created_concurrently_beyond_the_limit_are_kept_in_a_way_that_older_releases_can_load() {
+    let (mut first, mut second) = (full_view(), view(1));
+    second.set_bucket(counter("a"), false).unwrap();
+    exchange(&mut first, &mut second);
+    assert_eq!(names(&second).len(), BUCKETS_MAX + 1);
+    let mut loaded = View::decode(second.encode()).unwrap();
+    assert_eq!(loaded.policies().len(), BUCKETS_MAX);
+    let excess = second.encode_excess_policies().unwrap();
+    loaded.merge_excess_policies(excess.clone()).unwrap();
+    assert_eq!(loaded, second);
+
+    loaded.finish_upgrade(FORMATS);
+    assert_eq!(loaded.encode_excess_policies(), None);
+    assert!(loaded.delete_bucket("b999"));
+    purge(&mut loaded);
+    loaded.merge_excess_policies(excess).unwrap();
+    assert!(loaded.policy("b999").is_none(), "the outdated record is ignored");
+}
+
+/// Each name is changed at one node only, so its last change is the expected outcome. Changes, gossip, delayed
+/// messages and the steps of purges at all nodes interleave at random.
+#[test]
+fn random_changes_and_purges_converge_on_the_last_change_and_versions_never_decrease() {
+    const NODES: usize = 4;
+    let mut purges = 0;
+    for seed in 0..100 {
+        let mut random = Random::new(seed);
+        let mut views: Vec<View> = (0..NODES).map(view).collect();
+        for view in &mut views {
+            view.finish_upgrade(FORMATS);
+        }
+        let (mut expected, mut versions) = (BTreeMap::new(), BTreeMap::new());
+        let mut delayed = vec![all_policies(&views[0])];
+        // For each node, the version that it is about to purge and the next member to exchange with.
+        let mut purging = [(0, 0); NODES];
+        let sync = |views: &mut [View], from: usize, to: usize| {
+            for (from, to) in [(from, to), (to, from)] {
+                let delta = all_policies(&views[from]);
+                views[to].merge(delta);
+            }
+        };
+        for step in 1..300 {
+            let at = random.below(NODES);
+            let name = format!("n{at}-{}", random.below(3));
+            match random.below(8) {
+                0 => {
+                    let policy = BucketPolicy {
+                        ttl_ms: Some(step),
+                        ..counter(&name)
+                    };
+                    expected.insert(name, views[at].set_bucket(policy, false).unwrap());
+                }
+                1 => assert_eq!(
+                    views[at].delete_bucket(&name),
+                    expected.remove(&name).is_some(),
+                    "seed {seed}"
+                ),
+                2 => delayed.push(all_policies(&views[at])),
+                3 => drop(views[at].merge(delayed[random.below(delayed.len())].clone())),
+                _ if purging[at].1 == NODES => {
+                    views[at].purge_deleted_buckets(purging[at].0);
+                    purges += usize::from(purging[at].0 > 0);
+                    purging[at] = (views[at].buckets().0.deleted_version(), 0);
+                }
+                _ => {
+                    sync(&mut views, at, purging[at].1);
+                    purging[at].1 += 1;
+                }
+            }
+            let buckets = views[at].buckets().0;
+            for name in (0..NODES * 3).map(|number| format!("n{}-{}", number / 3, number % 3)) {
+                let version = buckets.policy(&name).version;
+                assert!(
+                    versions.insert((at, name), version) <= Some(version),
+                    "seed {seed}"
+                );
+            }
+        }
+        for other in (1..NODES).chain(1..NODES) {
+            sync(&mut views, 0, other);
+        }
+        for view in &views {
+            assert!(view.buckets().0.iter().eq(expected.values()), "seed {seed}");
+            assert!(view.policies().eq(views[0].policies()), "seed {seed}");
+        }
+    }
+    assert!(purges > 1000, "{purges}");
+}
