@@ -29,7 +29,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use crate::security::{Port, RemoteEnd, Security};
+use crate::{
+    limit::Limit,
+    security::{Port, RemoteEnd, Security},
+};
 
 use handshake::{Handshaker, Transport};
 pub(crate) use info::ConnectionInfo;
@@ -159,6 +162,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
                 };
                 return (connection, peer);
             }
+            Limit::Connections.record();
             let peer = SocketAddr::new(from, peer.port());
             tracing::warn!(port = self.port_name, %peer, "refused a connection beyond the bound");
         }
@@ -195,7 +199,11 @@ impl<S> Connection<S> {
             return written;
         }
         let stuck = self.stuck.get_or_insert_with(|| Box::pin(sleep(STUCK_MAX)));
-        if stuck.as_mut().poll(cx).is_ready() || self.line.is_cut(cx) {
+        let timed_out = stuck.as_mut().poll(cx).is_ready();
+        if timed_out {
+            Limit::StalledConnection.record();
+        }
+        if timed_out || self.line.is_cut(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Poll::Pending

@@ -179,6 +179,7 @@ impl Metrics {
         let meter = provider.meter("dynamo");
         observed::traffic(&meter, streams);
         observed::stores(&meter, stores);
+        observed::limits(&meter);
         observed::disk(&meter, &stores[0].1);
         let gauge =
             |name: &'static str, text: &'static str| meter.u64_gauge(name).with_description(text).build();
