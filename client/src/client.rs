@@ -179,7 +179,7 @@ impl Client {
     /// Writes a value that supersedes exactly the versions that the context covers; with [`Context::none`] it
     /// supersedes nothing and becomes a sibling of what is there.
     ///
-    /// A retry repeats the same op id, so that the write counts once.
+    /// A retry repeats the same op id, so that nodes can deduplicate it while its value is still stored.
     ///
     /// # Errors
     /// Every error tells by [`Error::outcome`] what became of the write.
@@ -200,13 +200,17 @@ impl Client {
         context: &Context,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
-        let mut operation = self.operation(key.as_ref(), true, options.deadline);
-        let message = self.put_request(
-            Bytes::copy_from_slice(key.as_ref()),
-            value.into(),
-            context,
-            options,
-        );
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let message = self.put_request(key, value.into(), context, options);
+        self.send_put(message, options.deadline).await
+    }
+
+    pub(crate) async fn send_put(
+        &self,
+        message: v1::PutRequest,
+        deadline: Option<Duration>,
+    ) -> Result<Written, Error> {
+        let mut operation = self.operation(&message.key, true, deadline);
         operation.bytes = message.encoded_len();
         self.check_size(operation.bytes)?;
         let reply = self

@@ -18,10 +18,10 @@ use crate::{
 
 impl Client {
     /// Writes a value only if nothing else is there: with [`Context::none`] if the key has no value, else only if it has just
-    /// what the context covers. So two clients that write at the same time cannot both succeed.
+    /// what the context covers. Normally only one of several concurrent calls succeeds.
     ///
-    /// It needs a majority of the key's primaries. While a network is split, or nodes do not agree on who is up, two can succeed,
-    /// and both values stay: it is no lock. Other puts are not held back.
+    /// It needs a majority of the key's primaries. It is not a lock: two calls can both succeed around a node restart, or while
+    /// the link between two nodes is down. Unconditional puts are not blocked.
     ///
     /// # Errors
     /// [`Error::Conflict`] with what is there; the others as [`Client::put`]. Nodes of older releases do not know the call.
@@ -71,14 +71,15 @@ impl Client {
         .map(|(written, _)| written)
     }
 
-    /// Gives what a get has found a new time to live, unless somebody has changed or deleted it since. So a session that ends
-    /// while it is renewed stays ended; that holds in buckets of which the last write wins.
+    /// Sets a new TTL, unless the value was changed, deleted or touched since `found` was read. For sessions use
+    /// [`Client::get_and_touch`].
     ///
     /// # Errors
-    /// As [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted. [`Error::InvalidArgument`] if `found` has not
-    /// exactly one plain value.
+    /// As [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted. [`Error::InvalidArgument`] unless `found` has
+    /// exactly one plain value (identical siblings count as one).
     pub async fn touch(&self, key: impl AsRef<[u8]>, found: &Found, ttl: Duration) -> Result<Written, Error> {
-        let Some(value) = found.single().filter(|_| found.typed.is_none()) else {
+        let is_only = |value: &&Bytes| found.typed.is_none() && found.values().all(|other| other == *value);
+        let Some(value) = found.values().next().filter(is_only) else {
             let message = "only a key with exactly one plain value can be touched";
             return Err(invalid(message.to_owned()));
         };
@@ -91,7 +92,28 @@ impl Client {
             .await
     }
 
-    /// The same for an update of a data type.
+    /// Reads a key and renews its TTL, like Redis's `GETEX`. Concurrent calls all return the value. The result is absent if the
+    /// key is absent, has expired, or was deleted concurrently with its last write.
+    ///
+    /// # Errors
+    /// As [`Client::find`] and [`Client::touch`], but never [`Error::Conflict`].
+    pub async fn get_and_touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Found, Error> {
+        let key = key.as_ref();
+        let mut found = self.find(key).await?;
+        if !found.is_absent() && !found.deleted_concurrently {
+            match self.touch(key, &found, ttl).await {
+                Ok(written) => found = Found::of_write(found.versions.swap_remove(0).value, written),
+                Err(Error::Conflict { found: there }) => found = Found::clone(&there),
+                Err(error) => return Err(error),
+            }
+        }
+        if found.deleted_concurrently {
+            found.versions.clear();
+        }
+        Ok(found)
+    }
+
+    /// As [`Client::put_if`], for an update of a data type.
     pub(crate) async fn update_if(
         &self,
         update: v1::UpdateRequest,

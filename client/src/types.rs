@@ -157,6 +157,20 @@ impl Found {
         }
     }
 
+    /// The state after a write. Its reply includes neither a timestamp nor the expiry.
+    pub(crate) fn of_write(value: Bytes, written: Written) -> Self {
+        let version = Value {
+            value,
+            written_at_ms: 0,
+            expires_at_ms: None,
+        };
+        Self {
+            versions: vec![version],
+            info: written.info,
+            ..Self::absent(written.context)
+        }
+    }
+
     /// Whether the key has no value: it never had one, was deleted, or has expired.
     pub fn is_absent(&self) -> bool {
         self.versions.is_empty() && self.typed.is_none()

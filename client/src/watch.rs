@@ -6,6 +6,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::Poll,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -134,6 +135,10 @@ impl<T> Stream for Watch<T> {
     }
 }
 
+/// The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
+const TOO_LARGE_PAUSE_MIN: Duration = Duration::from_millis(250);
+const TOO_LARGE_PAUSE_MAX: Duration = Duration::from_secs(30);
+
 /// The task behind a watch.
 struct Follower<T, F> {
     client: Client,
@@ -155,6 +160,7 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
         let mut attempts = Attempts::endless();
         // Nodes of releases without watches.
         let mut older = BTreeSet::new();
+        let mut too_large_pause = TOO_LARGE_PAUSE_MIN;
         let mut node = shared.router.pick(hash, None, &attempts, shared.router.turn());
         let error = loop {
             self.told.begin();
@@ -163,6 +169,7 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
             if self.told.is_current() {
                 attempts = Attempts::endless();
                 older.clear();
+                too_large_pause = TOO_LARGE_PAUSE_MIN;
                 // A node ends a stream when its token does, and the next token may be only a moment old.
                 take_up_credentials(&shared).await;
             }
@@ -179,6 +186,12 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
             match verdict {
                 Verdict::Retry(pause) => sleep(pause).await,
                 Verdict::Fail(_) if is_older && !older.contains(&node.id) => {}
+                // The watch has fitted before, so other clients' watches may be the cause.
+                Verdict::Fail(error) if error.reason() == "WATCH_TOO_LARGE" && self.told.ready.is_some() => {
+                    tracing::warn!(%error, "a node is out of memory for watches; the watch keeps trying");
+                    sleep(too_large_pause).await;
+                    too_large_pause = (too_large_pause * 2).min(TOO_LARGE_PAUSE_MAX);
+                }
                 Verdict::Fail(error) => break error,
             }
         };

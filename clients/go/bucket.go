@@ -26,9 +26,10 @@ const (
 // If the bucket has another policy, the error is [ErrInvalid]. Values without a time to live of their own get ttl; 0 means
 // that they stay.
 func (c *Client) EnsureBucket(ctx context.Context, conflicts Conflicts, ttl time.Duration) error {
-	return c.do(ctx, "ensure_bucket", "", func(o *operation) error {
+	w := &write{ttl: ttl}
+	return c.doWrite(ctx, "ensure_bucket", "", w, func(o *operation) error {
 		request := &pb.EnsureBucketRequest{
-			Bucket: c.bucket, Conflict: pb.EnsureBucketRequest_Conflict(conflicts), TtlMs: (&write{ttl: ttl}).ttlMs(),
+			Bucket: c.bucket, Conflict: pb.EnsureBucketRequest_Conflict(conflicts), TtlMs: w.ttlMs(),
 		}
 		return o.call("EnsureBucket", true, request, new(pb.EnsureBucketResponse))
 	})

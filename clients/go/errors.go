@@ -27,7 +27,7 @@ type Outcome string
 const (
 	// NotApplied: no node has it.
 	NotApplied Outcome = "not_applied"
-	// Unknown: it may have been applied. [Again] repeats it safely.
+	// Unknown: it may have been applied. [Again] retries it under the same operation ID.
 	Unknown Outcome = "unknown"
 	// Partial: some nodes may have it, so that one read may see it and the next miss it.
 	Partial Outcome = "partial"
@@ -160,4 +160,5 @@ const (
 	overloaded      = "OVERLOADED"
 	tooManySiblings = "TOO_MANY_SIBLINGS"
 	valueTooLarge   = "VALUE_TOO_LARGE"
+	watchTooLarge   = "WATCH_TOO_LARGE"
 )

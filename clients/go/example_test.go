@@ -22,7 +22,7 @@ func openBuckets(ctx context.Context) (carts, sessions, limits *kv.Client, err e
 	sessions, limits = carts.Bucket("sessions"), carts.Bucket("limits")
 	return carts, sessions, limits, errors.Join(
 		carts.EnsureBucket(ctx, kv.Sets, 0),
-		sessions.EnsureBucket(ctx, kv.LastWriteWins, time.Hour),
+		sessions.EnsureBucket(ctx, kv.LastWriteWins, 30*time.Minute),
 		limits.EnsureBucket(ctx, kv.Counters, 2*time.Minute))
 }
 
@@ -41,15 +41,14 @@ func logIn(ctx context.Context, sessions *kv.Client, user string) (id string, er
 }
 
 func whoIs(ctx context.Context, sessions *kv.Client, id string) (user string, err error) {
-	found, err := sessions.Get(ctx, id)
+	if id == "" || len(id) > 100 { // a cookie can hold anything
+		return "", nil
+	}
+	found, err := sessions.GetAndTouch(ctx, id, 30*time.Minute)
 	if err != nil || found.Absent() {
 		return "", err
 	}
-	_, err = sessions.Touch(ctx, found, 30*time.Minute)
-	if errors.Is(err, kv.ErrConflict) {
-		return "", nil // logged out at this very moment
-	}
-	return string(found.Values[0]), err
+	return string(found.Values[0]), nil
 }
 
 func logOut(ctx context.Context, sessions *kv.Client, id string) error {

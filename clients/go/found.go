@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"bytes"
 	"errors"
 	"time"
 
@@ -21,21 +22,23 @@ type Found struct {
 	Expires time.Time
 }
 
-// ErrSeveral is what [Found.Value] ends with where there is more than one.
+// ErrSeveral is returned by [Found.Value] if the key has siblings that differ.
 var ErrSeveral = errors.New("the key holds several values that were written without seeing each other: merge them with Update")
 
 // Absent says that there is no value.
 func (f Found) Absent() bool { return len(f.Values) == 0 }
 
-// Value is the only value, and nil if there is none.
+// Value returns the value, or nil if there is none. Identical siblings count as one value.
 func (f Found) Value() ([]byte, error) {
-	switch len(f.Values) {
-	case 0:
+	if f.Absent() {
 		return nil, nil
-	case 1:
-		return f.Values[0], nil
 	}
-	return nil, ErrSeveral
+	for _, other := range f.Values[1:] {
+		if !bytes.Equal(other, f.Values[0]) {
+			return nil, ErrSeveral
+		}
+	}
+	return f.Values[0], nil
 }
 
 func foundOf(key string, reply *pb.GetResponse) Found {

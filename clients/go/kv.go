@@ -1,12 +1,12 @@
-// Package kv is a client of Dynamo for Kubernetes: a key-value store that keeps taking writes while nodes fail.
+// Package kv is a client of Dynamo for Kubernetes: a replicated, eventually consistent key-value store.
 //
 //	carts, err := kv.Open(kv.Bucket("carts"))
 //	_, err = carts.Put(ctx, "alice", []byte("milk"))
 //	found, err := carts.Get(ctx, "alice")
 //
 // A client finds nodes and credentials by itself, speaks with each node over one connection, and repeats what fails at
-// another node until the operation's time is over. A repeated write counts once. It is safe for concurrent use: open one
-// for each program, and use [Client.Bucket] for further buckets.
+// another node until the operation's time is over. Retries reuse the write's operation ID. It is safe for concurrent use:
+// open one for each program, and use [Client.Bucket] for further buckets.
 package kv
 
 import (

@@ -25,11 +25,11 @@ func (c *Client) Counter(key string) Counter { return Counter{c, key} }
 // Set is the set of this key. It is empty until something is added.
 func (c *Client) Set(key string) Set { return Set{c, key} }
 
-// Add changes the number, also by less than nothing, and returns the new one. If it fails and may have been applied, repeat it
-// with [Again].
+// Add increments the counter (by may be negative) and returns the coordinator's view of it. Concurrent calls can return the
+// same number. If the call fails and may have been applied, retry it with [Again].
 func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (number int64, err error) {
 	w := writeOf(options)
-	err = n.client.do(ctx, "counter_add", n.key, func(o *operation) error {
+	err = n.client.doWrite(ctx, "counter_add", n.key, &w, func(o *operation) error {
 		request := &pb.UpdateRequest{Operation: &pb.UpdateRequest_Increment{Increment: by}, ReturnValue: true}
 		reply, err := o.update(request, &w)
 		if err != nil {
@@ -53,7 +53,7 @@ func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (num
 // Get reads the number.
 func (n Counter) Get(ctx context.Context) (number int64, err error) {
 	err = n.client.do(ctx, "counter_get", n.key, func(o *operation) error {
-		reply, err := o.get()
+		reply, err := o.getTyped("counter", isCounter)
 		number = reply.GetTyped().GetCounter()
 		return err
 	})
@@ -62,6 +62,9 @@ func (n Counter) Get(ctx context.Context) (number int64, err error) {
 
 // Add adds members.
 func (s Set) Add(ctx context.Context, members ...string) error {
+	if len(members) == 0 {
+		return nil
+	}
 	return s.client.do(ctx, "set_add", s.key, func(o *operation) error {
 		w := writeOf(nil)
 		_, err := o.update(setRequest(&pb.SetUpdate{Add: bytesOf(members)}, nil), &w)
@@ -71,9 +74,12 @@ func (s Set) Add(ctx context.Context, members ...string) error {
 
 // Remove removes members. One that somebody adds at the same time stays.
 func (s Set) Remove(ctx context.Context, members ...string) error {
+	if len(members) == 0 {
+		return nil
+	}
 	return s.client.do(ctx, "set_remove", s.key, func(o *operation) error {
 		o.outcome = NotApplied
-		there, err := o.get()
+		there, err := o.getTyped("set", isSet)
 		if err != nil || len(there.GetTyped().GetSet().GetMembers()) == 0 {
 			return err
 		}
@@ -86,7 +92,7 @@ func (s Set) Remove(ctx context.Context, members ...string) error {
 // Members reads all members, in ascending order.
 func (s Set) Members(ctx context.Context) (members []string, err error) {
 	err = s.client.do(ctx, "set_members", s.key, func(o *operation) error {
-		reply, err := o.get()
+		reply, err := o.getTyped("set", isSet)
 		for _, member := range reply.GetTyped().GetSet().GetMembers() {
 			members = append(members, string(member))
 		}
@@ -94,6 +100,22 @@ func (s Set) Members(ctx context.Context) (members []string, err error) {
 	})
 	return members, err
 }
+
+// Reads a key that must be absent or hold the given data type.
+func (o *operation) getTyped(kind string, matches func(*pb.TypedValue) bool) (*pb.GetResponse, error) {
+	reply, err := o.get()
+	if err == nil && !matches(reply.GetTyped()) && (reply.GetTyped() != nil || len(reply.GetVersions()) > 0) {
+		return nil, o.refuse(ErrInvalid, "the key holds no "+kind+", but a value of another kind; check the bucket")
+	}
+	return reply, err
+}
+
+func isCounter(value *pb.TypedValue) bool {
+	_, ok := value.GetValue().(*pb.TypedValue_Counter)
+	return ok
+}
+
+func isSet(value *pb.TypedValue) bool { return value.GetSet() != nil }
 
 func setRequest(update *pb.SetUpdate, seen []byte) *pb.UpdateRequest {
 	return &pb.UpdateRequest{Operation: &pb.UpdateRequest_Set{Set: update}, Context: seen}

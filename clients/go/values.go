@@ -3,7 +3,7 @@ package kv
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -18,9 +18,12 @@ type write struct {
 	ttl  time.Duration
 	seen *Found
 	id   []byte
+	// An absolute expiry in Unix milliseconds, which takes precedence over ttl; 0: none.
+	expiresAtMs uint64
 }
 
-// TTL lets the value count as deleted after this time. Without it, the bucket decides.
+// TTL makes the value expire after this time. Zero, like no option, applies the bucket's TTL. A negative TTL fails with
+// [ErrInvalid].
 func TTL(ttl time.Duration) WriteOption {
 	return func(w *write) { w.ttl = ttl }
 }
@@ -30,7 +33,8 @@ func Seen(found Found) WriteOption {
 	return func(w *write) { w.seen = &found }
 }
 
-// Again repeats a write that ended with this error. If that one was applied all the same, the two count once.
+// Again retries the write that failed with this error, under the same operation ID. A counter deduplicates the retry within
+// its coordinator's last 256 updates of the key.
 func Again(err error) WriteOption {
 	return func(w *write) {
 		var failed *Error
@@ -59,6 +63,17 @@ func (w *write) ttlMs() uint64 {
 	return uint64(max(w.ttl.Milliseconds(), 1))
 }
 
+// Runs a write operation, after validating its options.
+func (c *Client) doWrite(ctx context.Context, name, key string, w *write, carry func(*operation) error) error {
+	return c.do(ctx, name, key, func(o *operation) error {
+		o.outcome = NotApplied
+		if w.ttl < 0 {
+			return o.refuse(ErrInvalid, fmt.Sprintf("the TTL is %v; it must not be negative", w.ttl))
+		}
+		return carry(o)
+	})
+}
+
 // Get reads a key. That it is absent is no error.
 func (c *Client) Get(ctx context.Context, key string) (Found, error) {
 	return c.read(ctx, "get", key)
@@ -76,13 +91,12 @@ func (c *Client) read(ctx context.Context, name, key string) (found Found, err e
 // Put writes a value in the place of what is there. It reads the key first, to know what that is; with [Seen] it does not.
 func (c *Client) Put(ctx context.Context, key string, value []byte, options ...WriteOption) (found Found, err error) {
 	w := writeOf(options)
-	err = c.do(ctx, "put", key, func(o *operation) error {
+	err = c.doWrite(ctx, "put", key, &w, func(o *operation) error {
 		if w.seen != nil {
 			found, err = o.put(value, w.seen.Context, &w)
 			return err
 		}
 		for {
-			o.outcome = o.outcome.worst(NotApplied)
 			there, err := o.getPlain()
 			if err != nil {
 				return err
@@ -100,7 +114,7 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...W
 // Add writes a value without looking at what is there. Unless the last write wins in this bucket, it stays beside that.
 func (c *Client) Add(ctx context.Context, key string, value []byte, options ...WriteOption) (found Found, err error) {
 	w := writeOf(options)
-	err = c.do(ctx, "add", key, func(o *operation) error {
+	err = c.doWrite(ctx, "add", key, &w, func(o *operation) error {
 		found, err = o.put(value, nil, &w)
 		return err
 	})
@@ -131,114 +145,6 @@ func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption)
 		}
 		return err
 	})
-}
-
-// Create writes a value only if there is none. Of many at once one succeeds, the others end with [ErrConflict]. It is no
-// lock: while the network is split, each side can have a winner.
-func (c *Client) Create(ctx context.Context, key string, value []byte, options ...WriteOption) (Found, error) {
-	return c.putIf(ctx, "create", key, value, nil, writeOf(options))
-}
-
-// Replace writes a value only if nothing has changed since something was found. Else it ends with [ErrConflict], and
-// [Error.There] says what is there now.
-func (c *Client) Replace(ctx context.Context, found Found, value []byte, options ...WriteOption) (Found, error) {
-	return c.putIf(ctx, "replace", found.Key, value, found.Context, writeOf(options))
-}
-
-// Touch gives what was found a new time to live. If somebody has changed or deleted it meanwhile, it ends with
-// [ErrConflict], so that a session that was ended stays so. Use a bucket with [LastWriteWins] for that.
-func (c *Client) Touch(ctx context.Context, found Found, ttl time.Duration) (Found, error) {
-	if len(found.Values) == 1 {
-		return c.putIf(ctx, "touch", found.Key, found.Values[0], found.Context, writeOf([]WriteOption{TTL(ttl)}))
-	}
-	err := c.do(ctx, "touch", found.Key, func(o *operation) error {
-		o.outcome = NotApplied
-		if found.Absent() {
-			refused := o.refuse(ErrConflict, "there is no value to keep")
-			refused.There = found
-			return refused
-		}
-		return o.refuse(ErrInvalid, ErrSeveral.Error())
-	})
-	return Found{}, err
-}
-
-func (c *Client) putIf(ctx context.Context, name, key string, value, seen []byte, w write) (found Found, err error) {
-	err = c.do(ctx, name, key, func(o *operation) error {
-		request := &pb.PutIfRequest{Put: o.putRequest(value, seen, &w)}
-		reply := new(pb.PutIfResponse)
-		if err := o.call("PutIf", true, request, reply); err != nil {
-			return err
-		}
-		there := reply.GetThere()
-		if there == nil {
-			o.learn(reply.GetWritten().GetInfo())
-			found = writtenOf(key, value, reply.GetWritten().GetContext())
-			return nil
-		}
-		o.learn(there.GetInfo())
-		refused := o.refuse(ErrConflict, "nothing was written")
-		refused.There = foundOf(key, there)
-		return refused
-	})
-	return found, err
-}
-
-const (
-	mergeRounds = 8
-	// The longest pause before the second round of an update; it doubles, so that two who merge one key part company.
-	mergePause = 10 * time.Millisecond
-)
-
-// Update reads a key, lets merge make one value of all that are there, and writes that in their place. If somebody else
-// writes at the same time, both values are merged again, so doing it twice must do no harm: a union is right, a sum is not
-// (see [Client.Counter]). An absent key has no values.
-//
-// It returns what is there in the end.
-func (c *Client) Update(
-	ctx context.Context, key string, merge func(values [][]byte) ([]byte, error), options ...WriteOption,
-) (found Found, err error) {
-	w := writeOf(options)
-	err = c.do(ctx, "update", key, func(o *operation) error {
-		o.outcome = NotApplied
-		there, err := o.getPlain()
-		if err != nil {
-			return err
-		}
-		for round := 1; ; round++ {
-			value, err := merge(foundOf(key, there).Values)
-			if err != nil {
-				return err
-			}
-			written, putErr := o.put(value, there.GetContext(), &w)
-			var failed *Error
-			// Others have added values up to the limit: taking their place makes room.
-			full := errors.As(putErr, &failed) && failed.Reason == tooManySiblings
-			if putErr != nil && (!full || round == mergeRounds) {
-				return putErr
-			}
-			o.renew()
-			there, err = o.getPlain()
-			if putErr == nil && err != nil {
-				// It is written. What may be left to merge is left to the next update.
-				found = written
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-			if putErr == nil && (len(there.GetVersions())+int(there.GetLeftOut()) < 2 || round == mergeRounds) {
-				found = foundOf(key, there)
-				return nil
-			}
-			select {
-			case <-time.After(rand.N(mergePause << min(round-1, 5))):
-			case <-o.ctx.Done():
-			}
-			w.id = newID()
-		}
-	})
-	return found, err
 }
 
 // Reads the key of the operation.
@@ -273,7 +179,7 @@ func (o *operation) putRequest(value, seen []byte, w *write) *pb.PutRequest {
 	o.id = w.id
 	return &pb.PutRequest{
 		Bucket: o.client.bucket, Key: []byte(o.key), Value: value, Context: seen, OpId: w.id, TtlMs: w.ttlMs(),
-		BucketVersion: o.policy(),
+		ExpiresAtMs: w.expiresAtMs, BucketVersion: o.policy(),
 	}
 }
 

@@ -190,6 +190,51 @@ func TestWhoLogsOutStaysSo(t *testing.T) {
 	t.Logf("%d of 150 were touched before they were deleted", touched.Load())
 }
 
+func TestParallelRequestsStayLoggedIn(t *testing.T) {
+	sessions, ctx := dynamotest.Start(t, kv.Timeout(30*time.Second, 10*time.Second)), context.Background()
+	check(t, sessions.EnsureBucket(ctx, kv.LastWriteWins, time.Hour))
+	id := must[string](t)(logIn(ctx, sessions, "alice"))
+	var all sync.WaitGroup
+	for range 20 {
+		all.Add(1)
+		go func() {
+			defer all.Done()
+			if user, err := whoIs(ctx, sessions, id); user != "alice" || err != nil {
+				t.Errorf("got %q, %v", user, err)
+			}
+		}()
+	}
+	all.Wait()
+}
+
+func TestConcurrentUpdatesInAnLWWBucketLoseNothing(t *testing.T) {
+	c, ctx, found := dynamotest.Start(t, kv.Timeout(30*time.Second, 10*time.Second)), context.Background(), must[kv.Found](t)
+	check(t, c.EnsureBucket(ctx, kv.LastWriteWins, 0))
+	found(c.Put(ctx, "cart", []byte("a"), kv.TTL(time.Hour)))
+	before := found(c.Get(ctx, "cart"))
+	var all sync.WaitGroup
+	for _, item := range []byte("bcdefghi") {
+		all.Add(1)
+		go func() {
+			defer all.Done()
+			_, err := c.Update(ctx, "cart", func(values [][]byte) ([]byte, error) {
+				items := append(slices.Concat(values...), item)
+				slices.Sort(items)
+				return slices.Compact(items), nil
+			})
+			if err != nil {
+				t.Error(err)
+			}
+		}()
+	}
+	all.Wait()
+	after := found(c.Get(ctx, "cart"))
+	expect(t, after, "abcdefghi")
+	if !after.Expires.Equal(before.Expires) {
+		t.Fatalf("expires at %v, want %v", after.Expires, before.Expires)
+	}
+}
+
 func TestValuesEnd(t *testing.T) {
 	c, ctx, found := dynamotest.Start(t), context.Background(), must[kv.Found](t)
 	found(c.Put(ctx, "a", []byte("x"), kv.TTL(time.Hour)))

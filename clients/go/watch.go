@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -54,7 +55,7 @@ func (c *Client) watch(ctx context.Context, name, key string, request *pb.WatchR
 	return func(yield func(Found, error) bool) {
 		w := &watch{
 			o:       &operation{client: c, name: name, key: key, caller: ctx, tried: map[*node]int{}},
-			request: request, yield: yield, digests: map[string]uint64{}, pause: pauseMin,
+			request: request, yield: yield, digests: map[string]uint64{}, pause: pauseMin, tooLargePause: tooLargePauseMin,
 			silence: 6 * time.Second, onReady: func() {}, onAlive: func(int, int, error) {},
 		}
 		for _, option := range options {
@@ -65,6 +66,9 @@ func (c *Client) watch(ctx context.Context, name, key string, request *pb.WatchR
 		}
 	}
 }
+
+// The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
+const tooLargePauseMin, tooLargePauseMax = 250 * time.Millisecond, 30 * time.Second
 
 // The caller has left the loop.
 var errLeft = errors.New("left")
@@ -80,10 +84,11 @@ type watch struct {
 	onAlive func(followed, replicas int, cause error)
 
 	// Of the keys that the caller knows as present.
-	digests     map[string]uint64
-	told, ready bool
-	replicas    int
-	pause       time.Duration
+	digests       map[string]uint64
+	told, ready   bool
+	replicas      int
+	pause         time.Duration
+	tooLargePause time.Duration
 }
 
 // Follows one node after the other. Returns what ends the watch.
@@ -104,12 +109,20 @@ func (w *watch) run() error {
 			}
 		}
 		o.last = failed
-		if o.caller.Err() != nil || !failed.again() && !w.othersMayWatch(failed) {
+		pause := rand.N(w.pause)
+		switch {
+		case o.caller.Err() != nil:
+			return o.error()
+		case failed.reason == watchTooLarge && w.ready:
+			// The watch has fitted before, so other clients' watches may be the cause.
+			slog.WarnContext(o.caller, "dynamo: the watch keeps trying", "error", o.error())
+			pause, w.tooLargePause = w.tooLargePause, min(2*w.tooLargePause, tooLargePauseMax)
+		case !failed.again() && !w.othersMayWatch(failed):
 			return o.error()
 		}
 		w.onAlive(0, w.replicas, o.error())
 		select {
-		case <-time.After(rand.N(w.pause)):
+		case <-time.After(pause):
 		case <-o.caller.Done():
 			return o.error()
 		}
@@ -163,6 +176,7 @@ func (w *watch) follow(n *node) error {
 		case *pb.WatchEvent_Ready:
 			// Of nodes that do equally well, this one comes last when it has failed.
 			w.o.tried, w.o.attempts, w.pause = map[*node]int{n: 1}, 1, pauseMin
+			w.tooLargePause = tooLargePauseMin
 			err = w.complete(slices.Sorted(maps.Keys(unnamed)))
 		}
 	}

@@ -366,11 +366,12 @@ def play(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[dict[str
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="vectors whose name has the text")
+    parser.add_argument("--without", action="append", default=[], metavar="FEATURE", help="skip vectors that need it")
     parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs side by side (default: 3)")
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's program, after --")
     arguments = parser.parse_args()
     vectors = [one for file in sorted(HERE.glob("*.yaml")) for one in yaml.safe_load(file.read_text())]
-    vectors = [one for one in vectors if arguments.only in one["name"]]
+    vectors = [one for one in vectors if arguments.only in one["name"] and one.get("needs") not in arguments.without]
     # Vectors mostly wait.
     jobs, rest = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
     with ThreadPoolExecutor(jobs) as pool:

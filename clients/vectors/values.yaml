@@ -222,3 +222,38 @@
     - call: {call: ensure_bucket, conflict: lww}
       requests: [{is: EnsureBucket, with: {conflict: CONFLICT_LWW}, fail: {code: FAILED_PRECONDITION, reason: OTHER_POLICY}}]
       answer: {error: {kind: invalid, operation: ensure_bucket, bucket: b, reason: OTHER_POLICY}}
+
+- name: counters and sets reject a value of another kind
+  needs: typed-handles
+  steps:
+    - call: {call: counter_get, key: a}
+      requests: [{is: Get, reply: {versions: [{value: "5"}], context: c}}]
+      answer: {error: {kind: invalid, operation: counter_get}}
+    - call: {call: counter_get, key: a}
+      requests: [{is: Get, reply: {typed: {set: {members: [x]}}, context: c}}]
+      answer: {error: {kind: invalid, operation: counter_get}}
+    - call: {call: set_members, key: a}
+      requests: [{is: Get, reply: {versions: [{value: x}], context: c}}]
+      answer: {error: {kind: invalid, operation: set_members}}
+    - call: {call: set_remove, key: a, members: [x]}
+      requests: [{is: Get, reply: {versions: [{value: x}], context: c}}]
+      answer: {error: {kind: invalid, operation: set_remove, outcome: not_applied}}
+    - call: {call: set_remove, key: a, members: [x]}
+      requests: [{is: Get, reply: {typed: {counter: 1}, context: c}}]
+      answer: {error: {kind: invalid, operation: set_remove, outcome: not_applied}}
+
+- name: adding or removing no members sends nothing
+  needs: typed-handles
+  steps:
+    - {call: {call: set_add, key: a, members: []}, answer: {done: true}}
+    - {call: {call: set_remove, key: a, members: []}, answer: {done: true}}
+
+- name: a negative TTL is rejected
+  needs: optional-ttl
+  steps:
+    - {call: {call: put, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
+    - {call: {call: add, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
+    - {call: {call: create, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
+    - {call: {call: update, key: a, item: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
+    - {call: {call: get_and_touch, key: a, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
+    - {call: {call: ensure_bucket, conflict: lww, ttl_ms: -1000}, answer: {error: {kind: invalid}}}

@@ -143,3 +143,21 @@
         - {is: Watch, at: A, fail: {code: UNIMPLEMENTED}}
         - {is: Watch, at: B, fail: {code: UNIMPLEMENTED}}
       answer: {told: [], error: {kind: invalid, operation: watch_prefix}}
+
+- name: a running watch outlives a node that is out of memory for watches
+  steps:
+    - call: {call: watch, key: a, take: 2}
+      requests:
+        - {is: Watch, replies: [{ready: {}}], fail: {code: RESOURCE_EXHAUSTED, reason: WATCH_TOO_LARGE}}
+        - {is: Watch, fail: {code: RESOURCE_EXHAUSTED, reason: WATCH_TOO_LARGE}}
+        - is: Watch
+          alive: {followed: 3, replicas: 3}
+          replies: [{changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}, {ready: {}}]
+      answer: {told: [{values: []}, {values: [x]}]}
+      took_ms: [740, 5000]
+
+- name: a watch that is too large from the start fails
+  steps:
+    - call: {call: watch_prefix, prefix: p, take: 1}
+      requests: [{is: Watch, fail: {code: RESOURCE_EXHAUSTED, reason: WATCH_TOO_LARGE}}]
+      answer: {told: [], error: {kind: unavailable, reason: WATCH_TOO_LARGE}}

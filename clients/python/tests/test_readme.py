@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +58,14 @@ def test_sessions(dynamo: Ring) -> None:
         assert names["user_of"](token) == "alice"
         names["logout"](token)
         assert names["user_of"](token) is None
+
+
+def test_parallel_requests_stay_logged_in(dynamo: Ring) -> None:
+    names = run(blocks("A session store")[0])
+    token = names["login"]("alice")
+    with ThreadPoolExecutor(6) as pool:
+        assert set(pool.map(names["user_of"], [token] * 60)) == {"alice"}
+    assert [names["user_of"](cookie) for cookie in ["", "unknown", "x" * 5000]] == [None] * 3
 
 
 def test_limits(dynamo: Ring) -> None:

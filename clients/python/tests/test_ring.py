@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_kv import AsyncClient, Client, Conflict, Denied, Found, Invalid, Unavailable
+from dynamo_kv import AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Unavailable
 from dynamo_kv.testing import Ring
 
 from .network import forward
@@ -132,6 +132,65 @@ def test_a_logout_wins_over_a_renewal(dynamo: Ring) -> None:
                 one.result()
     left = [name for name, found in kv.get_many(f"session:{number}" for number in range(150)).items() if found]
     assert left == []
+
+
+def test_concurrent_updates_in_an_lww_bucket_lose_nothing(dynamo: Ring) -> None:
+    kv = dynamo.client().with_options(timeout=30, attempt_timeout=10)
+    kv.ensure_bucket("lww")
+    kv.put("cart", "a", ttl=600)
+    expiry = kv.get("cart").expires_at
+
+    def add(item: int) -> None:
+        kv.update("cart", lambda values: bytes(sorted({item, *b"".join(values)})))
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(add, b"bcdefghijklmnopq"))
+    found = kv.get("cart")
+    assert (found.text, found.expires_at) == ("abcdefghijklmnopq", expiry)
+
+
+@pytest.mark.parametrize("policy", [None, "siblings", "lww"])
+def test_update_and_touch_keep_the_expiry(dynamo: Ring, policy: Policy | None) -> None:
+    kv = dynamo.client()
+    if policy:
+        kv.ensure_bucket(policy)
+    written = kv.put("a", "x", ttl=600)
+    expiry = kv.get("a").expires_at
+    kv.touch(written)
+    assert kv.get("a").expires_at == expiry
+    kv.touch(kv.get("a"))
+    assert kv.get("a").expires_at == expiry
+    kv.update("a", lambda _: "y")
+    assert (kv.get("a").text, kv.get("a").expires_at) == ("y", expiry)
+
+
+def test_update_and_touch_restart_the_ttl_of_the_bucket(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    kv.ensure_bucket("lww", ttl=3600)
+    for key in "ab":
+        kv.put(key, "x", ttl=60)
+    kv.touch(kv.get("a"))
+    kv.update("b", lambda _: "y")
+    for found in kv.get_many(["a", "b"]).values():
+        assert found.expires_at
+        assert found.expires_at.timestamp() == pytest.approx(time.time() + 3600, abs=60)
+
+
+def test_identical_siblings_are_one_value(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    kv.add("a", "x")
+    kv.add("a", "x")
+    assert (kv.get("a").values, kv.get("a").text) == ((b"x", b"x"), "x")
+
+
+def test_misuse_is_rejected() -> None:
+    kv = Client(endpoint="127.0.0.1:1")
+    with pytest.raises(TypeError, match="list of keys"):
+        kv.get_many("abc")
+    with pytest.raises(TypeError, match="needs a ttl"):
+        kv.get_and_touch("a", None)  # type: ignore[arg-type]
+    with pytest.raises(Invalid, match="timeout"):
+        kv.with_options(timeout=float("nan"))
 
 
 def test_replace(dynamo: Ring) -> None:

@@ -114,6 +114,7 @@ impl Program {
                 let written = client.touch(key, last, options.ttl.unwrap_or_default()).await?;
                 as_found(last.single().cloned().unwrap_or_default(), written)
             }
+            "get_and_touch" => client.get_and_touch(key, options.ttl.unwrap_or_default()).await?,
             "get_many" => return Ok(self.many(line).await),
             "keys" => {
                 let keys: Vec<Bytes> = client.list_keys(&line.prefix).try_collect().await?;

@@ -21,6 +21,7 @@ import type {
   Watch,
   WriteOptions,
 } from "./types.js";
+import * as updates from "./updates.js";
 import { watch } from "./watch.js";
 import * as writes from "./writes.js";
 
@@ -35,7 +36,7 @@ const TIMER_MAX_MS = 2 ** 31 - 1;
 /** What operations take besides `signal`. */
 const OPTIONS: Record<string, string[]> = {
   ...Object.fromEntries(
-    ["add", "update", "create", "replace", "touch", "ensure_bucket"].map((name) => [name, ["ttlMs"]]),
+    ["add", "update", "create", "replace", "touch", "get_and_touch", "ensure_bucket"].map((name) => [name, ["ttlMs"]]),
   ),
   put: ["ttlMs", "seen"],
   counter_add: ["again"],
@@ -44,6 +45,11 @@ const NONE = new Uint8Array();
 
 /** By which `withOptions` hands a client's settings to the constructor. */
 const inherited = new WeakMap<Options, Settings>();
+
+/** Whether a handle factory got more than a key. As a callback of `Array.map` it also gets an index and the array. */
+function hasExtraArguments(extra: unknown[]): boolean {
+  return extra.length > 0 && !(typeof extra[0] === "number" && Array.isArray(extra[1]));
+}
 
 /**
  * A bucket of a cluster. Make one for the whole program. It connects when it is first used, and does not keep the
@@ -173,7 +179,10 @@ export class Client implements AsyncDisposable {
    * Reads all values of a key, has `merge` make one of them, and writes that.
    *
    * If others write at the same time, `merge` is called again with what is there then, its own result included. So it
-   * must do no harm twice: a union is right, a sum is not. For sums there is `counter`.
+   * must be idempotent: a union is right, a sum is not. For sums there is `counter`.
+   *
+   * In an `lww` bucket the write is conditional, and rejects with `Conflict` after losing 32 rounds to other writers.
+   * Without `ttlMs` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
    */
   async update(
     key: Key,
@@ -181,7 +190,7 @@ export class Client implements AsyncDisposable {
     options: WriteOptions = {},
   ): Promise<Found> {
     const ttlMs = ttlIn(options.ttlMs);
-    return await this.#write("update", key, options, (operation) => writes.update(operation, merge, ttlMs));
+    return await this.#write("update", key, options, (operation) => updates.update(operation, merge, ttlMs));
   }
 
   /** `update` for values that are JSON. Nothing checks that they are a `T`. */
@@ -192,7 +201,10 @@ export class Client implements AsyncDisposable {
 
   // --- Write only if nothing else is there
 
-  /** Writes if the key has no value, else rejects with `Conflict`. Of many at once one succeeds. It is no lock. */
+  /**
+   * Writes if the key has no value, else rejects with `Conflict`. Not a lock: two conditional writes can both succeed
+   * around a node restart or during a network partition.
+   */
   async create(key: Key, value: Value, options: WriteOptions = {}): Promise<Found> {
     return await this.#putIf("create", key, NONE, value, options);
   }
@@ -202,17 +214,34 @@ export class Client implements AsyncDisposable {
     return await this.#putIf("replace", foundIn(found).key, found.context, value, options);
   }
 
-  /** Lets a value stay for longer. Rejects with `Conflict` if it was changed or deleted. */
+  /**
+   * Sets a new TTL. Rejects with `Conflict` if the value was changed, deleted, or touched by another caller. Without
+   * `ttlMs` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+   */
   async touch(found: Found, options: WriteOptions = {}): Promise<Found> {
-    const { bucket, key, context, value } = foundIn(found);
-    if (!value) throw new Invalid("it holds no value", { operation: "touch", bucket, key, outcome: "not_applied" });
-    return await this.#putIf("touch", key, context, value, options);
+    const ttlMs = ttlIn(options.ttlMs);
+    return await this.#write("touch", foundIn(found).key, options, (operation) =>
+      updates.touch(operation, found, ttlMs),
+    );
+  }
+
+  /**
+   * Reads a key and renews its TTL, like Redis's `GETEX`. Concurrent calls all return the value. The result does not
+   * exist if the key is absent, has expired, or was deleted concurrently with its last write.
+   */
+  async getAndTouch(key: Key, options: WriteOptions & { ttlMs: number }): Promise<Found> {
+    const ttlMs = ttlIn(options?.ttlMs);
+    if (!ttlMs) throw new TypeError("getAndTouch() needs the option ttlMs");
+    return await this.#write("get_and_touch", key, options, (operation) => updates.getAndTouch(operation, ttlMs));
   }
 
   // --- Data types, in buckets of theirs
 
   /** In a bucket of the policy `counter`. */
-  counter(key: Key): Counter {
+  counter(key: Key): Counter;
+  counter(key: Key, ...extra: unknown[]): Counter {
+    if (hasExtraArguments(extra))
+      throw new TypeError("counter(key) returns a counter; to increment it, call its add(by)");
     return {
       add: (by = 1, options = {}) =>
         this.#write("counter_add", key, options, (operation) => writes.count(operation, by, options.again)),
@@ -221,7 +250,9 @@ export class Client implements AsyncDisposable {
   }
 
   /** In a bucket of the policy `set`. */
-  set(key: Key): SharedSet {
+  set(key: Key): SharedSet;
+  set(key: Key, ...extra: unknown[]): SharedSet {
+    if (hasExtraArguments(extra)) throw new TypeError("set(key) returns a set; to store a value, call put(key, value)");
     return {
       add: (members, options = {}) =>
         this.#write("set_add", key, options, (operation) => writes.addMembers(operation, namesIn(members))),

@@ -60,6 +60,8 @@ export function foundIn(found: Found): Found {
 /** 0: as the bucket says. */
 export function ttlIn(ttlMs: number | undefined): bigint {
   if (ttlMs === undefined) return 0n;
+  // A Date would be read as a TTL of more than 50 years.
+  if (types.isDate(ttlMs)) throw new TypeError("ttlMs is a duration in milliseconds, not a Date");
   if (!(ttlMs > 0 && ttlMs < 1e15)) {
     throw new Invalid(`ttlMs is ${ttlMs}; it must be more than 0, and is left out for values that stay`);
   }

@@ -35,10 +35,11 @@ export class Found {
     return this.values.length > 0 || this.data !== undefined;
   }
 
-  /** The only value, or undefined if the key holds nothing. Throws `Invalid` if there are several. */
+  /** The value, or undefined for an absent key. Identical siblings count as one. Throws `Invalid` if they differ. */
   get value(): Uint8Array | undefined {
     const count = this.values.length;
-    if (count === 1 || !this.exists) return this.values[0];
+    const [first, ...others] = this.values;
+    if (first ? others.every((other) => Buffer.compare(other, first) === 0) : !this.exists) return first;
     const problem = count
       ? `there are ${count} values, written at the same time; merge them with update(), or see them in \`values\``
       : "the value is of a data type; see `data`";

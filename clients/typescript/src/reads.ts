@@ -22,15 +22,20 @@ export async function find(operation: Operation): Promise<Found> {
 }
 
 export async function counter(operation: Operation): Promise<number> {
-  const { data = 0n } = await find(operation);
-  if (typeof data !== "bigint") throw new Invalid("the key holds no counter", operation.details());
-  return Number(data);
+  const { data, exists } = await find(operation);
+  if (exists && typeof data !== "bigint") throw wrongKind(operation, "counter");
+  return Number(data ?? 0);
 }
 
 export async function members(operation: Operation): Promise<Set<string>> {
-  const { data = new Set<string>() } = await find(operation);
-  if (!(data instanceof Set)) throw new Invalid("the key holds no set", operation.details());
-  return data;
+  const { data, exists } = await find(operation);
+  if (data instanceof Set) return data;
+  if (exists) throw wrongKind(operation, "set");
+  return new Set();
+}
+
+export function wrongKind(operation: Operation, kind: string): Invalid {
+  return new Invalid(`the key holds no ${kind}, but a value of another kind; check the bucket`, operation.details());
 }
 
 /** Fills in `found`, for as many keys as a node takes in one request. */

@@ -41,13 +41,13 @@ export interface PutOptions extends WriteOptions {
 }
 
 export interface CountOptions extends CallOptions {
-  /** The error of a call that this one repeats. The two count once. */
+  /** The error of the call to retry. Deduplicated within the coordinator's last 256 updates of the key. */
   again?: DynamoError | undefined;
 }
 
 /** A number that many can add to at once. Beyond 2^53 it is rounded; `Found.data` has it exactly. */
 export interface Counter {
-  /** Adds 1, or `by`, and returns what it is then. That counts once, however often it had to be sent. */
+  /** Adds 1, or `by`, and returns the coordinator's view of the counter. Concurrent calls can get the same number. */
   add(by?: number | bigint, options?: CountOptions): Promise<number>;
   get(options?: CallOptions): Promise<number>;
 }

@@ -16,6 +16,9 @@ import type { Alive, Change, Watch } from "./types.js";
 
 /** Watches that lose a node within so long of each other count as one failure. */
 const SAME_MS = 1000;
+/** The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys. */
+const TOO_LARGE_PAUSE_MIN_MS = 250;
+const TOO_LARGE_PAUSE_MAX_MS = 30_000;
 
 /** Follows a key or a prefix until the signal aborts. */
 class Follower {
@@ -25,6 +28,7 @@ class Follower {
   /** Since the last Ready. */
   readonly #asked = new Map<Node, number>();
   #pauseMs = PAUSE_MIN_MS;
+  #tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
   #told = false;
   #ready = false;
 
@@ -49,10 +53,17 @@ class Follower {
       if (this.signal.aborted) return;
       this.#asked.set(node, (this.#asked.get(node) ?? 0) + 1);
       if (!failure.answered) nodes.putAside(node, performance.now() - SAME_MS, failure.silent);
+      const details = { ...operation.details(), reason: failure.reason, node: String(node), attempts };
+      if (failure.reason === "WATCH_TOO_LARGE" && this.#ready) {
+        // The watch has fitted before, so other clients' watches may be the cause.
+        process.emitWarning(new Unavailable(`${failure.message}; the watch keeps trying`, details));
+        await wait(this.#tooLargePauseMs, this.signal);
+        this.#tooLargePauseMs = Math.min(this.#tooLargePauseMs * 2, TOO_LARGE_PAUSE_MAX_MS);
+        continue;
+      }
       // That is a node of an older release. Another may be newer.
       const older = failure.code === Code.UNIMPLEMENTED;
       if (older ? nodes.all.every((one) => this.#asked.has(one)) : !failure.momentary) {
-        const details = { ...operation.details(), reason: failure.reason, node: String(node), attempts };
         throw new failure.kind(failure.message, details);
       }
       await wait(Math.random() * this.#pauseMs, this.signal);
@@ -124,6 +135,7 @@ class Follower {
   /** A stream has named all that is there. */
   *#complete(unnamed: Set<string>): Generator<Change> {
     this.#pauseMs = PAUSE_MIN_MS;
+    this.#tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
     this.#asked.clear();
     const absent = (key: string): Change => {
       return { type: "changed", key, found: new Found({ bucket: this.settings.bucket, key }) };

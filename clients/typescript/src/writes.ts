@@ -1,19 +1,14 @@
 // What writes send, and what they make of the replies.
 
 import { randomUUID } from "node:crypto";
-import { wait } from "./abort.js";
-import { foundOut, nameOut, valueIn } from "./convert.js";
+import { foundOut, nameOut } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
 import { KeyValue, EnsureBucketRequest_Conflict as Kind } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
-import { counter, get } from "./reads.js";
-import type { Policy, Value } from "./types.js";
+import { counter, find, get, wrongKind } from "./reads.js";
+import type { Policy } from "./types.js";
 
-/** Rounds of an update. What is still unresolved then is left to the next one. */
-const ROUNDS_MAX = 8;
-/** The longest pause before the second round; it doubles, so that two who merge one key part company. */
-const ROUND_PAUSE_MS = 10;
 const POLICIES: Record<Policy, Kind> = {
   siblings: Kind.SIBLINGS,
   lww: Kind.LWW,
@@ -28,6 +23,8 @@ export interface Put {
   readonly value: Uint8Array;
   readonly context?: Uint8Array;
   readonly ttlMs: bigint;
+  /** An absolute expiry, which takes precedence over `ttlMs`. */
+  readonly expiresAtMs?: bigint;
 }
 
 function newOpId(): string {
@@ -85,40 +82,6 @@ export async function remove(operation: Operation, context: Uint8Array | undefin
   }
 }
 
-/** Reads, merges and writes until one value is left. */
-export async function update(
-  operation: Operation,
-  merge: (values: Uint8Array[]) => Value | Promise<Value>,
-  ttlMs: bigint,
-): Promise<Found> {
-  let there = await get(operation);
-  for (let round = 1; ; round++) {
-    if (there.typed)
-      throw new Invalid("the key holds a value of a data type, which needs no merging", operation.details());
-    const value = valueIn(await merge(there.versions.map((version) => version.value)));
-    // The time that merging took was the caller's.
-    operation.renew();
-    let mine: Found | undefined;
-    try {
-      mine = await put(operation, { value, context: there.context, ttlMs });
-    } catch (error) {
-      // Others have added values up to the limit meanwhile; replacing them makes room.
-      if (!(error instanceof DynamoError && error.reason === "TOO_MANY_SIBLINGS") || round === ROUNDS_MAX) throw error;
-    }
-    operation.renew();
-    try {
-      there = await get(operation);
-    } catch (error) {
-      if (mine) return mine;
-      throw error;
-    }
-    if (mine && (round === ROUNDS_MAX || there.versions.length + there.leftOut <= 1)) {
-      return foundOut(operation.settings.bucket, operation.key, there);
-    }
-    await wait(Math.random() * ROUND_PAUSE_MS * 2 ** (round - 1), operation.signal);
-  }
-}
-
 /** Returns the counter after the addition. */
 export async function count(
   operation: Operation,
@@ -144,8 +107,9 @@ export async function addMembers(operation: Operation, add: Uint8Array[]): Promi
 
 export async function removeMembers(operation: Operation, remove: Uint8Array[]): Promise<void> {
   if (remove.length === 0) return;
-  const { typed, context } = await get(operation);
-  if (!typed) return;
+  const { data, exists, context } = await find(operation);
+  if (!exists) return;
+  if (!(data instanceof Set)) throw wrongKind(operation, "set");
   const request = { ...common(operation), context, operation: { case: "set", value: { remove } } } as const;
   await operation.write(KeyValue.method.update, request);
 }

@@ -53,6 +53,18 @@ test("many keys, also such as are no text", async () => {
   await assert.rejects(kv.get("\ud800"), { name: "Invalid" });
 });
 
+test("concurrent updates in an lww bucket lose no item and keep the expiry", async () => {
+  const kv = ring.client(PATIENT);
+  await kv.ensureBucket("lww");
+  await kv.put("cart", "[]", { ttlMs: 600_000 });
+  const { expiresAt } = await kv.get("cart");
+  const add = (item: string) =>
+    kv.updateJson<string[]>("cart", (carts) => [...new Set([item, ...carts.flat()])].sort());
+  await Promise.all(numbers(8).map(add));
+  const found = await kv.get("cart");
+  assert.deepEqual([found.json(), found.expiresAt], [numbers(8), expiresAt]);
+});
+
 test("large values", async () => {
   const kv = ring.client(PATIENT);
   for (const name of numbers(6)) await kv.put(name, name.repeat(1_000_000));
@@ -89,6 +101,15 @@ test("mistakes of programs without types are refused", async () => {
   await assert.rejects(kv.get(5), TypeError);
   // @ts-expect-error
   assert.throws(() => new Client("flags"), /options are an object/);
+  // @ts-expect-error
+  assert.throws(() => kv.set("door", "open"), { name: "TypeError", message: /put\(key, value\)/ });
+  // @ts-expect-error
+  assert.throws(() => kv.counter("visits", 5), TypeError);
+  assert.equal(["a", "b"].map(kv.set, kv).length, 2);
+  // @ts-expect-error
+  await assert.rejects(kv.put("a", "x", { ttlMs: new Date() }), /not a Date/);
+  // @ts-expect-error
+  await assert.rejects(kv.getAndTouch("a"), /needs the option ttlMs/);
   await assert.rejects(kv.getMany("abc"), TypeError);
   for (const ttlMs of [0, -1, NaN, Infinity]) await assert.rejects(kv.put("a", "x", { ttlMs }), { name: "Invalid" });
   for (const timeoutMs of [0, NaN, Infinity]) assert.throws(() => kv.withOptions({ timeoutMs }), { name: "Invalid" });

@@ -82,8 +82,10 @@ async function carryOut(line: Line): Promise<unknown> {
     case "delete":
       return kv.delete(line.seen ? found : key);
     case "update":
-      return kv.update(key, (all) =>
-        [...new Set([line.item, ...all.flatMap((one) => text(one).split(","))])].sort().join(),
+      return kv.update(
+        key,
+        (all) => [...new Set([line.item, ...all.flatMap((one) => text(one).split(","))])].sort().join(),
+        options,
       );
     case "create":
       return kv.create(key, value, options);
@@ -91,6 +93,8 @@ async function carryOut(line: Line): Promise<unknown> {
       return kv.replace(found, value, options);
     case "touch":
       return kv.touch(found, options);
+    case "get_and_touch":
+      return kv.getAndTouch(key, { ttlMs: line.ttl_ms ?? 0 });
     case "counter_add":
       return { number: await kv.counter(key).add(line.by) };
     case "counter_get":

@@ -72,7 +72,7 @@ func (p *program) carry(c call) (answer, error) {
 	ctx := context.Background()
 	last := p.found[c.Key]
 	var options []kv.WriteOption
-	if c.TTLMs > 0 {
+	if c.TTLMs != 0 {
 		options = append(options, kv.TTL(time.Duration(c.TTLMs)*time.Millisecond))
 	}
 	if c.Seen {
@@ -95,6 +95,8 @@ func (p *program) carry(c call) (answer, error) {
 		return p.keep(p.client.Replace(ctx, last, value, options...))
 	case "touch":
 		return p.keep(p.client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
+	case "get_and_touch":
+		return p.keep(p.client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
 	case "update":
 		return p.keep(p.client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
 			items := []string{c.Item}

@@ -83,6 +83,7 @@ class Method(Generic[Q, R]):
 
 GET = Method[kv.GetRequest, kv.GetResponse]("Get", kv.GetResponse)
 BATCH_GET = Method[kv.BatchGetRequest, kv.BatchGetResponse]("BatchGet", kv.BatchGetResponse)
+REPLICA_GET = Method[kv.ReplicaGetRequest, kv.ReplicaGetResponse]("ReplicaGet", kv.ReplicaGetResponse)
 LIST_KEYS = Method[kv.ListKeysRequest, kv.ListKeysResponse]("ListKeys", kv.ListKeysResponse, stream=True)
 WATCH = Method[kv.WatchRequest, kv.WatchEvent]("Watch", kv.WatchEvent, stream=True)
 PUT = Method[kv.PutRequest, kv.PutResponse]("Put", kv.PutResponse, writes=True)

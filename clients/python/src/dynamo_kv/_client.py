@@ -143,14 +143,20 @@ class Client:
         """Reads all values of a key, has ``merge`` make one of them, and writes that.
 
         If others write at the same time, ``merge`` is called again with what is there then, its own result included. So
-        it must do no harm twice: a union is right, a sum is not. For sums there is ``counter``.
+        it must be idempotent: a union is right, a sum is not. For sums there is ``counter``.
+
+        In an ``lww`` bucket the write is conditional, and raises ``Conflict`` after losing 32 rounds to other writers.
+        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
         """
         return self._driver.run(self._do.update(key, merge, ttl))
 
     # --- Write only if nothing else is there
 
     def create(self, key: Key, value: Value, *, ttl: float | timedelta | None = None) -> Found:
-        """Writes if the key has no value, else raises ``Conflict``. Of many at once one succeeds. It is no lock."""
+        """Writes if the key has no value, else raises ``Conflict``.
+
+        Not a lock: two conditional writes can both succeed around a node restart or during a network partition.
+        """
         return self._driver.run(self._do.create(key, value, ttl))
 
     def replace(self, found: Found, value: Value, *, ttl: float | timedelta | None = None) -> Found:
@@ -158,8 +164,18 @@ class Client:
         return self._driver.run(self._do.replace(found, value, ttl))
 
     def touch(self, found: Found, ttl: float | timedelta | None = None) -> Found:
-        """Lets a value stay for longer. Raises ``Conflict`` if it was changed or deleted."""
+        """Sets a new TTL. Raises ``Conflict`` if the value was changed, deleted, or touched by another caller.
+
+        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+        """
         return self._driver.run(self._do.touch(found, ttl))
+
+    def get_and_touch(self, key: Key, ttl: float | timedelta) -> Found:
+        """Reads a key and renews its TTL, like Redis's ``GETEX``. Concurrent calls all return the value.
+
+        The result is falsy if the key is absent, has expired, or was deleted concurrently with its last write.
+        """
+        return self._driver.run(self._do.get_and_touch(key, ttl))
 
     # --- Data types, in buckets of theirs
 
@@ -230,9 +246,10 @@ class Counter:
         self._client, self._key = client, key
 
     def add(self, by: int = 1, *, again: Error | None = None) -> int:
-        """Adds to it, and returns what it is then. That counts once, however often it had to be sent.
+        """Increments the counter and returns the coordinator's view of it. Concurrent calls can get the same number.
 
-        Who repeats a call that has failed passes its error as ``again``, and the two count once.
+        To retry a failed call, pass its error as ``again``. Retries are deduplicated within the coordinator's last 256
+        updates of the key.
         """
         return self._client._driver.run(self._client._do.count(self._key, by, again))
 

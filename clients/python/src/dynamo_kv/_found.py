@@ -38,8 +38,8 @@ class Found:
 
     @property
     def value(self) -> bytes:
-        """The only value. An error if there is none, or several."""
-        if len(self.values) == 1:
+        """The value. Identical siblings count as one. Raises ``Absent`` without one, ``Invalid`` if they differ."""
+        if self.values and all(value == self.values[0] for value in self.values[1:]):
             return self.values[0]
         if self.values:
             raise Invalid(

@@ -6,13 +6,13 @@ import itertools
 import os
 import random
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Literal, TypeVar, get_args
 
 from . import _attempts as attempts
 from . import _kv_pb2 as kv
-from ._attempts import Failure, Operation, Pause, Shared, Steps
+from ._attempts import PAUSE_MAX_S, Failure, Operation, Pause, Shared, Steps
 from ._errors import Conflict, Error, Invalid
 from ._found import Found, Key, Value, found_out, name_in, name_out, ttl_in, value_in
 from ._nodes import REPLY_BYTES_MAX
@@ -26,6 +26,10 @@ BATCH = 100
 ROUNDS_MAX = 8
 # The longest pause before the second round; it doubles, so that two who merge one key part company.
 ROUND_PAUSE_S = 0.01
+# Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds.
+SWAP_ROUNDS_MAX = 32
+# Any key returns the bucket's rules. An unused key avoids transferring a value.
+RULES_KEY = b"\0"
 # Keys of one part of a listing, and how long it may take. Every half a second a node says how far it is.
 LISTED = 10_000
 LISTING_S, LISTING_ATTEMPT_S = 10.0, 2.0
@@ -41,7 +45,7 @@ class Operations:
     attempt_timeout: float
 
     def __post_init__(self) -> None:
-        if self.timeout <= 0 or self.attempt_timeout <= 0:
+        if not (self.timeout > 0 and self.attempt_timeout > 0):
             raise Invalid("a timeout is more than 0 seconds")
 
     def _begin(self, name: str, key: bytes = b"", bucket: str | None = None) -> Operation:
@@ -62,6 +66,8 @@ class Operations:
 
     def get_many(self, names: Iterable[K]) -> Steps[dict[K, Found]]:
         """Reads many keys."""
+        if isinstance(names, (str, bytes)):
+            raise TypeError("get_many() takes a list of keys; use get() for one key")
         wanted = dict.fromkeys(names)
         found: dict[K, Found] = {}
         rest = iter(wanted)
@@ -160,63 +166,159 @@ class Operations:
                     raise
 
     def update(self, name: Key, merge: Callable[[list[bytes]], Value], ttl: float | timedelta | None) -> Steps[Found]:
-        """Reads, merges and writes until one value is left."""
-        key = name_in(name)
+        """Runs a read-modify-write that loses no concurrent update, and keeps the expiry unless a TTL applies."""
+        key, has_ttl = name_in(name), ttl_in(ttl) > 0
         with self._begin("update", key).writes() as operation:
             there = yield from self._get(operation, key)
-            pause = ROUND_PAUSE_S
-            for last in [False] * (ROUNDS_MAX - 1) + [True]:
+            # A bucket without a policy keeps siblings and has no default TTL.
+            policy_version = there.info.bucket_version
+            expiry = 0 if has_ttl else latest_expiry(there)
+
+            def merged(there: kv.GetResponse) -> kv.PutRequest:
                 if there.HasField("typed"):
                     raise operation.error(Invalid, "the key holds a value of a data type, which needs no merging")
                 value = value_in(merge([version.value for version in there.versions]))
-                request = self._put_request(key, value, there.context, ttl)
-                written: Found | None = None
-                try:
-                    written = self._written(request, (yield from operation.send(attempts.PUT, request)))
-                except Error as error:
-                    # Others have added values up to the limit meanwhile; replacing them makes room.
-                    if error.reason != "TOO_MANY_SIBLINGS" or last:
-                        raise
                 operation.renew()
-                try:
-                    there = yield from self._get(operation, key)
-                except Error:
-                    if written is None:
-                        raise
-                    return written
-                if written and (last or len(there.versions) + there.left_out <= 1):
-                    break
-                yield Pause(random.uniform(0, pause))
-                pause *= 2
-            return found_out(self.bucket, key, there)
+                request = self._put_request(key, value, there.context, ttl)
+                if there.versions and not policy_version:
+                    request.expires_at_ms = expiry
+                return request
 
-    # --- Only if nothing else is there
+            if policy_version and (yield from self._is_lww(operation, policy_version)):
+                written, there = yield from self._swap(operation, key, there, merged)
+                assert written
+                expiry = 0 if has_ttl else latest_expiry(there)
+            else:
+                written = yield from self._merge_siblings(operation, key, there, merged)
+            if expiry and policy_version and not written.expires_at:
+                return (yield from self._restore_expiry(operation, key, expiry)) or written
+            return written
+
+    def _is_lww(self, operation: Operation, policy_version: int) -> Steps[bool]:
+        request = kv.ReplicaGetRequest(bucket=self.bucket, key=RULES_KEY, bucket_version=policy_version)
+        return (yield from operation.send(attempts.REPLICA_GET, request)).rules.last_write_wins
+
+    def _merge_siblings(
+        self, operation: Operation, key: bytes, there: kv.GetResponse, merged: Callable[[kv.GetResponse], kv.PutRequest]
+    ) -> Steps[Found]:
+        """Writes the merged value and reads again, until one value is left."""
+        pause = ROUND_PAUSE_S
+        for last in [False] * (ROUNDS_MAX - 1) + [True]:
+            request = merged(there)
+            written: Found | None = None
+            try:
+                written = self._written(request, (yield from operation.send(attempts.PUT, request)))
+            except Error as error:
+                # Concurrent writers have reached the sibling limit. The next round replaces their values.
+                if error.reason != "TOO_MANY_SIBLINGS" or last:
+                    raise
+            operation.renew()
+            try:
+                there = yield from self._get(operation, key)
+            except Error:
+                if written is None:
+                    raise
+                return written
+            if written and (last or len(there.versions) + there.left_out <= 1):
+                break
+            yield Pause(random.uniform(0, pause))
+            pause *= 2
+        return found_out(self.bucket, key, there)
+
+    def _swap(
+        self,
+        operation: Operation,
+        key: bytes,
+        there: kv.GetResponse,
+        plan: Callable[[kv.GetResponse], kv.PutRequest | None],
+    ) -> Steps[tuple[Found | None, kv.GetResponse]]:
+        """Runs a compare-and-swap loop. Returns the write, or None if ``plan`` made none, and the last read."""
+        rounds = 0
+        while (request := plan(there)) is not None:
+            if not there.versions:
+                # A conditional write with the context of a deleted or expired value would be rejected.
+                request.context = b""
+            try:
+                return (yield from self._put_if(operation, request)), there
+            except Conflict:
+                if rounds == SWAP_ROUNDS_MAX - 1:
+                    raise
+            yield Pause(random.uniform(0, min(ROUND_PAUSE_S * 2**rounds, PAUSE_MAX_S)))
+            rounds += 1
+            operation.renew()
+            there = yield from self._get(operation, key)
+        return None, there
+
+    def _restore_expiry(self, operation: Operation, key: bytes, expiry: int) -> Steps[Found | None]:
+        """Writes ``expiry`` back if a write without a TTL has removed it. Returns that write, if it was needed.
+
+        The protocol does not report a bucket's default TTL, so only a read shows whether one was applied.
+        """
+
+        def restored(there: kv.GetResponse) -> kv.PutRequest | None:
+            if len(there.versions) != 1 or there.versions[0].expires_at_ms:
+                return None
+            request = self._put_request(key, there.versions[0].value, there.context, None)
+            request.expires_at_ms = expiry
+            return request
+
+        operation.renew()
+        there = yield from self._get(operation, key)
+        return (yield from self._swap(operation, key, there, restored))[0]
+
+    # --- Conditional writes
 
     def create(self, name: Key, value: Value, ttl: float | timedelta | None) -> Steps[Found]:
         """Writes if there is no value."""
-        return (yield from self._put_if("create", name_in(name), value_in(value), b"", ttl))
+        request = self._put_request(name_in(name), value_in(value), b"", ttl)
+        with self._begin("create", request.key).writes() as operation:
+            return (yield from self._put_if(operation, request))
 
     def replace(self, found: Found, value: Value, ttl: float | timedelta | None) -> Steps[Found]:
         """Writes if nothing has changed."""
-        return (yield from self._put_if("replace", name_in(found.key), value_in(value), found.context, ttl))
+        request = self._put_request(name_in(found.key), value_in(value), found.context, ttl)
+        with self._begin("replace", request.key).writes() as operation:
+            return (yield from self._put_if(operation, request))
 
     def touch(self, found: Found, ttl: float | timedelta | None) -> Steps[Found]:
-        """Writes the same again, with a new time to live."""
-        return (yield from self._put_if("touch", name_in(found.key), found.value, found.context, ttl))
+        """Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL."""
+        key = name_in(found.key)
+        request = self._put_request(key, found.value, found.context, ttl)
+        with self._begin("touch", key).writes() as operation:
+            if ttl is not None:
+                expiry = 0
+            elif found.expires_at:
+                expiry = round(found.expires_at.timestamp() * 1000)
+            else:
+                # The result of a write does not include the expiry.
+                expiry = latest_expiry((yield from self._get(operation, key)))
+            written = yield from self._put_if(operation, request)
+            return ((yield from self._restore_expiry(operation, key, expiry)) if expiry else None) or written
 
-    def _put_if(
-        self, name: str, key: bytes, value: bytes, context: bytes, ttl: float | timedelta | None
-    ) -> Steps[Found]:
-        request = self._put_request(key, value, context, ttl)
-        with self._begin(name, key).writes() as operation:
-            reply = yield from operation.send(attempts.PUT_IF, kv.PutIfRequest(put=request))
-            if reply.HasField("written"):
-                return self._written(request, reply.written)
-            there = found_out(self.bucket, key, reply.there)
-            problem = "something else is there" if there else "it was deleted"
-            error = operation.error(Conflict, problem, reason="CONFLICT")
-            error.there = there
-            raise error
+    def get_and_touch(self, name: Key, ttl: float | timedelta) -> Steps[Found]:
+        """Reads a key and renews its TTL. A concurrent write counts as the renewal; a concurrent delete wins."""
+        key = name_in(name)
+        if not ttl_in(ttl):
+            raise TypeError("get_and_touch() needs a ttl")
+        with self._begin("get_and_touch", key).writes() as operation:
+            found = found_out(self.bucket, key, (yield from self._get(operation, key)))
+            if found.data is not None:
+                raise operation.error(Invalid, "the key holds a value of a data type, which cannot be touched")
+            if found and not found.deleted:
+                try:
+                    return (yield from self._put_if(operation, self._put_request(key, found.value, found.context, ttl)))
+                except Conflict as conflict:
+                    found = conflict.there
+            return replace(found, values=(), expires_at=None) if found.deleted else found
+
+    def _put_if(self, operation: Operation, request: kv.PutRequest) -> Steps[Found]:
+        reply = yield from operation.send(attempts.PUT_IF, kv.PutIfRequest(put=request))
+        if reply.HasField("written"):
+            return self._written(request, reply.written)
+        there = found_out(self.bucket, request.key, reply.there)
+        error = operation.error(Conflict, "something else is there" if there else "it was deleted", reason="CONFLICT")
+        error.there = there
+        raise error
 
     # --- Data types
 
@@ -236,11 +338,13 @@ class Operations:
         """Reads a counter."""
         key = name_in(name)
         with self._begin("counter_get", key) as operation:
-            return (yield from self._get(operation, key)).typed.counter
+            return typed_value(operation, (yield from self._get(operation, key)), "counter").counter
 
     def add_members(self, name: Key, members: Sequence[Key]) -> Steps[None]:
         """Adds to a set."""
         key = name_in(name)
+        if not members:
+            return
         request = self._update_request(key, set=kv.SetUpdate(add=map(name_in, members)))
         with self._begin("set_add", key).writes() as operation:
             yield from operation.send(attempts.UPDATE, request)
@@ -248,10 +352,12 @@ class Operations:
     def remove_members(self, name: Key, members: Sequence[Key]) -> Steps[None]:
         """Removes from a set what is there now."""
         key = name_in(name)
+        if not members:
+            return
         request = self._update_request(key, set=kv.SetUpdate(remove=map(name_in, members)))
         with self._begin("set_remove", key).writes() as operation:
             there = yield from self._get(operation, key)
-            if there.HasField("typed"):
+            if typed_value(operation, there, "set").HasField("set"):
                 request.context = there.context
                 yield from operation.send(attempts.UPDATE, request)
 
@@ -259,7 +365,8 @@ class Operations:
         """Reads a set."""
         key = name_in(name)
         with self._begin("set_members", key) as operation:
-            return set(map(name_out, (yield from self._get(operation, key)).typed.set.members))
+            there = yield from self._get(operation, key)
+            return set(map(name_out, typed_value(operation, there, "set").set.members))
 
     def _update_request(
         self, key: bytes, *, increment: int | None = None, set: kv.SetUpdate | None = None, return_value: bool = False
@@ -276,3 +383,16 @@ class Operations:
         request = kv.EnsureBucketRequest(bucket=self.bucket, conflict=wanted, ttl_ms=ttl_in(ttl))
         with self._begin("ensure_bucket").writes() as operation:
             yield from operation.send(attempts.ENSURE_BUCKET, request)
+
+
+def latest_expiry(there: kv.GetResponse) -> int:
+    """Returns when the last sibling expires, in Unix milliseconds; 0 if there is none or one never expires."""
+    expiries = [version.expires_at_ms for version in there.versions]
+    return max(expiries, default=0) if all(expiries) else 0
+
+
+def typed_value(operation: Operation, there: kv.GetResponse, kind: Literal["counter", "set"]) -> kv.TypedValue:
+    """Returns the key's CRDT value, which is empty for an absent key. Raises ``Invalid`` for any other kind."""
+    if not there.typed.HasField(kind) and (there.versions or there.HasField("typed")):
+        raise operation.error(Invalid, f"the key holds no {kind}, but a value of another kind; check the bucket")
+    return there.typed

@@ -17,6 +17,8 @@ from ._operations import Operations
 
 # After so many failures in a row it is no restart of one node, and the log says so.
 FAILURES_LOGGED = 8
+# The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
+TOO_LARGE_PAUSE_MIN_S, TOO_LARGE_PAUSE_MAX_S = 0.25, 30.0
 
 log = logging.getLogger("dynamo_kv")
 
@@ -46,6 +48,7 @@ class Watching:
         # Since the last Ready.
         self._asked: Counter[Node] = Counter()
         self._failures = 0
+        self._too_large_pause = TOO_LARGE_PAUSE_MIN_S
         self.ready = False
         self.followed = self.replicas = 0
 
@@ -150,7 +153,7 @@ class Watching:
         for key in sorted(gone):
             self._digests.pop(key, None)
             self._untold.append(Found(self._do.bucket, name_out(key), (), b""))
-        self.ready, self._failures = True, 0
+        self.ready, self._failures, self._too_large_pause = True, 0, TOO_LARGE_PAUSE_MIN_S
         # Of nodes that do equally well, the one that has just failed comes last.
         self._asked = Counter([self._connected.node] if self._connected else [])
 
@@ -158,6 +161,14 @@ class Watching:
         """Waits before the next stream. Raises what the caller is told, if there should be none."""
         self._disconnect()
         self._failures += 1
+        if failure.reason == "WATCH_TOO_LARGE" and self.ready:
+            # The watch has fitted before, so other clients' watches may be the cause.
+            log.warning("%s; the watch keeps trying", self._error(failure, node))
+            resume_at = time.monotonic() + self._too_large_pause
+            self._too_large_pause = min(2 * self._too_large_pause, TOO_LARGE_PAUSE_MAX_S)
+            while not self._closed and (left := resume_at - time.monotonic()) > 0:
+                yield Pause(min(left, PAUSE_MAX_S))
+            return
         # During an upgrade only some nodes can watch.
         others = failure.code == "UNIMPLEMENTED" and not self._do.shared.nodes().all_among(self._asked)
         if not failure.is_momentary() and not others:

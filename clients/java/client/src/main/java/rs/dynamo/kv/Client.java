@@ -151,12 +151,12 @@ public final class Client extends Values<Found> implements AutoCloseable {
             this.key = key;
         }
 
-        /** Returns what the number is then. It counts once, however often the client had to send it. */
+        /** Returns the coordinator's view of the counter. Concurrent calls can get the same number. */
         public long add(long by) {
             return add(by, null);
         }
 
-        /** Repeats the {@link #add(long)} that has failed with {@code again}. The two count once. */
+        /** Retries a failed {@link #add(long)}. Deduplicated within the coordinator's last 256 updates of the key. */
         public long add(long by, DynamoException again) {
             return bucket.await(Writes.count(key, by, again));
         }

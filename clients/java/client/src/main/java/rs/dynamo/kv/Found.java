@@ -58,10 +58,10 @@ public final class Found implements Event {
     }
 
     /**
-     * The only value.
+     * Returns the value. Identical siblings count as one.
      *
      * @throws NoSuchElementException if there is none
-     * @throws InvalidException if there are several
+     * @throws InvalidException if the key has siblings that differ
      */
     public byte[] value() {
         return only().toByteArray();
@@ -132,12 +132,15 @@ public final class Found implements Event {
             String problem = isPresent() ? "the value is of a data type; see data()" : "it holds no value";
             throw new NoSuchElementException(Details.about("", bucket, key).describe(problem));
         }
-        if (count() > 1) {
+        ByteString first = reply.getVersions(0).getValue();
+        if (reply.getLeftOut() > 0
+                || !reply.getVersionsList().stream()
+                        .allMatch(one -> one.getValue().equals(first))) {
             throw new InvalidException(
                     count() + " values were written at the same time; merge them with update(), or see values()",
                     Details.about("", bucket, key));
         }
-        return reply.getVersions(0).getValue();
+        return first;
     }
 
     /** Of the plain values, also those that had no room in the reply. */

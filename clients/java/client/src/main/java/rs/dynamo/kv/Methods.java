@@ -18,6 +18,8 @@ final class Methods {
     static final MethodDescriptor<Kv.GetRequest, Kv.GetResponse> GET = unary("Get", Kv.GetResponse.parser());
     static final MethodDescriptor<Kv.BatchGetRequest, Kv.BatchGetResponse> BATCH_GET =
             unary("BatchGet", Kv.BatchGetResponse.parser());
+    static final MethodDescriptor<Kv.ReplicaGetRequest, Kv.ReplicaGetResponse> REPLICA_GET =
+            unary("ReplicaGet", Kv.ReplicaGetResponse.parser());
     static final MethodDescriptor<Kv.ListKeysRequest, Kv.ListKeysResponse> LIST_KEYS =
             stream("ListKeys", Kv.ListKeysResponse.parser());
     static final MethodDescriptor<Kv.WatchRequest, Kv.WatchEvent> WATCH = stream("Watch", Kv.WatchEvent.parser());

@@ -123,7 +123,7 @@ final class Operation {
             if (answer.failure() == null) {
                 return completedFuture(answer.replies().get(0));
             }
-            if (outcome != null && method != Methods.GET) {
+            if (outcome != null && method != Methods.GET && method != Methods.REPLICA_GET) {
                 outcome = outcome.worst(answer.failure().outcome());
             }
             return failed(answer.failure()).thenCompose(paused -> repeat(method, request));

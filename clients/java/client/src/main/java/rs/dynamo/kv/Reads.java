@@ -8,6 +8,7 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
@@ -15,6 +16,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 import rs.dynamo.kv.Bucket.Call;
 import rs.dynamo.kv.internal.Kv;
+import rs.dynamo.kv.internal.Kv.TypedValue.ValueCase;
 
 /** The steps of the calls that only read. */
 final class Reads {
@@ -37,11 +39,30 @@ final class Reads {
     }
 
     static Call<Long> counter(String key) {
-        return of("counter_get", key, found -> found.reply.getTyped().getCounter());
+        return typed("counter_get", key, ValueCase.COUNTER, Kv.TypedValue::getCounter);
     }
 
     static Call<Set<String>> members(String key) {
-        return of("set_members", key, found -> Found.members(found.reply.getTyped()));
+        return typed("set_members", key, ValueCase.SET, Found::members);
+    }
+
+    private static <T> Call<T> typed(String name, String key, ValueCase kind, Function<Kv.TypedValue, T> take) {
+        return new Call<>(
+                name,
+                Objects.requireNonNull(key, "key"),
+                false,
+                op -> readTyped(op, kind).thenApply(found -> take.apply(found.reply.getTyped())));
+    }
+
+    /** Reads a key that must be absent or hold the given data type. */
+    static CompletableFuture<Found> readTyped(Operation op, ValueCase kind) {
+        return read(op).thenApply(found -> {
+            if (found.isPresent() && found.reply.getTyped().getValueCase() != kind) {
+                throw op.invalid("the key holds no " + kind.name().toLowerCase(Locale.ROOT)
+                        + ", but a value of another kind; check the bucket");
+            }
+            return found;
+        });
     }
 
     static <T> Call<T> of(String name, String key, Function<Found, T> take) {

@@ -80,7 +80,10 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.add(key, ByteString.copyFrom(value), ttl));
     }
 
-    /** Writes if the key has no value, else fails with {@link ConflictException}. It is no lock. */
+    /**
+     * Writes if the key has no value, else fails with {@link ConflictException}. Not a lock: two conditional writes can
+     * both succeed around a node restart or during a network partition.
+     */
     public R create(String key, String value) {
         return run(Writes.create(key, ByteString.copyFromUtf8(value), null));
     }
@@ -114,27 +117,42 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.replace(seen, ByteString.copyFrom(value), ttl));
     }
 
-    /** Lets a value stay for longer. Fails with {@link ConflictException} if it has changed, or is not there. */
+    /**
+     * Sets a new TTL. Fails with {@link ConflictException} if the value is absent, or was changed or touched by another
+     * caller. Without a TTL the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+     */
     public R touch(Found seen) {
         return touch(seen, null);
     }
 
     public R touch(Found seen, Duration ttl) {
-        return run(Writes.touch(seen, ttl));
+        return run(Updates.touch(seen, ttl));
+    }
+
+    /**
+     * Reads a key and renews its TTL, like Redis's {@code GETEX}. Concurrent calls all return the value. The result is
+     * absent if the key is absent, has expired, or was deleted concurrently with its last write.
+     */
+    public R getAndTouch(String key, Duration ttl) {
+        return run(Updates.getAndTouch(key, ttl));
     }
 
     /**
      * Reads all values of a key, has {@code merge} make one of them, and writes that.
      *
      * <p>If others write at the same time, {@code merge} is called again with what is there then, its own result
-     * included. So it must do no harm twice: a union is right, a sum is not. For sums there are counters.
+     * included. So it must be idempotent: a union is right, a sum is not. For sums there are counters.
+     *
+     * <p>In an {@link Policy#LWW} bucket the write is conditional, and fails with {@link ConflictException} after
+     * losing 32 rounds to other writers. Without a TTL the bucket's TTL restarts; if the bucket has none, the value
+     * keeps its expiry.
      */
     public R update(String key, Function<List<byte[]>, byte[]> merge) {
         return update(key, merge, null);
     }
 
     public R update(String key, Function<List<byte[]>, byte[]> merge, Duration ttl) {
-        return run(Writes.update(key, there -> ByteString.copyFrom(merge.apply(there.values())), ttl));
+        return run(Updates.update(key, there -> ByteString.copyFrom(merge.apply(there.values())), ttl));
     }
 
     /** As {@link #update(String, Function)}, for text. */
@@ -143,7 +161,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     }
 
     public R updateText(String key, Function<List<String>, String> merge, Duration ttl) {
-        return run(Writes.update(key, there -> ByteString.copyFromUtf8(merge.apply(there.texts())), ttl));
+        return run(Updates.update(key, there -> ByteString.copyFromUtf8(merge.apply(there.texts())), ttl));
     }
 
     /** Follows a key: first what it holds, also if that is nothing, then each change. Returns at once. */

@@ -2,6 +2,7 @@ package rs.dynamo.kv;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Iterator;
@@ -27,6 +28,8 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
     private static final int WAITING_BYTES_MAX = 1 << 20;
     /** About what an event takes besides its key and its values. */
     private static final int EVENT_BYTES = 256;
+
+    static final System.Logger LOG = System.getLogger("rs.dynamo.kv");
 
     private final Class<T> kind;
     /** Completes at the end, however it comes. */
@@ -96,7 +99,8 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
 
     /**
      * Calls the listener for one change after the other, in threads of the client. The future completes when the watch
-     * ends. Cancelling it closes the watch, and so does an exception of the listener.
+     * ends. Cancelling it closes the watch, and so does an exception of the listener. Any exception that ends the watch
+     * fails the future and is logged to the {@link System.Logger} {@code rs.dynamo.kv}.
      */
     public CompletableFuture<Void> listen(Consumer<? super T> listener) {
         var done = new CompletableFuture<Void>();
@@ -120,6 +124,11 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
                         Threads.POOL)
                 .whenComplete((nothing, error) -> {
                     if (error != null) {
+                        // Callers often drop the future.
+                        LOG.log(
+                                Level.ERROR,
+                                "a watch has ended; its listener gets no more changes",
+                                Threads.cause(error));
                         done.completeExceptionally(Threads.cause(error));
                     }
                 });

@@ -9,6 +9,8 @@ import io.grpc.Context;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import io.grpc.Status.Code;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
@@ -22,6 +24,11 @@ import rs.dynamo.kv.internal.Kv;
 
 /** Feeds a {@link Watch} from one stream after the other. Each step names the next, so no two run at a time. */
 final class Watcher {
+    /** The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys. */
+    private static final long TOO_LARGE_PAUSE_MIN = Duration.ofMillis(250).toNanos();
+
+    private static final long TOO_LARGE_PAUSE_MAX = Duration.ofSeconds(30).toNanos();
+
     private final Bucket bucket;
     private final Nodes nodes;
     private final String name;
@@ -41,6 +48,7 @@ final class Watcher {
 
     private int attempts;
     private Backoff backoff = Backoff.betweenAttempts();
+    private long tooLargePause = TOO_LARGE_PAUSE_MIN;
     private volatile Stream stream;
 
     private Watcher(Bucket bucket, String name, Kv.WatchRequest.Builder request, Watch<?> watch) {
@@ -205,6 +213,7 @@ final class Watcher {
         nextRound(stream.node);
         tried.clear();
         attempts = 1;
+        tooLargePause = TOO_LARGE_PAUSE_MIN;
         backoff = Backoff.betweenAttempts();
     }
 
@@ -218,14 +227,20 @@ final class Watcher {
         hangUp();
         // During an upgrade, some nodes can watch and others cannot.
         boolean othersMay = failure.code() == Code.UNIMPLEMENTED && !tried.containsAll(nodes.all());
+        long pause = backoff.nextNanos();
         if (!failure.isMomentary() && !othersMay) {
             var id = Details.NONE.id();
-            throw failure.exception(new Details(
+            var error = failure.exception(new Details(
                     operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id));
+            if (!toldReady || !failure.reason().equals("WATCH_TOO_LARGE")) {
+                throw error;
+            }
+            // The watch has fitted before, so other clients' watches may be the cause.
+            Watch.LOG.log(Level.WARNING, error.getMessage() + "; the watch keeps trying");
+            pause = tooLargePause;
+            tooLargePause = Math.min(2 * tooLargePause, TOO_LARGE_PAUSE_MAX);
         }
-        after(
-                new CompletableFuture<Boolean>().completeOnTimeout(true, backoff.nextNanos(), NANOSECONDS),
-                paused -> connect());
+        after(new CompletableFuture<Boolean>().completeOnTimeout(true, pause, NANOSECONDS), paused -> connect());
     }
 
     private String operation() {

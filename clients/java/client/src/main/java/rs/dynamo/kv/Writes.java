@@ -16,15 +16,12 @@ import rs.dynamo.kv.internal.Kv;
 
 /** The steps of the calls that write. A time to live of null is that of the bucket. */
 final class Writes {
-    /** Rounds of an update. What is still unresolved then is left to the next one. */
-    private static final int ROUNDS_MAX = 8;
-
     private static final Duration TTL_MAX = Duration.ofSeconds(1_000_000_000_000L);
     private static final SecureRandom RANDOM = new SecureRandom();
 
     private Writes() {}
 
-    private static <T> Call<T> call(String name, String key, Function<Operation, CompletableFuture<T>> steps) {
+    static <T> Call<T> call(String name, String key, Function<Operation, CompletableFuture<T>> steps) {
         return new Call<>(name, Objects.requireNonNull(key, "key"), true, steps);
     }
 
@@ -51,10 +48,14 @@ final class Writes {
     }
 
     private static CompletableFuture<Found> store(Operation op, ByteString value, ByteString context, long ttl) {
-        return op.write(Methods.PUT, putRequest(op, value, context, ttl)).thenApply(reply -> written(op, value, reply));
+        return store(op, putRequest(op, value, context, ttl));
     }
 
-    private static Kv.PutRequest putRequest(Operation op, ByteString value, ByteString context, long ttl) {
+    static CompletableFuture<Found> store(Operation op, Kv.PutRequest.Builder put) {
+        return op.write(Methods.PUT, put.build()).thenApply(reply -> written(op, put.getValue(), reply));
+    }
+
+    static Kv.PutRequest.Builder putRequest(Operation op, ByteString value, ByteString context, long ttl) {
         return Kv.PutRequest.newBuilder()
                 .setBucket(op.bucket.name())
                 .setBucketVersion(op.policy())
@@ -62,8 +63,7 @@ final class Writes {
                 .setValue(value)
                 .setContext(context)
                 .setTtlMs(ttl)
-                .setOpId(newId())
-                .build();
+                .setOpId(newId());
     }
 
     private static Found written(Operation op, ByteString value, Kv.PutResponse reply) {
@@ -98,75 +98,25 @@ final class Writes {
                         error -> has(error, "KEY_NOT_FOUND") ? completedFuture(null) : failedFuture(error));
     }
 
-    static Call<Found> update(String key, Function<Found, ByteString> merge, Duration ttl) {
-        return call("update", key, op -> {
-            // The pauses make two who merge one key part company.
-            var merging = new Merging(op, merge, millis(op, ttl), new Backoff(10, 1000));
-            return Reads.read(op).thenCompose(there -> merging.round(1, there));
-        });
-    }
-
-    private record Merging(Operation op, Function<Found, ByteString> merge, long ttl, Backoff backoff) {
-        CompletableFuture<Found> round(int number, Found there) {
-            if (there.reply.hasTyped()) {
-                throw op.invalid("the key holds a value of a data type, which needs no merging");
-            }
-            ByteString value = merge.apply(there);
-            op.renew();
-            return store(op, value, there.reply.getContext(), ttl)
-                    // Others have added values up to the limit meanwhile. Replacing them makes room.
-                    .exceptionallyCompose(error -> has(error, "TOO_MANY_SIBLINGS") && number < ROUNDS_MAX
-                            ? completedFuture(null)
-                            : failedFuture(error))
-                    .thenCompose(written -> check(number, written));
-        }
-
-        /** What was written is null if the round was refused. */
-        private CompletableFuture<Found> check(int number, Found written) {
-            op.renew();
-            return Reads.read(op)
-                    .handle((there, error) -> {
-                        if (error != null) {
-                            return written == null
-                                    ? CompletableFuture.<Found>failedFuture(error)
-                                    : completedFuture(written);
-                        }
-                        if (written != null && (number == ROUNDS_MAX || there.count() <= 1)) {
-                            return completedFuture(there);
-                        }
-                        return op.pause(backoff.nextNanos()).thenCompose(paused -> round(number + 1, there));
-                    })
-                    .thenCompose(next -> next);
-        }
-    }
-
     // --- Only if nothing else is there
 
     static Call<Found> create(String key, ByteString value, Duration ttl) {
-        return call("create", key, op -> putIf(op, value, ByteString.EMPTY, ttl));
+        return call("create", key, op -> putIf(op, putRequest(op, value, ByteString.EMPTY, millis(op, ttl))));
     }
 
     static Call<Found> replace(Found seen, ByteString value, Duration ttl) {
-        return call("replace", seen.key(), op -> putIf(op, value, context(op, seen), ttl));
+        return call("replace", seen.key(), op -> putIf(op, putRequest(op, value, context(op, seen), millis(op, ttl))));
     }
 
-    static Call<Found> touch(Found seen, Duration ttl) {
-        return call("touch", seen.key(), op -> {
-            if (seen.isAbsent()) {
-                throw new ConflictException(seen, op.details("CONFLICT", ""));
-            }
-            return putIf(op, seen.only(), context(op, seen), ttl);
-        });
-    }
-
-    private static CompletableFuture<Found> putIf(Operation op, ByteString value, ByteString context, Duration ttl) {
-        var request = Kv.PutIfRequest.newBuilder().setPut(putRequest(op, value, context, millis(op, ttl)));
-        return op.write(Methods.PUT_IF, request.build()).thenApply(reply -> {
-            if (!reply.hasWritten()) {
-                throw new ConflictException(Reads.found(op, op.key, reply.getThere()), op.details("CONFLICT", op.node));
-            }
-            return written(op, value, reply.getWritten());
-        });
+    static CompletableFuture<Found> putIf(Operation op, Kv.PutRequest.Builder put) {
+        return op.write(Methods.PUT_IF, Kv.PutIfRequest.newBuilder().setPut(put).build())
+                .thenApply(reply -> {
+                    if (!reply.hasWritten()) {
+                        throw new ConflictException(
+                                Reads.found(op, op.key, reply.getThere()), op.details("CONFLICT", op.node));
+                    }
+                    return written(op, put.getValue(), reply.getWritten());
+                });
     }
 
     // --- Data types
@@ -199,13 +149,15 @@ final class Writes {
         return call(
                 "set_remove",
                 key,
-                op -> Reads.read(op).thenCompose(there -> {
-                    if (!there.reply.hasTyped() || members.length == 0) {
-                        return completedFuture(null);
-                    }
-                    return change(op, updateRequest(op).setSet(set).setContext(there.reply.getContext()))
-                            .thenApply(reply -> null);
-                }));
+                op -> members.length == 0
+                        ? completedFuture(null)
+                        : Reads.readTyped(op, Kv.TypedValue.ValueCase.SET).thenCompose(there -> {
+                            if (there.isAbsent()) {
+                                return completedFuture(null);
+                            }
+                            return change(op, updateRequest(op).setSet(set).setContext(there.reply.getContext()))
+                                    .thenApply(reply -> null);
+                        }));
     }
 
     private static List<ByteString> toWire(String... members) {
@@ -240,14 +192,14 @@ final class Writes {
 
     // --- What they share
 
-    private static ByteString context(Operation op, Found seen) {
+    static ByteString context(Operation op, Found seen) {
         if (!seen.bucket().equals(op.bucket.name())) {
             throw op.invalid("this was found in another bucket, " + seen.bucket());
         }
         return seen.reply.getContext();
     }
 
-    private static long millis(Operation op, Duration ttl) {
+    static long millis(Operation op, Duration ttl) {
         if (ttl == null) {
             return 0;
         }
@@ -265,7 +217,7 @@ final class Writes {
         return ByteString.copyFrom(id);
     }
 
-    private static boolean has(Throwable error, String reason) {
+    static boolean has(Throwable error, String reason) {
         return Threads.cause(error) instanceof DynamoException ours
                 && ours.reason().equals(reason);
     }

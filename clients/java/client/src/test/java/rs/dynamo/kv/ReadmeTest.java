@@ -58,11 +58,10 @@ class ReadmeTest {
         }
 
         String userOf(String token) {
-            try {
-                return kv.touch(kv.get(token)).text();
-            } catch (ConflictException changed) {
-                return changed.there().textOr(null); // it has ended, or another visit has just renewed it
+            if (token.isEmpty() || token.length() > 100) {
+                return null; // a cookie can hold anything
             }
+            return kv.getAndTouch(token, Duration.ofMinutes(30)).textOr(null);
         }
 
         void logout(String token) {
@@ -75,6 +74,7 @@ class ReadmeTest {
         var sessions = new Sessions(Eventually.patient(client));
         String token = sessions.login("alice");
         assertEquals("alice", sessions.userOf(token));
+        assertTrue(IntStream.range(0, 20).parallel().allMatch(i -> "alice".equals(sessions.userOf(token))));
         assertTrue(client.get(token).expiresAt().isPresent());
         sessions.logout(token);
         assertNull(sessions.userOf(token));
@@ -99,9 +99,10 @@ class ReadmeTest {
     void aFlag(Client client) {
         var flags = Eventually.patient(client);
         var open = new AtomicBoolean();
-        flags.watch("shop").listen(now -> open.set(now.textOr("closed").equals("open")));
+        flags.watch("shop").listen(now -> open.set(now.texts().contains("open")));
 
-        flags.put("shop", "open");
+        flags.add("shop", "closed");
+        flags.add("shop", "open");
         Eventually.until(open::get);
         flags.delete("shop");
         Eventually.until(() -> !open.get());
@@ -111,7 +112,9 @@ class ReadmeTest {
         try (var watch = flags.watchPrefix("shop/")) {
             for (Event event : watch) {
                 if (event instanceof Found found) {
-                    all.compute(found.key(), (key, before) -> found.textOr(null));
+                    all.compute(
+                            found.key(),
+                            (key, before) -> found.isPresent() ? found.texts().get(0) : null);
                 } else {
                     break; // Event.Ready: all that was there has been told. Changes would follow
                 }

@@ -52,6 +52,19 @@ class ValuesTest {
     }
 
     @Test
+    void concurrentUpdatesInAnLwwBucketLoseNoItemAndKeepTheExpiry() {
+        kv.ensureBucket(Policy.LWW);
+        kv.put("cart", "a", Duration.ofHours(1));
+        var expiry = kv.get("cart").expiresAt();
+        List.of("b", "c", "d", "e", "f", "g").stream()
+                .map(item -> kv.async().updateText("cart", values -> VectorProgram.union(values, item)))
+                .toList()
+                .forEach(CompletableFuture::join);
+        assertEquals("a,b,c,d,e,f,g", kv.get("cart").text());
+        assertEquals(expiry, kv.get("cart").expiresAt());
+    }
+
+    @Test
     void bytesAndLargeValuesComeBackAsTheyWere() {
         String key = Keys.of(new byte[] {(byte) 0xFF, 0, 'a'});
         byte[] large = new byte[1 << 20];

@@ -77,6 +77,7 @@ final class VectorProgram {
             case "create" -> found(kv.create(key, line.value(), ttl));
             case "replace" -> found(kv.replace(last.get(key), line.value(), ttl));
             case "touch" -> found(kv.touch(last.get(key), ttl));
+            case "get_and_touch" -> found(kv.getAndTouch(key, ttl));
             case "counter_add" -> Map.of("number", kv.counter(key).add(line.by()));
             case "counter_get" -> Map.of("number", kv.counter(key).get());
             case "set_add" -> done(() -> kv.set(key).add(line.members()));

@@ -9,6 +9,8 @@ import static rs.dynamo.kv.Eventually.until;
 
 import java.time.Duration;
 import java.util.HashSet;
+import java.util.concurrent.CompletableFuture;
+import java.util.logging.Logger;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import rs.dynamo.kv.junit.LocalRing;
@@ -55,7 +57,10 @@ class WatchTest {
     }
 
     @Test
-    void aListenerThatThrowsEndsItsWatch() {
+    void aListenerThatThrowsIsLoggedAndEndsItsWatch() {
+        var logged = new CompletableFuture<Throwable>();
+        var logger = Logger.getLogger("rs.dynamo.kv");
+        logger.setFilter(record -> !logged.complete(record.getThrown()));
         var watch = kv.watch("a");
         var listening = watch.listen(found -> {
             throw new ArithmeticException();
@@ -64,6 +69,8 @@ class WatchTest {
         assertInstanceOf(
                 ArithmeticException.class,
                 listening.handle((nothing, error) -> error).join());
+        assertInstanceOf(ArithmeticException.class, logged.getNow(null));
+        logger.setFilter(null);
         assertFalse(watch.iterator().hasNext());
     }
 }
