@@ -23,7 +23,8 @@ type gate struct {
 	waiting list.List // of chan struct{}, which are closed when it is their turn
 }
 
-func (g *gate) enter(ctx context.Context) bool {
+// Waits for a turn, and returns false if the context ends first. With first, the request goes to the head of the queue.
+func (g *gate) enter(ctx context.Context, first bool) bool {
 	g.mu.Lock()
 	if g.room == 0 {
 		g.room = roomBegin
@@ -35,6 +36,9 @@ func (g *gate) enter(ctx context.Context) bool {
 	}
 	turn := make(chan struct{})
 	place := g.waiting.PushBack(turn)
+	if first {
+		g.waiting.MoveToFront(place)
+	}
 	g.mu.Unlock()
 	select {
 	case <-turn:

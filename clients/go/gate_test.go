@@ -2,6 +2,7 @@ package kv
 
 import (
 	"context"
+	"runtime"
 	"sync"
 	"testing"
 	"time"
@@ -37,7 +38,7 @@ func TestACrowdIsLetInAsTheNodesTakeIt(t *testing.T) {
 		go func() {
 			defer all.Done()
 			for served := 0; served < calls; {
-				if !gate.enter(context.Background()) {
+				if !gate.enter(context.Background(), false) {
 					t.Error("not let in")
 					return
 				}
@@ -61,14 +62,38 @@ func TestACrowdIsLetInAsTheNodesTakeIt(t *testing.T) {
 
 func TestWhoGivesUpLeavesNoGap(t *testing.T) {
 	gate := gate{room: 1}
-	gate.enter(context.Background())
+	gate.enter(context.Background(), false)
 	soon, cancel := context.WithTimeout(context.Background(), time.Millisecond)
 	defer cancel()
-	if gate.enter(soon) {
+	if gate.enter(soon, false) {
 		t.Fatal("two are inside")
 	}
 	gate.leave(false)
-	if !gate.enter(context.Background()) || gate.waiting.Len() != 0 {
+	if !gate.enter(context.Background(), false) || gate.waiting.Len() != 0 {
 		t.Fatal("nobody can enter")
 	}
+}
+
+func TestAnOperationThatHasBegunGoesFirst(t *testing.T) {
+	gate := gate{room: roomMin}
+	for range roomMin {
+		gate.enter(context.Background(), false)
+	}
+	admitted := make(chan bool, 2)
+	for queued, begun := range []bool{false, true} {
+		go func() {
+			gate.enter(context.Background(), begun)
+			admitted <- begun
+		}()
+		for waiting := 0; waiting <= queued; runtime.Gosched() {
+			gate.mu.Lock()
+			waiting = gate.waiting.Len()
+			gate.mu.Unlock()
+		}
+	}
+	gate.leave(false)
+	if !<-admitted {
+		t.Fatal("the new operation was admitted first")
+	}
+	gate.leave(false)
 }

@@ -41,6 +41,8 @@ type operation struct {
 	cancel      context.CancelFunc
 	// How long all may take, and one attempt.
 	whole, limit time.Duration
+	// Whether the gate has admitted one of its requests.
+	begun bool
 
 	// Of the last request.
 	tried    map[*node]int
@@ -103,10 +105,12 @@ func (o *operation) try(write bool, send send) error {
 // Waits for its turn, and makes an attempt at the best node.
 func (o *operation) next(send send) (*node, *failure) {
 	shared := o.client.shared
-	if !shared.gate.enter(o.ctx) {
+	// Operations that have begun go first. Otherwise, in a burst, every put would read and none would write in time.
+	if !shared.gate.enter(o.ctx, o.begun) {
 		message := "no time was left to ask a node"
 		return nil, &failure{code: codes.DeadlineExceeded, message: message, outcome: NotApplied}
 	}
+	o.begun = true
 	node, failed := shared.nodes.pick(o.ctx, o.tried)
 	if failed == nil {
 		failed = o.attempt(node, send)

@@ -23,7 +23,7 @@ from django.contrib.sessions.middleware import SessionMiddleware
 from django.http import HttpResponse
 from django.test import RequestFactory, SimpleTestCase, override_settings
 
-from dynamo_kv import Client, Unavailable
+from dynamo_kv import Client, Found, Unavailable
 from dynamo_kv.django import SessionStore
 from dynamo_kv.testing import Ring, new_bucket
 
@@ -110,6 +110,27 @@ def test_saves_at_once_leave_one_value(kv: Client) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda _: SessionStore(key).save(), range(16)))
     assert len(kv.get(key).values) == 1
+
+
+@pytest.mark.parametrize(("signed_at", "winner", "writes"), [("zzzzzz", "other", 1), ("100000", "own", 2)])
+def test_a_save_is_retried_only_if_the_concurrent_save_is_older(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, signed_at: str, winner: str, writes: int
+) -> None:
+    session = saved(by="own")
+    with monkeypatch.context() as then:
+        then.setattr("django.core.signing.TimestampSigner.timestamp", lambda _: signed_at)
+        other = session.encode({"by": "other"})
+    replace, sent = Client.replace, list[Found]()
+
+    def racing(self: Client, found: Found, *arguments: Any, **options: Any) -> Found:
+        if not sent:
+            kv.put(found.key, other)
+        sent.append(found)
+        return replace(self, found, *arguments, **options)
+
+    monkeypatch.setattr(Client, "replace", racing)
+    session.save()
+    assert (SessionStore(session.session_key)["by"], len(sent)) == (winner, writes)
 
 
 @pytest.mark.parametrize("times", [20, pytest.param(150, marks=pytest.mark.long)])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Generator
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from operator import methodcaller
 from types import TracebackType
@@ -124,6 +125,14 @@ class LookUp:
     seconds: float
 
 
+@dataclass(frozen=True)
+class AwaitTurn:
+    """To do: wait until the gate admits the request, at most so long."""
+
+    turn: Future[None]
+    seconds: float
+
+
 class Stream(Protocol):
     """The events of a watch at one node."""
 
@@ -141,7 +150,7 @@ class Receive:
     stream: Stream
 
 
-Steps = Generator[Attempt | Pause | LookUp | Receive, Any, T]
+Steps = Generator[Attempt | AwaitTurn | Pause | LookUp | Receive, Any, T]
 
 
 @dataclass(frozen=True)
@@ -186,6 +195,8 @@ class Failure:
 
 SILENT = Failure("DEADLINE_EXCEEDED", "the node is silent")
 ENDED = Failure("UNAVAILABLE", "the stream has ended")
+# The reason keeps the node from being treated as failed.
+FORKED = Failure("UNAVAILABLE", "the stream was closed for a fork", "FORKED")
 
 
 def outcome_of(answer: Any) -> Outcome:
@@ -233,6 +244,7 @@ class Operation:
         # Time is left for a second attempt.
         self._timeout, self._attempt_timeout = timeout, min(attempt_timeout, timeout / 2)
         self._attempts = 0
+        self._has_begun = False
         self._op_id = b""
         self._outcome: Outcome | None = None
         self._last: tuple[Failure, str] | None = None
@@ -290,6 +302,26 @@ class Operation:
             return arrived
 
     def _attempt(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
+        gate = self._shared.nodes().gate
+        # Operations that have begun go first. Otherwise, in a burst, every put would read and none would write in time.
+        ticket, overloaded = gate.enter(first=self._has_begun), False
+        try:
+            if ticket.turn:
+                # A request sent at the last moment would only be cancelled, which wastes the node's time.
+                yield AwaitTurn(ticket.turn, max(0, self._deadline - time.monotonic() - self._attempt_timeout / 2))
+            if not ticket.admitted and self._attempts:
+                raise self._error()
+            if not ticket.admitted:
+                raise self.error(Unavailable, "timed out queueing behind this client's other calls; raise `timeout`")
+            self._has_begun = True
+            node, began, answer = yield from self._ask(method, request)
+            failure = answer[1] if method.stream else answer
+            overloaded = isinstance(failure, Failure) and failure.reason == "OVERLOADED"
+            return node, began, answer
+        finally:
+            gate.leave(ticket, overloaded)
+
+    def _ask(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
         while True:
             now = time.monotonic()
             left = self._deadline - now

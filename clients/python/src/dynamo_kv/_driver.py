@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import math
 import os
 import threading
@@ -10,15 +11,17 @@ from typing import Any, TypeVar
 
 import grpc
 
-from ._attempts import ENDED, SILENT, WATCH, Attempt, Failure, LookUp, Pause, Receive, Steps
+from ._attempts import ENDED, FORKED, SILENT, WATCH, Attempt, AwaitTurn, Failure, LookUp, Pause, Receive, Steps
 from ._config import Credentials, Place
 from ._nodes import Nodes, look_up
+from ._process import process
 
 T = TypeVar("T")
 
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
     """A channel to one node."""
+    process.cooperate_with_gevent()
     if credentials is None:
         return grpc.insecure_channel(target, options)
     return grpc.secure_channel(target, credentials, options)
@@ -33,8 +36,8 @@ class Driver:
 
     def nodes(self) -> Nodes:
         """Those of this process."""
-        process, nodes = self._home
-        if process != os.getpid():
+        pid, nodes = self._home
+        if pid != os.getpid():
             # Kept, because ending channels of another process would wait for threads that are not here.
             self._left_behind.append(nodes)
             nodes = nodes.anew()
@@ -43,6 +46,7 @@ class Driver:
 
     def run(self, steps: Steps[T]) -> T:
         """Carries out an operation."""
+        process.check()
         self._look_up()
         answer: Any = None
         try:
@@ -50,7 +54,10 @@ class Driver:
                 step = steps.send(answer)
                 answer = None
                 if isinstance(step, Attempt):
-                    answer = self._attempt(step)
+                    with process.using_grpc():
+                        answer = self._attempt(step)
+                elif isinstance(step, AwaitTurn):
+                    concurrent.futures.wait([step.turn], min(step.seconds, threading.TIMEOUT_MAX))
                 elif isinstance(step, Pause):
                     time.sleep(step.seconds)
                     # A watch can be at this for longer than nodes keep their addresses.
@@ -97,8 +104,7 @@ class Driver:
 
     def close(self) -> None:
         """Ends all connections."""
-        for channel in self.nodes().all_channels():
-            channel.close()
+        close_all(self.nodes().all_channels())
 
 
 class Events:
@@ -106,25 +112,33 @@ class Events:
 
     def __init__(self, call: Any, silence: float) -> None:
         self._call, self._silence, self._process = call, silence, os.getpid()
-        self._deadline, self._silent = math.inf, False
+        self._deadline = math.inf
+        self._cancelled_by: Failure | None = None
         over = threading.Event()
+        process.streams.add(self._interrupt)
+        call.add_done_callback(lambda _: process.streams.discard(self._interrupt))
         call.add_done_callback(lambda _: over.set())
         threading.Thread(target=self._guard, args=(over,), daemon=True, name="dynamo-kv-watch").start()
 
     def _guard(self, over: threading.Event) -> None:
         while not over.wait(min(self._deadline - time.monotonic(), self._silence, threading.TIMEOUT_MAX)):
             if time.monotonic() >= self._deadline:
-                self._silent = True
+                self._cancelled_by = SILENT
                 self.cancel()
                 return
+
+    def _interrupt(self) -> None:
+        self._cancelled_by = FORKED
+        self.cancel()
 
     def receive(self) -> Any:
         """The next event, or a Failure."""
         self._deadline = time.monotonic() + self._silence
         try:
-            return next(self._call, ENDED)
+            with process.using_grpc():
+                return next(self._call, ENDED)
         except grpc.RpcError as error:
-            return SILENT if self._silent else Failure.of(error)
+            return self._cancelled_by or Failure.of(error)
         finally:
             self._deadline = math.inf
 
@@ -136,5 +150,11 @@ class Events:
 
 def look_up_all(nodes: Nodes) -> None:
     """Looks all names up."""
-    for channel in nodes.found([(place, look_up(place)) for place in nodes.places]):
-        channel.close()
+    close_all(nodes.found([(place, look_up(place)) for place in nodes.places]))
+
+
+def close_all(channels: list[Any]) -> None:
+    """Closes channels, but not during a fork."""
+    for channel in channels:
+        with process.using_grpc():
+            channel.close()

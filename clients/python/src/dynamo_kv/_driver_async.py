@@ -11,15 +11,17 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
-from ._attempts import ENDED, SILENT, WATCH, Attempt, Failure, LookUp, Pause, Receive, Steps
+from ._attempts import ENDED, SILENT, WATCH, Attempt, AwaitTurn, Failure, LookUp, Pause, Receive, Steps
 from ._config import Credentials, Place
 from ._nodes import Nodes
+from ._process import process
 
 T = TypeVar("T")
 
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
     """A channel to one node."""
+    process.uses_aio = True
     if credentials is None:
         return grpc.aio.insecure_channel(target, options)
     return grpc.aio.secure_channel(target, credentials, options)
@@ -37,15 +39,16 @@ class AsyncDriver:
         home = os.getpid(), asyncio.get_running_loop()
         nodes = self._nodes.get(home)
         if nodes is None:
-            for process, loop in list(self._nodes):
-                # Channels of another process are kept: ending them would wait for threads that are not here.
-                if process == home[0] and loop.is_closed():
-                    self._nodes.pop((process, loop), None)
+            for pid, loop in list(self._nodes):
+                # The parent's channels are kept: closing them would wait for threads that the fork has not copied.
+                if pid == home[0] and loop.is_closed():
+                    self._nodes.pop((pid, loop), None)
             nodes = self._nodes[home] = self._first.anew()
         return nodes
 
     async def run(self, steps: Steps[T]) -> T:
         """Carries out an operation."""
+        process.check()
         self._look_up()
         answer: Any = None
         try:
@@ -54,6 +57,8 @@ class AsyncDriver:
                 answer = None
                 if isinstance(step, Attempt):
                     answer = await self._attempt(step)
+                elif isinstance(step, AwaitTurn):
+                    await asyncio.wait({asyncio.wrap_future(step.turn)}, timeout=step.seconds)
                 elif isinstance(step, Pause):
                     await asyncio.sleep(step.seconds)
                     # A watch can be at this for longer than nodes keep their addresses.

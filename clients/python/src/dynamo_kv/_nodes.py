@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 
 from ._config import Credentials, Place, Secrets
+from ._gate import Gate
 
 # Between two looks whether a name has other addresses.
 LOOK_S = 10.0
@@ -100,6 +101,7 @@ class Nodes:
         self._retired: list[tuple[float, Any]] = []
         self._turn = itertools.count(random.randrange(1 << 16))
         self._look_at = 0.0
+        self.gate = Gate()
         self.looking: Any = None
         """The thread or the task that looks names up."""
         self.problem = ""

@@ -37,6 +37,11 @@ def _lives(found: Found) -> bool:
     return bool(found) and not found.deleted
 
 
+def _signed_at(value: bytes) -> bytes:
+    """Returns the time in Django's DATA:TIME:SIGNATURE: seconds in base 62, which sort as bytes."""
+    return value.rpartition(b":")[0].rpartition(b":")[2]
+
+
 class SessionStore(SessionBase):
     """One key for each session.
 
@@ -57,8 +62,8 @@ class SessionStore(SessionBase):
     def load(self) -> Any:
         """The session's data. While the cluster is unavailable this fails, and logs nobody out."""
         if self.session_key and _lives(found := _client().get(self.session_key)):
-            # After a split there can be several. Django signs them as DATA:TIME:SIGNATURE; the latest counts.
-            latest = max(found.values, key=lambda value: value.split(b":")[-2:])
+            # A network partition can leave siblings. The latest wins, and the value breaks ties.
+            latest = max(found.values, key=lambda value: (_signed_at(value), value))
             return self.decode(latest.decode(errors="replace"))
         self._session_key = None
         return {}
@@ -98,8 +103,11 @@ class SessionStore(SessionBase):
                 _client().replace(found, data, ttl=age)
                 return
             except Conflict as conflict:
-                # Another request was quicker. As with Django's own back ends, the last save counts.
                 found = conflict.there
+            # The last save wins, as in Django's own back ends. A concurrent save that is not older counts as the later
+            # one, so this one is done. Retrying it would make n parallel saves cost n²/2 writes.
+            if not found.deleted and any(_signed_at(value) >= _signed_at(data.encode()) for value in found.values):
+                return
         raise UpdateError
 
     def delete(self, session_key: str | None = None) -> None:

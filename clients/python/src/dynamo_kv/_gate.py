@@ -1,0 +1,66 @@
+"""Limits a client's concurrent requests, so that a burst queues instead of being rejected by the nodes."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from concurrent.futures import Future
+
+# Concurrent requests. Even a slow node accepts the initial limit.
+LIMIT_INITIAL, LIMIT_MIN, LIMIT_MAX = 64, 8, 8192
+
+
+class Ticket:
+    """One request's place at the gate."""
+
+    def __init__(self) -> None:
+        self.admitted = False
+        self.abandoned = False
+        self.turn: Future[None] | None = None
+        """Completes on admission. None if the request was admitted at once."""
+
+
+class Gate:
+    """An adaptive concurrency limit with a queue. Thread-safe.
+
+    Each ``OVERLOADED`` rejection lowers the limit by one. While the limit is reached, it grows by one per round trip.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._limit = float(LIMIT_INITIAL)
+        self._in_flight = 0
+        self._queue: deque[Ticket] = deque()
+
+    def enter(self, first: bool) -> Ticket:
+        """Admits or queues a request; with ``first``, at the head of the queue. The caller must call ``leave``."""
+        ticket = Ticket()
+        with self._lock:
+            if self._in_flight < int(self._limit):
+                self._in_flight += 1
+                ticket.admitted = True
+            else:
+                ticket.turn = Future()
+                (self._queue.appendleft if first else self._queue.append)(ticket)
+        return ticket
+
+    def leave(self, ticket: Ticket, overloaded: bool) -> None:
+        """Releases a ticket, whether it was admitted or is still queued."""
+        admitted = []
+        with self._lock:
+            if not ticket.admitted:
+                ticket.abandoned = True
+                return
+            if overloaded:
+                self._limit = max(self._limit - 1, LIMIT_MIN)
+            elif self._in_flight >= int(self._limit):
+                self._limit = min(self._limit + 1 / self._limit, LIMIT_MAX)
+            self._in_flight -= 1
+            while self._queue and self._in_flight < int(self._limit):
+                waiting = self._queue.popleft()
+                if not waiting.abandoned:
+                    self._in_flight += 1
+                    waiting.admitted = True
+                    admitted.append(waiting.turn)
+        for turn in filter(None, admitted):
+            turn.set_result(None)

@@ -1,0 +1,85 @@
+"""Bursts of calls queue in the client."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+import pytest
+
+from dynamo_kv import AsyncClient, Client, Unavailable
+from dynamo_kv._gate import LIMIT_INITIAL, Gate
+
+
+class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
+    """Answers each request with an empty reply after 20 ms, and rejects requests beyond its limit as a node does."""
+
+    def __init__(self) -> None:
+        self.slots = threading.Semaphore(LIMIT_INITIAL)
+        self.methods: list[str] = []
+        self.endpoint = ""
+
+    def service(self, call: grpc.HandlerCallDetails) -> Any:
+        def answer(_: bytes, context: grpc.ServicerContext) -> bytes:
+            if not self.slots.acquire(blocking=False):
+                context.set_trailing_metadata((("dynamo-reason", "OVERLOADED"),))
+                context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests")
+            self.methods.append(call.method.rpartition("/")[2])
+            time.sleep(0.02)
+            self.slots.release()
+            return b""
+
+        return grpc.unary_unary_rpc_method_handler(answer)
+
+
+@pytest.fixture
+def node() -> Iterator[LimitedNode]:
+    node = LimitedNode()
+    server = grpc.server(ThreadPoolExecutor(200), handlers=[node])
+    node.endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    yield node
+    server.stop(None).wait()
+
+
+def test_a_gather_of_many_puts_succeeds(node: LimitedNode) -> None:
+    async def burst() -> None:
+        async with AsyncClient(endpoint=node.endpoint, timeout=60, attempt_timeout=20) as kv:
+            await kv.get("connect")
+            await asyncio.gather(*(kv.put(str(number), "x") for number in range(1000)))
+
+    asyncio.run(burst())
+    assert node.methods.count("Put") == 1000
+    # Puts that have read write before the queued ones read.
+    assert node.methods.index("Put") < 500
+
+
+def test_many_threads_succeed(node: LimitedNode) -> None:
+    with Client(endpoint=node.endpoint, timeout=60, attempt_timeout=20) as kv, ThreadPoolExecutor(300) as pool:
+        list(pool.map(lambda number: kv.add(str(number), "x"), range(900)))
+    assert len(node.methods) == 900
+
+
+def test_a_call_that_times_out_in_the_queue_is_not_applied_and_frees_its_place(node: LimitedNode) -> None:
+    with Client(endpoint=node.endpoint, timeout=30) as kv:
+        gate = kv._driver.nodes().gate
+        tickets = [gate.enter(first=False) for _ in range(LIMIT_INITIAL)]
+        with pytest.raises(Unavailable, match="queueing") as raised:
+            kv.with_options(timeout=0.05).add("a", "x")
+        assert (raised.value.outcome, node.methods) == ("not_applied", [])
+        gate.leave(tickets[0], overloaded=False)
+        kv.add("a", "x")
+
+
+def test_a_rejection_lowers_the_limit() -> None:
+    gate = Gate()
+    tickets = [gate.enter(first=False) for _ in range(LIMIT_INITIAL + 1)]
+    gate.leave(tickets[0], overloaded=True)
+    assert not tickets[-1].admitted
+    gate.leave(tickets[1], overloaded=False)
+    assert tickets[-1].admitted

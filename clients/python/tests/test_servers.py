@@ -1,0 +1,126 @@
+"""The client in forking and green-threaded servers. Each program runs in a process of its own."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import textwrap
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from dynamo_kv.testing import Ring
+
+PRELUDE = """
+import asyncio, multiprocessing, os, threading, time
+from dynamo_kv import AsyncClient, Client, Invalid
+PATIENT = {"timeout": 30, "attempt_timeout": 10}
+
+def in_child(work, method="fork"):
+    worker = multiprocessing.get_context(method).Process(target=work, daemon=True)
+    worker.start()
+    worker.join(30)
+    worker.kill()
+    assert worker.exitcode == 0, worker.exitcode
+"""
+
+
+def run(program: str, prelude: str = PRELUDE) -> None:
+    # Without interpreter shutdown, during which daemon threads would still be inside gRPC.
+    source = prelude + textwrap.dedent(program) + "\nimport os; os._exit(0)"
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=120)
+
+
+def test_a_fork_beside_busy_threads_and_a_watch(dynamo: Ring) -> None:
+    run("""
+        kv, seen = Client("fork-busy", **PATIENT), threading.Event()
+
+        def write():
+            while True:
+                kv.put("hot", "x")
+
+        def follow():
+            for found in kv.watch_prefix():
+                if found.key == "last":
+                    seen.set()
+
+        kv.put("parent", "1")
+        for target in write, write, follow:
+            threading.Thread(target=target, daemon=True).start()
+        for _ in range(30):
+            in_child(lambda: [kv.get("parent").text for _ in range(3)])
+        kv.put("last", "x")
+        assert seen.wait(30)
+    """)
+
+
+def test_a_child_of_a_parent_that_used_asyncio_fails_with_advice(dynamo: Ring) -> None:
+    run("""
+        kv = AsyncClient("fork-async", **PATIENT)
+        in_child(lambda: asyncio.run(kv.put("unused so far", "1")))
+        asyncio.run(kv.put("parent", "1"))
+
+        def work():
+            for call in lambda: asyncio.run(kv.get("parent")), lambda: Client().get("parent"):
+                try:
+                    call()
+                except Invalid as error:
+                    assert "'spawn'" in str(error)
+                else:
+                    os._exit(1)
+
+        for _ in range(3):
+            in_child(work)
+        assert asyncio.run(kv.get("parent"))
+    """)
+
+
+def test_a_watch_does_not_block_other_greenlets(dynamo: Ring) -> None:
+    program = """
+        import gevent
+        from dynamo_kv import Client
+        kv = Client("gevent", timeout=30, attempt_timeout=10)
+        watch = kv.watch("sale")
+        assert not next(watch)
+        change = gevent.spawn(next, watch)
+        gevent.joinall([gevent.spawn(kv.put, str(number), "x") for number in range(200)], raise_error=True)
+        kv.put("sale", "on")
+        assert change.get().text == "on"
+    """
+    run(program, "from gevent import monkey; monkey.patch_all()\n")
+
+
+APP = """
+from dynamo_kv import Client
+kv = Client("gunicorn", timeout=30, attempt_timeout=10)
+kv.put("greeting", "hello")
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [kv.get("greeting").value]
+"""
+
+
+@pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
+def test_gunicorn_with_preload(dynamo: Ring, tmp_path: Path, worker: str) -> None:
+    (tmp_path / "shop.py").write_text(APP)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = ["--preload", "--workers=2", f"--worker-class={worker}", f"--bind=fd://{listener.fileno()}"]
+        server = subprocess.Popen(
+            [sys.executable, "-m", "gunicorn", *options, "--graceful-timeout=1", "shop:app"],
+            cwd=tmp_path,
+            env=os.environ | {"HOME": str(tmp_path)},
+            pass_fds=[listener.fileno()],
+        )
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with ThreadPoolExecutor(6) as pool:
+            assert set(pool.map(lambda _: direct.open(url, timeout=30).read(), range(30))) == {b"hello"}
+    finally:
+        server.terminate()
+        server.wait()
