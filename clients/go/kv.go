@@ -18,6 +18,7 @@ import (
 // Client reads and writes the keys of one bucket.
 type Client struct {
 	bucket string
+	quorum Quorum
 	shared *shared
 }
 
@@ -45,14 +46,14 @@ func Open(options ...Option) (*Client, error) {
 	if err != nil {
 		return nil, &Error{Kind: ErrInvalid, Operation: "open", Bucket: settings.bucket, Message: err.Error()}
 	}
-	common := &Client{shared: &shared{settings: settings, nodes: newNodes(endpoints, identity)}}
+	common := &Client{quorum: settings.quorum, shared: &shared{settings: settings, nodes: newNodes(endpoints, identity)}}
 	return common.Bucket(settings.bucket), nil
 }
 
-// Bucket is a client for another bucket. It shares the connections of this one.
+// Bucket is a client for another bucket. It shares this client's connections and quorums.
 func (c *Client) Bucket(name string) *Client {
 	// gRPC sends no other text. That such a name cannot be, the node says.
-	return &Client{strings.ToValidUTF8(name, "?"), c.shared}
+	return &Client{strings.ToValidUTF8(name, "?"), c.quorum, c.shared}
 }
 
 // Close ends all connections, also those of clients that share them. Operations under way fail.

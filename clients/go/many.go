@@ -77,9 +77,10 @@ func (c *Client) getBatch(ctx context.Context, keys []string) ([]Found, []error)
 func (b *batch) ask(o *operation) error {
 	return o.try(false, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
 		request, reply := new(pb.BatchGetRequest), new(pb.BatchGetResponse)
+		r, pr := o.client.quorum.ofRead()
 		for _, i := range b.waiting {
 			request.Requests = append(request.Requests, &pb.GetRequest{
-				Bucket: o.client.bucket, Key: []byte(b.keys[i]), AbsentOk: true, BucketVersion: o.policy(),
+				Bucket: o.client.bucket, Key: []byte(b.keys[i]), AbsentOk: true, R: r, Pr: pr, BucketVersion: o.policy(),
 			})
 		}
 		if err := conn.Invoke(ctx, service+"BatchGet", request, reply, options...); err != nil {

@@ -26,6 +26,7 @@ type settings struct {
 	operation   time.Duration
 	attempt     time.Duration
 	trace       TraceFunc
+	quorum      Quorum
 }
 
 // TraceFunc is called when an operation such as "get" begins. It returns the span's `traceparent`, as W3C spells it, which

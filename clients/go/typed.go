@@ -133,6 +133,7 @@ func (o *operation) update(request *pb.UpdateRequest, w *write) (*pb.UpdateRespo
 	o.id = w.id
 	request.Bucket, request.Key, request.OpId = o.client.bucket, []byte(o.key), w.id
 	request.BucketVersion = o.policy()
+	request.W, request.Pw, request.Dw = o.client.quorum.ofWrite()
 	if w.ttl > 0 {
 		request.ExpiresAtMs = uint64(time.Now().Add(w.ttl).UnixMilli())
 	}

@@ -128,6 +128,7 @@ func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption)
 		request := &pb.DeleteRequest{
 			Bucket: c.bucket, Key: []byte(key), Force: w.seen == nil, OpId: w.id, BucketVersion: o.policy(),
 		}
+		request.W, request.Pw, request.Dw = c.quorum.ofWrite()
 		if w.seen != nil {
 			request.Context = w.seen.Context
 			if len(request.Context) == 0 {
@@ -152,6 +153,7 @@ func (o *operation) get() (*pb.GetResponse, error) {
 	request := &pb.GetRequest{
 		Bucket: o.client.bucket, Key: []byte(o.key), AbsentOk: true, ReplyBytesMax: replyBytesMax, BucketVersion: o.policy(),
 	}
+	request.R, request.Pr = o.client.quorum.ofRead()
 	reply := new(pb.GetResponse)
 	if err := o.call("Get", false, request, reply); err != nil {
 		return nil, err
@@ -177,10 +179,12 @@ func isTyped(reply *pb.GetResponse) bool {
 
 func (o *operation) putRequest(value, seen []byte, w *write) *pb.PutRequest {
 	o.id = w.id
-	return &pb.PutRequest{
+	request := &pb.PutRequest{
 		Bucket: o.client.bucket, Key: []byte(o.key), Value: value, Context: seen, OpId: w.id, TtlMs: w.ttlMs(),
 		ExpiresAtMs: w.expiresAtMs, BucketVersion: o.policy(),
 	}
+	request.W, request.Pw, request.Dw = o.client.quorum.ofWrite()
+	return request
 }
 
 func (o *operation) put(value, seen []byte, w *write) (Found, error) {

@@ -365,6 +365,11 @@ func TestErrorsSayWhatHappened(t *testing.T) {
 	if _, err = c.Bucket("caf\xe9").Get(ctx, "a"); !errors.Is(err, kv.ErrInvalid) {
 		t.Fatal(err)
 	}
+	for _, w := range []kv.Replicas{-1, 100, kv.NoReplicas} {
+		if _, err = c.WithQuorum(kv.Quorum{W: w}).Add(ctx, "a", nil); !errors.Is(err, kv.ErrInvalid) {
+			t.Fatal(w, err)
+		}
+	}
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	if _, err = c.Get(ended, "a"); !errors.Is(err, context.Canceled) {

@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 import dynamo_kv
-from dynamo_kv import AsyncClient, Client, Conflict, Error, Found
+from dynamo_kv import AsyncClient, Client, Conflict, Error, Found, Quorum
 
 KINDS = {
     dynamo_kv.Conflict: "conflict",
@@ -64,31 +64,33 @@ class Program:
 
     async def carry_out(self, line: dict[str, Any]) -> Any:
         call, key = line.pop("call"), line.pop("key", "")
+        quorum = Quorum(**line.pop("quorum", {}))
         if call == "open":
             if self.kv:
                 await self.wait(self.kv.close())
             self.last, self.silence = {}, line["silence_ms"] / 1000
             times = {"timeout": line["operation_ms"] / 1000, "attempt_timeout": line["attempt_ms"] / 1000}
-            self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], **times)
+            self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], quorum=quorum, **times)
             return None
+        kv = self.kv.with_options(quorum=quorum)
         if "ttl_ms" in line:
             line["ttl"] = line.pop("ttl_ms") / 1000
         if "item" in line:
             line["merge"] = merge(line.pop("item"))
         seen = self.last.get(key) if line.pop("seen", False) or call in ("replace", "touch") else None
         if call in ("get_many", "keys"):
-            return await self.wait(getattr(self.kv, call)(*line.values()))
+            return await self.wait(getattr(kv, call)(*line.values()))
         if call == "ensure_bucket":
-            return await self.wait(self.kv.ensure_bucket(line.pop("conflict"), **line))
+            return await self.wait(kv.ensure_bucket(line.pop("conflict"), **line))
         if call.startswith(("counter_", "set_")):
             kind, _, method = call.partition("_")
             arguments = line.get("members", list(line.values()))
-            return await self.wait(getattr(getattr(self.kv, kind)(key), method)(*arguments))
+            return await self.wait(getattr(getattr(kv, kind)(key), method)(*arguments))
         if seen is not None and call == "put":
             line["seen"] = seen
         else:
             key = key if seen is None else seen
-        found = await self.wait(getattr(self.kv, call)(key, **line))
+        found = await self.wait(getattr(kv, call)(key, **line))
         if isinstance(found, Found):
             self.last[found.key] = found
         return found

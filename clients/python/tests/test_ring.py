@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_kv import AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Unavailable
+from dynamo_kv import AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Quorum, Unavailable
 from dynamo_kv.testing import Ring
 
 from .network import forward
@@ -191,6 +191,23 @@ def test_misuse_is_rejected() -> None:
         kv.get_and_touch("a", None)  # type: ignore[arg-type]
     with pytest.raises(Invalid, match="timeout"):
         kv.with_options(timeout=float("nan"))
+    for amount in -1, True, 1.5, "most":
+        with pytest.raises(Invalid, match="number of replicas"):
+            Quorum(w=amount)  # type: ignore[arg-type]
+
+
+@pytest.mark.dynamo(nodes=3)
+def test_quorums_of_one_work_with_one_node_of_three(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    with pytest.raises(Invalid):
+        kv.with_options(quorum=Quorum(w=4)).add("a", "x")
+    dynamo.kill("node-2")
+    dynamo.kill("node-3")
+    with pytest.raises(Unavailable):
+        kv.add("other", "x")
+    alone = kv.with_options(quorum=Quorum(r=1, w="one"), timeout=30)
+    alone.add("a", "x")
+    assert alone.get("a").text == "x"
 
 
 def test_replace(dynamo: Ring) -> None:

@@ -5,6 +5,7 @@ import { Found } from "./found.js";
 import { Budget, Gate } from "./load.js";
 import { Nodes } from "./nodes.js";
 import { Operation, type Settings } from "./operation.js";
+import { quorumIn } from "./quorum.js";
 import * as reads from "./reads.js";
 import { traced } from "./tracing.js";
 import type {
@@ -30,6 +31,7 @@ const BATCH = 100;
 /** For one part of a listing. Every half a second a node says how far it is. */
 const LISTING = { timeoutMs: 10_000, attemptTimeoutMs: 2000 };
 const DEFAULTS = { bucket: "", timeoutMs: 2000, attemptTimeoutMs: 500, silenceMs: 6000 };
+const CLIENT_OPTIONS = [...Object.keys(DEFAULTS), "quorum"];
 const TIMES = ["timeoutMs", "attemptTimeoutMs", "silenceMs"] as const;
 /** A longer timer fires at once. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
@@ -63,10 +65,11 @@ export class Client implements AsyncDisposable {
 
   constructor(options: ClientOptions = {}) {
     const parent = inherited.get(options);
-    checkOptions(options, [...Object.keys(DEFAULTS), ...(parent ? [] : ["endpoint", "credentials"])]);
+    checkOptions(options, [...CLIENT_OPTIONS, ...(parent ? [] : ["endpoint", "credentials"])]);
     const settings = {
       ...DEFAULTS,
       ...parent,
+      quorum: quorumIn(options.quorum ?? {}, parent?.quorum),
       shared: parent?.shared ?? {
         nodes: new Nodes(...find(options.endpoint, options.credentials)),
         budget: new Budget(),
@@ -85,9 +88,12 @@ export class Client implements AsyncDisposable {
     this.#settings = settings;
   }
 
-  /** The same client, over the same connections, with other options. Closing either closes both. */
+  /**
+   * Returns a client with other options that shares these connections. It is cheap enough for a single call. Closing
+   * either client closes both.
+   */
   withOptions(options: Options): Client {
-    checkOptions(options, Object.keys(DEFAULTS));
+    checkOptions(options, CLIENT_OPTIONS);
     const own = { ...options };
     inherited.set(own, this.#settings);
     return new Client(own);

@@ -10,6 +10,7 @@ import { type Details, type DynamoError, Invalid, type Outcome } from "./errors.
 import { Failure, worst } from "./failure.js";
 import type { Budget, Gate } from "./load.js";
 import type { Node, Nodes } from "./nodes.js";
+import type { QuorumFields } from "./quorum.js";
 
 /** The first pause before another attempt is random up to this; the bound doubles up to the second. */
 export const PAUSE_MIN_MS = 20;
@@ -33,6 +34,7 @@ export interface Settings {
   readonly timeoutMs: number;
   readonly attemptTimeoutMs: number;
   readonly silenceMs: number;
+  readonly quorum: QuorumFields;
 }
 
 interface Failed {

@@ -13,7 +13,13 @@ const LISTED = 10_000n;
 
 export function get(operation: Operation): Promise<GetResponse> {
   const { key, settings } = operation;
-  const request = { bucket: settings.bucket, key, absentOk: true, replyBytesMax: REPLY_BYTES_MAX };
+  const request = {
+    bucket: settings.bucket,
+    key,
+    absentOk: true,
+    replyBytesMax: REPLY_BYTES_MAX,
+    ...settings.quorum.read,
+  };
   return operation.read(KeyValue.method.get, request);
 }
 
@@ -40,11 +46,11 @@ export function wrongKind(operation: Operation, kind: string): Invalid {
 
 /** Fills in `found`, for as many keys as a node takes in one request. */
 export async function findMany(operation: Operation, wanted: { key: Uint8Array; found: Found }[]): Promise<void> {
-  const { bucket } = operation.settings;
+  const { bucket, quorum } = operation.settings;
   const alone: typeof wanted = [];
   for (let rest = wanted; rest.length > 0; ) {
     // Replies of the usual size, so that each comes in time over a slow connection.
-    const requests = rest.map(({ key }) => ({ bucket, key, absentOk: true }));
+    const requests = rest.map(({ key }) => ({ bucket, key, absentOk: true, ...quorum.read }));
     const { results } = await operation.read(KeyValue.method.batchGet, { requests });
     const again: typeof wanted = [];
     let failure: Failure | undefined;

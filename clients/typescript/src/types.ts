@@ -7,7 +7,25 @@ export type Value = string | Uint8Array;
 /** What becomes of writes that did not see each other. */
 export type Policy = "siblings" | "lww" | "counter" | "set" | "map" | "flag" | "register";
 
+/** A number of replicas. */
+export type Replicas = number | "one" | "quorum" | "all";
+
+/** Tunable consistency. A field that is not given keeps the client's setting, or else the bucket's. */
+export interface Quorum {
+  /** Replicas that must answer a read. */
+  r?: Replicas | undefined;
+  /** Replicas that must acknowledge a write. */
+  w?: Replicas | undefined;
+  /** Primaries, as opposed to fallback nodes, that must answer a read. */
+  pr?: Replicas | undefined;
+  /** Primaries that must acknowledge a write. */
+  pw?: Replicas | undefined;
+  /** Replicas that must have synced a write to disk. */
+  dw?: Replicas | undefined;
+}
+
 export interface Options {
+  quorum?: Quorum | undefined;
   /** `default` if not given. */
   bucket?: string | undefined;
   /** A call takes at most so long. 2000 if not given. */

@@ -37,6 +37,7 @@ function common(operation: Operation) {
     bucket: operation.settings.bucket,
     key: operation.key,
     opId: Buffer.from(operation.opId || newOpId(), "hex"),
+    ...operation.settings.quorum.write,
   };
 }
 

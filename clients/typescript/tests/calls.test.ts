@@ -110,6 +110,10 @@ test("mistakes of programs without types are refused", async () => {
   await assert.rejects(kv.put("a", "x", { ttlMs: new Date() }), /not a Date/);
   // @ts-expect-error
   await assert.rejects(kv.getAndTouch("a"), /needs the option ttlMs/);
+  for (const w of [-1, 1.5, NaN]) assert.throws(() => kv.withOptions({ quorum: { w } }), /number of replicas/);
+  // @ts-expect-error
+  assert.throws(() => kv.withOptions({ quorum: { W: 1 } }), /no option W/);
+  await assert.rejects(kv.withOptions({ quorum: { w: 100 } }).add("a", "x"), { name: "Invalid" });
   await assert.rejects(kv.getMany("abc"), TypeError);
   for (const ttlMs of [0, -1, NaN, Infinity]) await assert.rejects(kv.put("a", "x", { ttlMs }), { name: "Invalid" });
   for (const timeoutMs of [0, NaN, Infinity]) assert.throws(() => kv.withOptions({ timeoutMs }), { name: "Invalid" });

@@ -2,7 +2,7 @@
 
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Change, Client, Conflict, DynamoError, Found, type Policy, type Watch } from "dynamo-kv";
+import { type Change, Client, Conflict, DynamoError, Found, type Policy, type Quorum, type Watch } from "dynamo-kv";
 
 interface Line {
   call: string;
@@ -23,9 +23,10 @@ interface Line {
   conflict: Policy;
   take: number;
   pause_ms?: number;
+  quorum?: Quorum;
 }
 
-let kv: Client;
+let opened: Client;
 const last = new Map<string, Found>();
 const text = (bytes: Uint8Array) => Buffer.from(bytes).toString();
 
@@ -58,12 +59,13 @@ async function carryOut(line: Line): Promise<unknown> {
   const { key, value } = line;
   const options = { ttlMs: line.ttl_ms };
   const found = last.get(key) ?? new Found({ key });
+  const kv = opened?.withOptions({ quorum: line.quorum });
   switch (line.call) {
     case "open": {
-      await kv?.close();
+      await opened?.close();
       last.clear();
       const times = { timeoutMs: line.operation_ms, attemptTimeoutMs: line.attempt_ms, silenceMs: line.silence_ms };
-      kv = new Client({ endpoint: line.endpoint, bucket: line.bucket, ...times });
+      opened = new Client({ endpoint: line.endpoint, bucket: line.bucket, quorum: line.quorum, ...times });
       return undefined;
     }
     case "get":

@@ -36,6 +36,18 @@ type call struct {
 	SilenceMs   int64 `json:"silence_ms"`
 	PauseMs     int64 `json:"pause_ms"`
 	Take        int
+	Quorum      map[string]any
+}
+
+func (c call) quorum() kv.Quorum {
+	amount := func(name string) kv.Replicas {
+		if count, _ := c.Quorum[name].(float64); count > 0 {
+			return kv.Replicas(count)
+		}
+		named := map[any]kv.Replicas{0.0: kv.NoReplicas, "one": kv.OneReplica, "quorum": kv.Majority, "all": kv.AllReplicas}
+		return named[c.Quorum[name]]
+	}
+	return kv.Quorum{R: amount("r"), W: amount("w"), PR: amount("pr"), PW: amount("pw"), DW: amount("dw")}
 }
 
 type answer map[string]any
@@ -80,25 +92,27 @@ func (p *program) carry(c call) (answer, error) {
 	}
 	value := []byte(c.Value)
 	done := answer{"done": true}
-	switch c.Call {
-	case "open":
+	if c.Call == "open" {
 		return done, p.open(c)
+	}
+	client := p.client.WithQuorum(c.quorum())
+	switch c.Call {
 	case "get":
-		return p.keep(p.client.Get(ctx, c.Key))
+		return p.keep(client.Get(ctx, c.Key))
 	case "put":
-		return p.keep(p.client.Put(ctx, c.Key, value, options...))
+		return p.keep(client.Put(ctx, c.Key, value, options...))
 	case "add":
-		return p.keep(p.client.Add(ctx, c.Key, value, options...))
+		return p.keep(client.Add(ctx, c.Key, value, options...))
 	case "create":
-		return p.keep(p.client.Create(ctx, c.Key, value, options...))
+		return p.keep(client.Create(ctx, c.Key, value, options...))
 	case "replace":
-		return p.keep(p.client.Replace(ctx, last, value, options...))
+		return p.keep(client.Replace(ctx, last, value, options...))
 	case "touch":
-		return p.keep(p.client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
+		return p.keep(client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
 	case "get_and_touch":
-		return p.keep(p.client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
+		return p.keep(client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
 	case "update":
-		return p.keep(p.client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
+		return p.keep(client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
 			items := []string{c.Item}
 			for _, value := range values {
 				items = append(items, strings.Split(string(value), ",")...)
@@ -107,10 +121,10 @@ func (p *program) carry(c call) (answer, error) {
 			return []byte(strings.Join(slices.Compact(items), ",")), nil
 		}, options...))
 	case "delete":
-		return done, p.client.Delete(ctx, c.Key, options...)
+		return done, client.Delete(ctx, c.Key, options...)
 	case "get_many":
 		many := answer{}
-		for found, err := range p.client.GetMany(ctx, c.Keys...) {
+		for found, err := range client.GetMany(ctx, c.Keys...) {
 			if err != nil {
 				return nil, err
 			}
@@ -119,7 +133,7 @@ func (p *program) carry(c call) (answer, error) {
 		return answer{"many": many}, nil
 	case "keys":
 		keys := []string{}
-		for key, err := range p.client.Keys(ctx, c.Prefix) {
+		for key, err := range client.Keys(ctx, c.Prefix) {
 			if err != nil {
 				return nil, err
 			}
@@ -129,23 +143,23 @@ func (p *program) carry(c call) (answer, error) {
 	case "watch", "watch_prefix":
 		return p.watch(c), nil
 	case "counter_add":
-		number, err := p.client.Counter(c.Key).Add(ctx, c.By, options...)
+		number, err := client.Counter(c.Key).Add(ctx, c.By, options...)
 		return answer{"number": number}, err
 	case "counter_get":
-		number, err := p.client.Counter(c.Key).Get(ctx)
+		number, err := client.Counter(c.Key).Get(ctx)
 		return answer{"number": number}, err
 	case "set_add":
-		return done, p.client.Set(c.Key).Add(ctx, c.Members...)
+		return done, client.Set(c.Key).Add(ctx, c.Members...)
 	case "set_remove":
-		return done, p.client.Set(c.Key).Remove(ctx, c.Members...)
+		return done, client.Set(c.Key).Remove(ctx, c.Members...)
 	case "set_members":
-		members, err := p.client.Set(c.Key).Members(ctx)
+		members, err := client.Set(c.Key).Members(ctx)
 		return answer{"members": append([]string{}, members...)}, err
 	case "ensure_bucket":
 		conflicts := map[string]kv.Conflicts{
 			"siblings": kv.Siblings, "lww": kv.LastWriteWins, "counter": kv.Counters, "set": kv.Sets,
 		}
-		return done, p.client.EnsureBucket(ctx, conflicts[c.Conflict], time.Duration(c.TTLMs)*time.Millisecond)
+		return done, client.EnsureBucket(ctx, conflicts[c.Conflict], time.Duration(c.TTLMs)*time.Millisecond)
 	}
 	return nil, fmt.Errorf("there is no call %q", c.Call)
 }
@@ -154,7 +168,7 @@ func (p *program) open(c call) (err error) {
 	if p.client != nil {
 		err = p.client.Close()
 	}
-	options := []kv.Option{kv.Endpoint(c.Endpoint), kv.Bucket(c.Bucket)}
+	options := []kv.Option{kv.Endpoint(c.Endpoint), kv.Bucket(c.Bucket), kv.Quorums(c.quorum())}
 	if c.OperationMs > 0 || c.AttemptMs > 0 {
 		operation, attempt := 2*time.Second, 500*time.Millisecond
 		if c.OperationMs > 0 {

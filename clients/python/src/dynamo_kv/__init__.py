@@ -10,6 +10,7 @@ from ._client import Client, Counter, Set, Watch
 from ._errors import Conflict, Denied, Error, Invalid, Outcome, Unavailable
 from ._found import Absent, Data, Found, Key, Value
 from ._operations import Policy
+from ._quorum import Quorum, Replicas
 
 __all__ = [
     "Absent",
@@ -28,6 +29,8 @@ __all__ = [
     "Key",
     "Outcome",
     "Policy",
+    "Quorum",
+    "Replicas",
     "Set",
     "Unavailable",
     "Value",

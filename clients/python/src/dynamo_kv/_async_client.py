@@ -17,6 +17,7 @@ from ._driver_async import AsyncDriver
 from ._errors import Error
 from ._found import Found, Key, Value
 from ._operations import Operations, Policy
+from ._quorum import Quorum, settings_of
 from ._watch import Watching
 
 K = TypeVar("K", bound=Key)
@@ -29,7 +30,7 @@ class AsyncClient:
     of credentials. That folder is ``credentials``, or ``DYNAMO_CREDENTIALS``, or in a pod ``/var/run/dynamo``.
 
     A call takes at most ``timeout`` seconds. A node that does not answer within ``attempt_timeout``, or half of
-    ``timeout``, is passed over for another one.
+    ``timeout``, is passed over for another one. ``quorum`` overrides the bucket's consistency settings.
 
     All calls raise ``Unavailable`` if the cluster cannot do it in time, ``Denied`` if it does not let you, and
     ``Invalid`` if it never can.
@@ -43,21 +44,31 @@ class AsyncClient:
         credentials: str | os.PathLike[str] | None = None,
         timeout: float = 2.0,
         attempt_timeout: float = 0.5,
+        quorum: Quorum | None = None,
     ) -> None:
         self._driver = AsyncDriver(*find(endpoint, credentials))
-        self._do = Operations(Shared(self._driver.nodes), bucket, timeout, attempt_timeout)
+        self._do = Operations(Shared(self._driver.nodes), bucket, timeout, attempt_timeout, quorum or Quorum())
         self._watches: weakref.WeakSet[Watching] = weakref.WeakSet()
 
     def with_options(
-        self, *, bucket: str | None = None, timeout: float | None = None, attempt_timeout: float | None = None
+        self,
+        *,
+        bucket: str | None = None,
+        timeout: float | None = None,
+        attempt_timeout: float | None = None,
+        quorum: Quorum | None = None,
     ) -> AsyncClient:
-        """The same client, over the same connections, with other options."""
+        """Returns a client with other options that shares these connections. Cheap enough for a single call.
+
+        Only the fields that are set in ``quorum`` override this client's.
+        """
         other = copy.copy(self)
         other._do = dataclasses.replace(
             self._do,
             bucket=self._do.bucket if bucket is None else bucket,
             timeout=self._do.timeout if timeout is None else timeout,
             attempt_timeout=self._do.attempt_timeout if attempt_timeout is None else attempt_timeout,
+            quorum=dataclasses.replace(self._do.quorum, **settings_of(quorum or Quorum())),
         )
         return other
 

@@ -16,6 +16,7 @@ from ._attempts import PAUSE_MAX_S, Failure, Operation, Pause, Shared, Steps
 from ._errors import Conflict, Error, Invalid
 from ._found import Found, Key, Value, found_out, name_in, name_out, ttl_in, value_in
 from ._nodes import REPLY_BYTES_MAX
+from ._quorum import Quorum, with_quorum
 
 K = TypeVar("K", bound=Key)
 Policy = Literal["siblings", "lww", "counter", "set", "map", "flag", "register"]
@@ -43,6 +44,7 @@ class Operations:
     bucket: str
     timeout: float
     attempt_timeout: float
+    quorum: Quorum
 
     def __post_init__(self) -> None:
         if not (self.timeout > 0 and self.attempt_timeout > 0):
@@ -61,8 +63,11 @@ class Operations:
             return found_out(self.bucket, key, (yield from self._get(operation, key)))
 
     def _get(self, operation: Operation, key: bytes) -> Steps[kv.GetResponse]:
-        request = kv.GetRequest(bucket=self.bucket, key=key, absent_ok=True, reply_bytes_max=REPLY_BYTES_MAX)
-        return (yield from operation.send(attempts.GET, request))
+        return (yield from operation.send(attempts.GET, self._get_request(key, REPLY_BYTES_MAX)))
+
+    def _get_request(self, key: bytes, reply_bytes_max: int = 0) -> kv.GetRequest:
+        request = kv.GetRequest(bucket=self.bucket, key=key, absent_ok=True, reply_bytes_max=reply_bytes_max)
+        return with_quorum(request, self.quorum)
 
     def get_many(self, names: Iterable[K]) -> Steps[dict[K, Found]]:
         """Reads many keys."""
@@ -80,7 +85,7 @@ class Operations:
             alone: list[K] = []
             while part:
                 # Replies of the usual size, so that each comes in time over a slow connection.
-                requests = [kv.GetRequest(bucket=self.bucket, key=name_in(name), absent_ok=True) for name in part]
+                requests = [self._get_request(name_in(name)) for name in part]
                 reply = yield from operation.send(attempts.BATCH_GET, kv.BatchGetRequest(requests=requests))
                 again, failure = [], None
                 for name, result in zip(part, reply.results, strict=True):
@@ -140,9 +145,10 @@ class Operations:
             return self._written(request, (yield from operation.send(attempts.PUT, request)))
 
     def _put_request(self, key: bytes, value: bytes, context: bytes, ttl: float | timedelta | None) -> kv.PutRequest:
-        return kv.PutRequest(
+        request = kv.PutRequest(
             bucket=self.bucket, key=key, value=value, context=context, ttl_ms=ttl_in(ttl), op_id=os.urandom(16)
         )
+        return with_quorum(request, self.quorum)
 
     def _written(self, request: kv.PutRequest, reply: kv.PutResponse) -> Found:
         return Found(bucket=self.bucket, key=name_out(request.key), values=(request.value,), context=reply.context)
@@ -150,7 +156,7 @@ class Operations:
     def delete(self, what: Key | Found) -> Steps[None]:
         """Deletes what was found, or whatever is there."""
         key = name_in(what.key if isinstance(what, Found) else what)
-        request = kv.DeleteRequest(bucket=self.bucket, key=key, op_id=os.urandom(16))
+        request = with_quorum(kv.DeleteRequest(bucket=self.bucket, key=key, op_id=os.urandom(16)), self.quorum)
         if isinstance(what, Found) and what.context:
             request.context = what.context
         elif isinstance(what, Found):
@@ -371,9 +377,10 @@ class Operations:
     def _update_request(
         self, key: bytes, *, increment: int | None = None, set: kv.SetUpdate | None = None, return_value: bool = False
     ) -> kv.UpdateRequest:
-        return kv.UpdateRequest(
+        request = kv.UpdateRequest(
             bucket=self.bucket, key=key, increment=increment, set=set, return_value=return_value, op_id=os.urandom(16)
         )
+        return with_quorum(request, self.quorum)
 
     def ensure_bucket(self, policy: Policy, ttl: float | timedelta | None) -> Steps[None]:
         """Gives the bucket its policy if it has none."""

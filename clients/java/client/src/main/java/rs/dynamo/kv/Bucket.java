@@ -6,7 +6,8 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.function.Function;
 
 /** A bucket with the options of one client. It carries calls out, with or without waiting for them. */
-record Bucket(Cluster cluster, String name, Duration timeout, Duration attemptTimeout, Duration silence) {
+record Bucket(
+        Cluster cluster, String name, Duration timeout, Duration attemptTimeout, Duration silence, Quorum quorum) {
     /** What a method of the client does. */
     record Call<T>(String name, String key, boolean writes, Function<Operation, CompletableFuture<T>> steps) {}
 

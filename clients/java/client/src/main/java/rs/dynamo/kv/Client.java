@@ -43,8 +43,8 @@ public final class Client extends Values<Found> implements AutoCloseable {
 
     /** Another bucket, over the same connections. */
     public Client withBucket(String name) {
-        return new Client(
-                new Bucket(bucket.cluster(), name, bucket.timeout(), bucket.attemptTimeout(), bucket.silence()));
+        return new Client(new Bucket(
+                bucket.cluster(), name, bucket.timeout(), bucket.attemptTimeout(), bucket.silence(), bucket.quorum()));
     }
 
     /**
@@ -53,7 +53,26 @@ public final class Client extends Values<Found> implements AutoCloseable {
      */
     public Client withTimeouts(Duration timeout, Duration attemptTimeout) {
         return new Client(new Bucket(
-                bucket.cluster(), bucket.name(), checked(timeout), checked(attemptTimeout), bucket.silence()));
+                bucket.cluster(),
+                bucket.name(),
+                checked(timeout),
+                checked(attemptTimeout),
+                bucket.silence(),
+                bucket.quorum()));
+    }
+
+    /**
+     * Returns a client that shares these connections, with the settings of {@code quorum} in place of this client's. It
+     * is cheap enough for a single call.
+     */
+    public Client withQuorum(Quorum quorum) {
+        return new Client(new Bucket(
+                bucket.cluster(),
+                bucket.name(),
+                bucket.timeout(),
+                bucket.attemptTimeout(),
+                bucket.silence(),
+                bucket.quorum().overriddenBy(quorum)));
     }
 
     private static Duration checked(Duration timeout) {
@@ -194,6 +213,7 @@ public final class Client extends Values<Found> implements AutoCloseable {
         private static final int CONNECT_SECONDS = 5;
 
         private String bucket = "";
+        private Quorum quorum = Quorum.DEFAULT;
         private String endpoint;
         private Path credentials;
         private Duration timeout = Duration.ofSeconds(2);
@@ -230,6 +250,12 @@ public final class Client extends Values<Found> implements AutoCloseable {
             return this;
         }
 
+        /** Sets the quorums of all calls. The default is the bucket's settings. */
+        public Builder quorum(Quorum settings) {
+            quorum = Objects.requireNonNull(settings, "settings");
+            return this;
+        }
+
         /** How long a call may take. If not said, 2 s. */
         public Builder timeout(Duration time) {
             timeout = checked(time);
@@ -257,7 +283,7 @@ public final class Client extends Values<Found> implements AutoCloseable {
             } catch (ExecutionException | TimeoutException unconnected) {
                 // Calls tell what is wrong.
             }
-            return new Client(new Bucket(cluster, bucket, timeout, attemptTimeout, silence));
+            return new Client(new Bucket(cluster, bucket, timeout, attemptTimeout, silence, quorum));
         }
     }
 }

@@ -77,8 +77,9 @@ final class Reads {
     }
 
     private static Kv.GetRequest.Builder request(Operation op, String key) {
-        return Kv.GetRequest.newBuilder()
-                .setBucket(op.bucket.name())
+        var request = Kv.GetRequest.newBuilder();
+        op.bucket.quorum().applyToRead(request::setR, request::setPr);
+        return request.setBucket(op.bucket.name())
                 .setKey(Keys.toWire(key))
                 .setAbsentOk(true)
                 .setBucketVersion(op.policy());

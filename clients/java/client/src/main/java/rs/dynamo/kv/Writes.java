@@ -56,8 +56,9 @@ final class Writes {
     }
 
     static Kv.PutRequest.Builder putRequest(Operation op, ByteString value, ByteString context, long ttl) {
-        return Kv.PutRequest.newBuilder()
-                .setBucket(op.bucket.name())
+        var request = Kv.PutRequest.newBuilder();
+        op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
+        return request.setBucket(op.bucket.name())
                 .setBucketVersion(op.policy())
                 .setKey(Keys.toWire(op.key))
                 .setValue(value)
@@ -92,6 +93,7 @@ final class Writes {
                 .setContext(context)
                 .setForce(context.isEmpty())
                 .setOpId(newId());
+        op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
         return op.write(Methods.DELETE, request.build())
                 .thenAccept(reply -> op.learn(reply.getInfo()))
                 .exceptionallyCompose(
@@ -165,8 +167,9 @@ final class Writes {
     }
 
     private static Kv.UpdateRequest.Builder updateRequest(Operation op) {
-        return Kv.UpdateRequest.newBuilder()
-                .setBucket(op.bucket.name())
+        var request = Kv.UpdateRequest.newBuilder();
+        op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
+        return request.setBucket(op.bucket.name())
                 .setBucketVersion(op.policy())
                 .setKey(Keys.toWire(op.key))
                 .setOpId(newId());

@@ -81,6 +81,10 @@ class ValuesTest {
         assertEquals("VALUE_TOO_LARGE", refused.reason());
         assertEquals(Optional.of(Outcome.NOT_APPLIED), refused.outcome());
         assertThrows(InvalidException.class, () -> kv.put("a", "x", Duration.ZERO));
+        assertThrows(InvalidException.class, () -> Quorum.DEFAULT.w(-1));
+        assertThrows(
+                InvalidException.class,
+                () -> kv.withQuorum(Quorum.DEFAULT.w(100)).add("a", "x"));
     }
 
     @Test

@@ -14,6 +14,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.TreeSet;
 
 /** The program that clients/vectors/README.md describes. */
@@ -38,10 +39,11 @@ final class VectorProgram {
             String[] members,
             String conflict,
             int take,
-            long pause_ms) {}
+            long pause_ms,
+            Map<String, Object> quorum) {}
 
     private final Map<String, Found> last = new HashMap<>();
-    private Client kv;
+    private Client opened;
 
     public static void main(String[] arguments) throws IOException, InterruptedException {
         var gson = new Gson();
@@ -58,6 +60,7 @@ final class VectorProgram {
     }
 
     private Map<String, ?> answer(Line line) throws InterruptedException {
+        Client kv = opened == null ? null : opened.withQuorum(quorum(line));
         String key = line.key();
         Duration ttl = line.ttl_ms() == 0 ? null : Duration.ofMillis(line.ttl_ms());
         return switch (line.call()) {
@@ -98,8 +101,8 @@ final class VectorProgram {
     }
 
     private void open(Line line) {
-        if (kv != null) {
-            kv.close();
+        if (opened != null) {
+            opened.close();
         }
         var builder = Client.builder()
                 .endpoint("http://" + line.endpoint())
@@ -107,7 +110,27 @@ final class VectorProgram {
                 .timeout(Duration.ofMillis(line.operation_ms()))
                 .attemptTimeout(Duration.ofMillis(line.attempt_ms()));
         builder.silence = Duration.ofMillis(line.silence_ms());
-        kv = builder.open();
+        opened = builder.quorum(quorum(line)).open();
+    }
+
+    private static Quorum quorum(Line line) {
+        var quorum = Quorum.DEFAULT;
+        for (var field : Objects.requireNonNullElse(line.quorum(), Map.<String, Object>of())
+                .entrySet()) {
+            int count = field.getValue() instanceof Number number ? number.intValue() : 0;
+            var level = field.getValue() instanceof String name
+                    ? Quorum.Level.valueOf(name.toUpperCase(Locale.ROOT))
+                    : null;
+            quorum = switch (field.getKey()) {
+                case "r" -> level == null ? quorum.r(count) : quorum.r(level);
+                case "w" -> level == null ? quorum.w(count) : quorum.w(level);
+                case "pr" -> level == null ? quorum.pr(count) : quorum.pr(level);
+                case "pw" -> level == null ? quorum.pw(count) : quorum.pw(level);
+                case "dw" -> level == null ? quorum.dw(count) : quorum.dw(level);
+                default -> throw new IllegalArgumentException(field.getKey());
+            };
+        }
+        return quorum;
     }
 
     private static Map<String, ?> follow(Watch<?> watch, Line line) throws InterruptedException {

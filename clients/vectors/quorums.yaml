@@ -1,0 +1,36 @@
+# Tunable consistency: which requests carry which quorum fields.
+
+- name: every request carries the client's quorums
+  needs: client-quorums
+  options: {quorum: {r: 1, w: all, pr: one, pw: quorum, dw: 2}}
+  steps:
+    - call: {call: put, key: a, value: x}
+      requests:
+        - {is: Get, with: &read {r: {count: 1}, pr: {level: LEVEL_ONE}}, reply: {}}
+        - {is: Put, with: &write {w: {level: LEVEL_ALL}, pw: {level: LEVEL_QUORUM}, dw: {count: 2}}, reply: {}}
+    - call: {call: get_many, keys: [a]}
+      requests: [{is: BatchGet, with: {requests: [*read]}, reply: {results: [{response: {}}]}}]
+    - call: {call: create, key: a, value: x}
+      requests: [{is: PutIf, with: {put: *write}, reply: {written: {context: c}}}]
+    - call: {call: delete, key: a}
+      requests: [{is: Delete, with: *write, reply: {}}]
+    - call: {call: counter_add, key: a, by: 1}
+      requests: [{is: Update, with: *write, reply: {typed: {counter: 1}}}]
+
+- name: a call overrides only the quorums that it names, and only for itself
+  needs: client-quorums
+  options: {quorum: {w: 3, pw: 2, dw: 1}}
+  steps:
+    - call: {call: add, key: a, value: x, quorum: {w: 1, pw: 0}}
+      requests: [{is: Put, with: {w: {count: 1}, pw: {count: 0}, dw: {count: 1}}, reply: {}}]
+    - call: {call: add, key: a, value: x}
+      requests: [{is: Put, with: {w: {count: 3}, pw: {count: 2}}, reply: {}}]
+    - call: {call: get, key: a, quorum: {r: all}}
+      requests: [{is: Get, with: {r: {level: LEVEL_ALL}, pr: null}, reply: {}}]
+
+- name: without quorums the bucket's settings apply
+  steps:
+    - call: {call: put, key: a, value: x}
+      requests:
+        - {is: Get, with: {r: null, pr: null}, reply: {}}
+        - {is: Put, with: {w: null, pw: null, dw: null}, reply: {}}
