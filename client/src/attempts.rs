@@ -180,7 +180,7 @@ fn may_retry(failed: &Failed) -> bool {
         Origin::Node => match failed.code {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => true,
             Code::ResourceExhausted => {
-                !["TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"].contains(&failed.reason.as_str())
+                !["TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE", "WATCH_TOO_LARGE"].contains(&failed.reason.as_str())
             }
             _ => false,
         },
