@@ -43,18 +43,41 @@ def test_a_fork_beside_busy_threads_and_a_watch(dynamo: Ring) -> None:
             while True:
                 kv.put("hot", "x")
 
+        def read():
+            while True:
+                kv.get("parent")
+
         def follow():
             for found in kv.watch_prefix():
                 if found.key == "last":
                     seen.set()
 
         kv.put("parent", "1")
-        for target in write, write, follow:
+        for target in read, read, write, follow:
             threading.Thread(target=target, daemon=True).start()
-        for _ in range(30):
+        for _ in range(60):
             in_child(lambda: [kv.get("parent").text for _ in range(3)])
         kv.put("last", "x")
         assert seen.wait(30)
+    """)
+
+
+def test_a_child_fails_with_advice_if_a_request_outlasts_the_wait() -> None:
+    run("""
+        import socket, dynamo_kv._process
+        dynamo_kv._process.DRAIN_S = 0.05
+        silent = socket.create_server(("127.0.0.1", 0))
+        kv = Client(endpoint=f"127.0.0.1:{silent.getsockname()[1]}", **PATIENT)
+        threading.Thread(target=kv.get, args=("a",), daemon=True).start()
+        connection = silent.accept()
+
+        def work():
+            try:
+                kv.get("a")
+            except Invalid as error:
+                os._exit(0 if "in flight" in str(error) else 1)
+
+        in_child(work)
     """)
 
 
