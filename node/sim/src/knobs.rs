@@ -107,6 +107,8 @@ pub struct Knobs {
     pub leave_s: u64,
     /// Additional clients list and watch the `siblings` bucket.
     pub observers: bool,
+    /// The plan causes one of the stale reads that `docs/guarantees.md` lists as limits of rollback detection.
+    pub expects_stale_reads: bool,
 }
 
 impl Knobs {
@@ -301,12 +303,13 @@ impl Knobs {
             upkeep: false,
             leave_s: 0,
             observers: false,
+            expects_stale_reads: false,
         }
     }
 
     /// Returns true if acknowledged writes are durable and any R primaries include one that has each of them.
     pub fn reads_meet_writes(&self) -> bool {
-        self.r + self.w > self.n && self.sync_interval_ms.is_none()
+        self.r + self.w > self.n && self.sync_interval_ms.is_none() && !self.expects_stale_reads
     }
 
     /// How long anything that an operation sends can be under way: its deadline, calls begun at its end, and the

@@ -106,7 +106,7 @@ fn c1_21_zone_and_disk_lost() {
         (3000, Fault::EmptyDisk(1, 1000)),
     ];
     let report = holds(&cluster(21), &plan);
-    assert!(report.stats.sloppy > 0, "{:?}", report.stats);
+    assert!(report.stats.hints_kept > 0, "{:?}", report.stats);
 }
 
 /// The same, and the disk's member is declared dead. Every acknowledged write is in two zones, so none is lost; where one

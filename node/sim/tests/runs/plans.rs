@@ -175,9 +175,10 @@ pub(crate) fn two_put_back(seed: u64) -> Job {
         (at_ms, Fault::Split(0b110, 2000)),
         (at_ms + 1500, Fault::Kill(1, 10)),
     ];
-    // Until then both answer reads with what they have (ADR 6).
+    // Until then the two rolled-back nodes confirm each other's stores and serve old data (ADR 6).
     let knobs = Knobs {
         strict: false,
+        expects_stale_reads: true,
         ..three_quick(seed, at_ms + 3000)
     };
     job(&knobs, &plan)

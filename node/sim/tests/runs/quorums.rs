@@ -20,10 +20,13 @@ fn no_read_is_stale_with_one_node_down_at_a_time() {
 fn q_d32_reads_and_writes_report_fallbacks_with_two_primaries_down() {
     for outage in [Fault::Kill, Fault::Power] {
         let knobs = Knobs {
-            safety_ms: 7000,
+            clients: 20,
+            keys: 40,
+            timeout_ms: 2000,
+            safety_ms: 12_000,
             ..cluster(1)
         };
-        let stats = holds(&knobs, &[(2000, outage(0, 5000)), (2000, outage(1, 5000))]).stats;
+        let stats = holds(&knobs, &[(1000, outage(0, 11_000)), (1000, outage(1, 11_000))]).stats;
         assert!(stats.sloppy_reads > 0 && stats.sloppy > 0, "{stats:?}");
     }
 }

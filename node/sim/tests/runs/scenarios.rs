@@ -81,7 +81,7 @@ fn c1_02_coordinator_isolated_after_its_local_write() {
 #[test]
 fn c1_03_one_way_cut_for_ever() {
     let report = holds(&cluster(3), &[(1000, Fault::OneWay(0, false, 9000))]);
-    assert!(report.stats.sloppy > 0, "{:?}", report.stats);
+    assert!(report.stats.hints_kept > 0, "{:?}", report.stats);
 }
 
 #[test]
