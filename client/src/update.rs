@@ -18,8 +18,7 @@ use crate::{
 /// An update of one key, begun by [`Client::update`]: choices first, then one operation, which sends it.
 ///
 /// Retries repeat the update's op id, and are deduplicated within the coordinator's last 256 updates of the key.
-/// To repeat one whose outcome was
-/// unknown, give it the same [`WriteOptions::op_id`] again.
+/// To retry an update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent before an operation such as `increment` is awaited"]
 pub struct Update<Answer = Written> {
