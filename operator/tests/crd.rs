@@ -92,7 +92,11 @@ fn every_list_map_string_and_number_of_the_spec_is_bounded() {
                 Some("string") => has("maxLength") || has("enum"),
                 Some("integer") => has("minimum") && has("maximum"),
                 Some("boolean") => true,
-                _ => has("x-kubernetes-int-or-string") && has("maxLength") && has("pattern"),
+                // Quantities: a string or an integer, or any number.
+                _ => {
+                    let number = has("x-kubernetes-int-or-string") || (has("minimum") && has("maximum"));
+                    number && has("maxLength") && has("pattern")
+                }
             };
             if !bounded {
                 unbounded.push(format!("{file}{path}"));

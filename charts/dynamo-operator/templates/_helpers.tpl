@@ -81,6 +81,10 @@ anew around their pods. Events say why Kubernetes does not create a pod, and log
   # Creates none: it asks whether Kubernetes would, before a pod ends.
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
+  # To check, before a pod is evicted, that every quota admits its replacement.
+  resources: [resourcequotas, limitranges]
+  verbs: [list]
+- apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
 - apiGroups: [""]

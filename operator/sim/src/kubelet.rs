@@ -22,7 +22,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use crate::{api_server::merge, budgets, nodes::Nodes};
+use crate::{api_server::merge, budgets, nodes::Nodes, resize};
 
 type Claims = BTreeMap<String, PersistentVolumeClaim>;
 
@@ -41,6 +41,8 @@ pub struct Kubelet {
     pub unheard: Names,
     /// Pods that a quota, an admission webhook or a security policy is against.
     pub refused: Names,
+    /// Pods whose Kubernetes node has no spare CPU, so that the kubelet defers a resize.
+    pub on_full_hosts: Names,
     /// Storage classes that nobody provides.
     pub unknown_classes: Names,
     /// Claims that a person has deleted, rightly or not: their volumes go though a ring lists the members.
@@ -62,6 +64,7 @@ impl Kubelet {
             unschedulable: Names::default(),
             unheard: Names::default(),
             refused: Names::default(),
+            on_full_hosts: Names::default(),
             unknown_classes: Names::default(),
             given_up: Names::default(),
             brought: Arc::default(),
@@ -385,13 +388,18 @@ impl Kubelet {
         } else {
             json!({"running": {}})
         };
+        let is_host_full = self.on_full_hosts.lock().unwrap().contains(&pod.name_any());
+        let (resources, resizing) = resize::actuate(pod, is_host_full);
+        let mut conditions = vec![json!({"type": "Ready", "status": if ready { "True" } else { "False" }})];
+        conditions.extend(resizing);
         let status = json!({
             "phase": if bad { "Pending" } else { "Running" },
             "podIP": ip.to_string(),
             "podIPs": [{"ip": ip.to_string()}],
-            "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}],
+            "conditions": conditions,
             "containerStatuses": [{
                 "name": "node", "image": "x", "imageID": "x", "ready": ready, "restartCount": 0, "state": state,
+                "resources": resources,
             }],
         });
         self.say(pod, status).await;

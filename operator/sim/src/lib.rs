@@ -20,6 +20,7 @@ pub mod api_server;
 
 mod budgets;
 pub mod kubelet;
+mod resize;
 
 pub mod copies;
 pub mod folders;

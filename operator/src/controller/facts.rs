@@ -12,7 +12,10 @@ use k8s_openapi::{
 };
 use kube::{Resource, ResourceExt as _};
 
-use super::names;
+use super::{
+    names,
+    resize::{self, Resize},
+};
 use crate::crd::Quantity;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,6 +50,8 @@ pub struct StatefulSetFacts {
     pub image: Option<String>,
     /// Hash of its pod template, as the operator noted it.
     pub template_hash: Option<String>,
+    /// Hash of the CPU and memory in its pod template. Templates of the first release have none.
+    pub resources_hash: Option<String>,
     /// When somebody asked for a restart of its pods with `kubectl rollout restart`.
     pub restarted_at: Option<String>,
     /// New pods wait until the operator lets them start.
@@ -81,8 +86,10 @@ pub struct PodFacts {
     pub template_hash: Option<String>,
     /// Hash of the CPU and memory that it was made with, or that it was given since.
     pub resources_hash: Option<String>,
-    /// Its k8s node cannot give it the CPU and memory that it was given since.
-    pub too_large: bool,
+    /// The in-place resize that the kubelet has not completed.
+    pub resize: Option<Resize>,
+    /// The memory limit in effect for the node's container.
+    pub memory_limit: Option<Quantity>,
     /// The `kubectl rollout restart` that it was made after.
     pub restarted_at: Option<String>,
     /// It waits until the operator lets it start.
@@ -222,6 +229,7 @@ impl From<&StatefulSet> for StatefulSetFacts {
             claim_class: claim.and_then(|claim| claim.spec?.storage_class_name),
             image: own.and_then(|own| own.image.clone()),
             template_hash: template_annotation(set, names::TEMPLATE_HASH),
+            resources_hash: template_annotation(set, names::RESOURCES_HASH),
             restarted_at: template_annotation(set, names::RESTARTED_AT),
             mounted: mounted(&pod),
             gated: pod.scheduling_gates.is_some_and(|gates| !gates.is_empty()),
@@ -314,10 +322,8 @@ impl From<&Pod> for PodFacts {
                 .find_map(|own| own.image.clone()),
             template_hash: annotation(names::TEMPLATE_HASH),
             resources_hash: annotation(names::RESOURCES_HASH),
-            // "Pod resize status" in
-            // https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/
-            too_large: condition(pod, "PodResizePending")
-                .is_some_and(|condition| condition.reason.as_deref() == Some("Infeasible")),
+            resize: resize::incomplete(pod),
+            memory_limit: resize::memory_limit(pod),
             restarted_at: annotation(names::RESTARTED_AT),
             gated: pod
                 .spec
@@ -344,7 +350,7 @@ fn mounted(pod: &PodSpec) -> bool {
         .any(|volume| volume.name == names::SECURITY_VOLUME)
 }
 
-fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+pub(super) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == type_)
 }

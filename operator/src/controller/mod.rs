@@ -34,6 +34,8 @@ pub mod rings;
 pub mod facts;
 pub mod k8s_nodes;
 pub mod observe;
+mod quota;
+pub mod resize;
 mod volumes;
 
 pub mod validate;

@@ -22,6 +22,7 @@ use crate::crd::{DynamoCluster, conditions::shortened};
 mod doubt;
 mod futile;
 mod guard;
+mod resizes;
 mod restarts;
 mod steps;
 mod volumes;
@@ -517,7 +518,7 @@ impl Planner<'_> {
                 "some members do not have the newest ring yet".into(),
             ),
             (true, true, true) => Stance::Progressing("RollingRestart", self.held_restart()),
-            (true, true, false) => self.leftovers(),
+            (true, true, false) => self.resizing().unwrap_or_else(|| self.leftovers()),
         };
         (Step::Rest, stance)
     }

@@ -221,6 +221,7 @@ pub fn notes(source: &DynamoCluster, new: &DynamoClusterStatus, done: &[Done]) -
                         | "RollingRestart"
                         | "Paused"
                         | "RemovingPods"
+                        | "Resizing"
                         | "Restoring"
                         | "RingSpreading"
                         | "Stopped"
@@ -326,7 +327,7 @@ fn warning(reason: &'static str, condition: &Condition) -> Note {
 
 /// Reasons come from this crate's literals by way of a string; events want the literal.
 fn static_reason(reason: &str) -> &'static str {
-    const REASONS: [&str; 50] = [
+    const REASONS: [&str; 52] = [
         "AcceptingLoss",
         "AllMembersValid",
         "BadAnnotation",
@@ -358,6 +359,8 @@ fn static_reason(reason: &str) -> &'static str {
         "RepairWaits",
         "Repairing",
         "ReplacingVolume",
+        "ResizeStuck",
+        "Resizing",
         "Restoring",
         "RingChanging",
         "RingLost",

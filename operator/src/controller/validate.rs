@@ -300,6 +300,16 @@ fn faults(spec: &DynamoClusterSpec) -> Vec<String> {
             spec.storage.size.0
         ),
     );
+    // The API server cannot check this rule: see `schemas::cpu`.
+    if let (Some(limit), Some(request)) = (&spec.resources.limits.cpu, &spec.resources.requests.cpu) {
+        rule(
+            limit.compare(request).is_none_or(std::cmp::Ordering::is_ge),
+            format!(
+                "resources.limits.cpu is {} but must be at least resources.requests.cpu ({}): raise the limit or lower the request",
+                limit.0, request.0
+            ),
+        );
+    }
     let zones = spec.zones.as_deref().unwrap_or_default();
     let names: std::collections::BTreeSet<&str> = zones.iter().map(|zone| zone.name.as_str()).collect();
     rule(

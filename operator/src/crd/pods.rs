@@ -29,21 +29,19 @@ pub enum ImagePullPolicy {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = Rule::new("!has(self.limits.cpu) || !has(self.requests.cpu) || quantity(string(self.limits.cpu)).compareTo(quantity(string(self.requests.cpu))) >= 0").message(
-        "resources.limits.cpu must be at least resources.requests.cpu: raise the limit or lower the request"
-    ).field_path(".limits"),
     validation = Rule::new("!has(self.limits.memory) || !has(self.requests.memory) || quantity(string(self.limits.memory)).compareTo(quantity(string(self.requests.memory))) >= 0").message(
         "resources.limits.memory must be at least resources.requests.memory: raise the limit or lower the request"
     ).field_path(".limits"),
 )]
 pub struct Resources {
-    /// What the scheduler reserves for each pod. Default: cpu 100m and memory 128Mi. If you set only one of
-    /// them, the other has no default. A change takes effect one pod after the other: without a restart if
-    /// Kubernetes can resize pods (1.33 and later), else with one.
+    /// Resources that the scheduler reserves for each pod. Default: cpu 100m and memory 128Mi. If you set only
+    /// one of them, the other has no default. A change is applied to one pod at a time: in place on Kubernetes
+    /// 1.33 and later, otherwise by a restart.
     #[serde(default = "defaults::requests")]
     pub requests: ResourceAmounts,
-    /// What each pod may use at most; not less than its request. Default: no limit. A change takes effect as
-    /// one of requests.
+    /// Maximum resources of each pod, not less than its requests. Default: no limit. A change is applied like a
+    /// change of requests, except that adding or lowering the memory limit restarts the pods one by one. After
+    /// the memory limit is raised in place, a node's memory budget grows at its next restart.
     #[serde(default)]
     pub limits: ResourceAmounts,
 }
@@ -52,17 +50,15 @@ pub struct Resources {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = Rule::new("!has(self.cpu) || (isQuantity(string(self.cpu)) && quantity(string(self.cpu)).isGreaterThan(quantity('0')))").message(
-        "cpu must be a quantity above 0, such as 500m or 2"
-    ).field_path(".cpu"),
     validation = Rule::new("!has(self.memory) || (isQuantity(string(self.memory)) && quantity(string(self.memory)).isGreaterThan(quantity('0')))").message(
         "memory must be a quantity above 0, such as 512Mi"
     ).field_path(".memory"),
 )]
 pub struct ResourceAmounts {
-    /// Processors, more than 0, such as 500m (half a processor) or 2. A fraction needs quotes: "0.5". For the
-    /// default, and for when a change takes effect, see requests and limits.
+    /// CPU cores, more than 0, such as 500m, 0.5 or 2. For the default, and for when a change takes effect, see
+    /// requests and limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schemas::cpu")]
     pub cpu: Option<Quantity>,
     /// Bytes of memory, more than 0, such as 512Mi. For the default, and for when a change takes effect, see
     /// requests and limits.

@@ -5,7 +5,10 @@ use std::{borrow::Cow, cmp::Ordering};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// An amount as Kubernetes writes it; a bare integer is taken too, as kubectl does.
+/// The quantity strings that the CRDs accept.
+pub(super) const PATTERN: &str = "^[0-9]{1,15}(\\.[0-9]{1,9})?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$";
+
+/// A Kubernetes quantity. It deserializes from a string or a number, and serializes as a string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Quantity(pub String);
 
@@ -21,21 +24,40 @@ impl Quantity {
     }
 }
 
-/// Thousandths of what `text` says, rounded up; `None` if it is no quantity.
+/// Parses a non-negative quantity into thousandths of its unit, rounded up. Returns `None` if `text` is not a
+/// quantity or has more than 19 digits on either side of the decimal point.
 pub fn milli(text: &str) -> Option<i128> {
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let (numerator, denominator) = factor(&text[number.len()..])?;
+    let end = text.find(|c: char| c.is_ascii_alphabetic());
+    let (number, suffix) = text.split_at(end.unwrap_or(text.len()));
+    let (numerator, denominator) = factor(suffix)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = |part: &str| part.chars().all(|c| c.is_ascii_digit()) && part.len() <= 15;
-    if number.is_empty() || !digits(whole) || !digits(fraction) || (whole.is_empty() && fraction.is_empty()) {
+    let digits = |part: &str| part.chars().all(|c| c.is_ascii_digit()) && part.len() <= 19;
+    if !digits(whole) || !digits(fraction) {
         return None;
     }
     let parsed: i128 = format!("{whole}{fraction}").parse().ok()?;
-    let scale = 10_i128.checked_pow(u32::try_from(fraction.len()).ok()?)? * denominator;
+    let scale = 10_i128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    let scale = scale.checked_mul(denominator)?;
     let scaled = parsed.checked_mul(numerator)?.checked_mul(1000)?;
     Some(scaled / scale + i128::from(scaled % scale != 0))
 }
 
+/// Formats thousandths of a unit as a quantity, with the largest binary suffix that is exact.
+pub fn format_milli(milli: i128) -> String {
+    let units: [(&str, i128); 4] = [
+        ("Gi", 1000 << 30),
+        ("Mi", 1000 << 20),
+        ("Ki", 1000 << 10),
+        ("", 1000),
+    ];
+    match units.into_iter().find(|(_, unit)| milli % unit == 0) {
+        _ if milli == 0 => "0".into(),
+        Some((suffix, unit)) => format!("{}{suffix}", milli / unit),
+        None => format!("{milli}m"),
+    }
+}
+
+/// Returns the numerator and denominator that a suffix or a decimal exponent stands for.
 fn factor(suffix: &str) -> Option<(i128, i128)> {
     Some(match suffix {
         "" => (1, 1),
@@ -45,12 +67,18 @@ fn factor(suffix: &str) -> Option<(i128, i128)> {
         "G" => (1_000_000_000, 1),
         "T" => (1_000_000_000_000, 1),
         "P" => (1_000_000_000_000_000, 1),
+        "E" => (1_000_000_000_000_000_000, 1),
         "Ki" => (1 << 10, 1),
         "Mi" => (1 << 20, 1),
         "Gi" => (1 << 30, 1),
         "Ti" => (1 << 40, 1),
         "Pi" => (1 << 50, 1),
-        _ => return None,
+        "Ei" => (1 << 60, 1),
+        _ => {
+            let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
+            let power = 10_i128.checked_pow(exponent.unsigned_abs())?;
+            if exponent < 0 { (1, power) } else { (power, 1) }
+        }
     })
 }
 
@@ -62,16 +90,8 @@ impl From<&str> for Quantity {
 
 impl<'de> Deserialize<'de> for Quantity {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum IntOrString {
-            Int(i64),
-            String(String),
-        }
-        Ok(match IntOrString::deserialize(deserializer)? {
-            IntOrString::Int(value) => Self(value.to_string()),
-            IntOrString::String(value) => Self(value),
-        })
+        let quantity = k8s_openapi::apimachinery::pkg::api::resource::Quantity::deserialize(deserializer)?;
+        Ok(Self(quantity.0))
     }
 }
 
@@ -88,7 +108,7 @@ impl JsonSchema for Quantity {
         json_schema!({
             "x-kubernetes-int-or-string": true,
             "maxLength": 24,
-            "pattern": "^[0-9]{1,15}(\\.[0-9]{1,9})?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$",
+            "pattern": PATTERN,
         })
     }
 }
@@ -105,8 +125,31 @@ mod tests {
         assert_eq!(compare("0.5", "500m"), Some(Ordering::Equal));
         assert_eq!(compare("2", "1999m"), Some(Ordering::Greater));
         assert_eq!(milli("1.5Gi"), Some(1_610_612_736_000));
-        for bad in ["", "Gi", "1gb", "-1", "1e3", ".", "1 Gi", "99999999999999999999"] {
+        assert_eq!(compare("129e6", "129M"), Some(Ordering::Equal));
+        assert_eq!(compare("5e-1", "500m"), Some(Ordering::Equal));
+        assert_eq!(compare("1E", "1E18"), Some(Ordering::Equal));
+        assert_eq!(milli("0.30000000000000004"), Some(301));
+        for bad in [
+            "",
+            "Gi",
+            "1gb",
+            "-1",
+            "1e",
+            "1e99",
+            ".",
+            "1 Gi",
+            "99999999999999999999",
+        ] {
             assert_eq!(milli(bad), None, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn formatted_amounts_parse_to_the_same_value() {
+        for seed in 0..2_000_u64 {
+            let random = dynamo_core::types::digest_u64(&seed.to_le_bytes());
+            let amount = (i128::from(random >> 48) * [1, 1000][seed as usize % 2]) << (random % 36);
+            assert_eq!(milli(&format_milli(amount)), Some(amount), "seed {seed}");
         }
     }
 }

@@ -9,6 +9,23 @@ pub(super) const LABEL_VALUE: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]
 /// which it does in annotations alone; what it refuses elsewhere, the status says.
 pub(super) const KEY: &str = "^([A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?([.][A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?)*/)?([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]$";
 
+/// A CPU amount above 0: a quantity string or any number, such as 0.5.
+///
+/// `x-kubernetes-int-or-string` rejects fractions, and a structural schema has no other union type. The field
+/// is therefore untyped, which hides it from CEL rules. Each keyword below applies only to values of its own
+/// type, so the schema under `not` matches no string, the numbers up to 0, and every value of another type.
+pub(super) fn cpu(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "x-kubernetes-preserve-unknown-fields": true,
+        "maxLength": 24,
+        "pattern": super::quantity::PATTERN,
+        "allOf": [{"pattern": "[1-9]"}],
+        "minimum": 0.001,
+        "maximum": 999_999_999_999_999_i64,
+        "not": {"minLength": 1, "maxLength": 0, "maximum": 0},
+    })
+}
+
 /// At most 32 labels.
 pub(super) fn labels(_: &mut SchemaGenerator) -> Schema {
     map(&json!({

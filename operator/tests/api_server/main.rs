@@ -23,6 +23,7 @@ mod install;
 mod life;
 mod package;
 mod process;
+mod quotas;
 mod security;
 mod services;
 mod simulated;

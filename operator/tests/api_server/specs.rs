@@ -63,7 +63,16 @@ async fn k29_bad_specs_are_refused_with_messages_that_help() {
         (json!({"image": "not an image"}), &["spec.image", "must be a reference such as"]),
         (json!({"imagePullPolicy": "Sometimes"}), &["spec.imagePullPolicy", "\"IfNotPresent\""]),
         (json!({"resources": {"limits": {"memory": "64Mi"}}}), &["spec.resources.limits", "raise the limit or lower the request"]),
-        (json!({"resources": {"requests": {"cpu": -1}}}), &["spec.resources.requests.cpu", "above 0, such as 500m"]),
+        (json!({"resources": {"requests": {"cpu": -1}}}), &["spec.resources.requests.cpu", "greater than or equal to 0"]),
+        (json!({"resources": {"requests": {"cpu": -0.5}}}), &["spec.resources.requests.cpu", "greater than or equal to 0.001"]),
+        (json!({"resources": {"requests": {"cpu": 0}}}), &["spec.resources.requests.cpu"]),
+        (json!({"resources": {"requests": {"cpu": "0.0m"}}}), &["spec.resources.requests.cpu", "should match"]),
+        (json!({"resources": {"requests": {"cpu": "half"}}}), &["spec.resources.requests.cpu", "should match"]),
+        (json!({"resources": {"limits": {"cpu": 1e300}}}), &["spec.resources.limits.cpu", "less than or equal to"]),
+        (json!({"resources": {"limits": {"cpu": true}}}), &["spec.resources.limits.cpu"]),
+        (json!({"resources": {"limits": {"cpu": [1]}}}), &["spec.resources.limits.cpu"]),
+        (json!({"resources": {"limits": {"cpu": {"cores": 1}}}}), &["spec.resources.limits.cpu"]),
+        (json!({"resources": {"requests": {"memory": 0.5}}}), &["spec.resources.requests.memory", "integer"]),
         (json!({"placement": {"hostAntiAffinity": "Maybe"}}), &["spec.placement.hostAntiAffinity", "\"Required\", \"Preferred\""]),
         (json!({"placement": {"nodeSelector": labels}}), &["spec.placement.nodeSelector", "32"]),
         (json!({"placement": {"tolerations": [{"value": "x"}]}}), &["spec.placement.tolerations[0].key", "operator Exists"]),
@@ -218,6 +227,80 @@ async fn k29_changes_are_refused_or_taken() {
             .await
             .unwrap_or_else(|error| panic!("{change}: {error}"));
     }
+}
+
+/// K29: quantities may be unquoted YAML numbers, with client-side and server-side apply.
+#[tokio::test]
+async fn k29_unquoted_quantities_reach_the_pods() {
+    const MANIFEST: &str = "
+apiVersion: dynamo.rs/v1alpha1
+kind: DynamoCluster
+metadata: {name: demo}
+spec:
+  resources: {requests: {cpu: 0.5, memory: 129e6}, limits: {cpu: 1.25, memory: 1.5Gi}}
+  storage: {size: 1.5e9}
+  podTemplate:
+    spec:
+      containers:
+      - name: proxy
+        image: proxy:1
+        resources: {requests: {cpu: .25}}
+        securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+";
+    let server = server::shared().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, MANIFEST).unwrap();
+    for mode in ["--server-side=false", "--server-side=true"] {
+        let world = world::new("unquoted").await;
+        let path = file.path().to_str().unwrap();
+        let (done, text) = kubectl(server, &["-n", &world.namespace, "apply", mode, "-f", path]);
+        assert!(done, "{mode}: {text}");
+        let operator = world.operator();
+        world.settle(&operator).await;
+        let containers = json!(world.pod("demo-a-0").await)["spec"]["containers"].clone();
+        let expected = json!({
+            "requests": {"cpu": "500m", "memory": "129M"}, "limits": {"cpu": "1250m", "memory": "1536Mi"},
+        });
+        assert_eq!(containers[0]["resources"], expected);
+        assert_eq!(containers[1]["resources"]["requests"]["cpu"], "250m");
+        // The API server normalizes 0.5 to 500m, which the operator must not take for drift.
+        world.rounds(&operator, 2).await;
+        let writes = operator.faults.writes().len();
+        world.rounds(&operator, 2).await;
+        assert_eq!(operator.faults.writes().len(), writes, "{mode}");
+    }
+}
+
+/// K29: the same in the chart's values, for the operator and for the clusters that the chart creates.
+#[tokio::test]
+async fn k29_chart_values_accept_unquoted_quantities() {
+    const VALUES: &str = "
+resources: {requests: {cpu: 0.5}, limits: {cpu: 1.5, memory: 268435456}}
+clusters: [{name: demo, spec: {resources: {requests: {cpu: 0.5, memory: 1073741824}}}}]
+";
+    let world = world::new("values").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, VALUES).unwrap();
+    let rendered = Command::new(server::tool("helm"))
+        .args(["template", "op", "--namespace", &world.namespace])
+        .args(["-s", "templates/deployment.yaml", "-s", "templates/clusters.yaml"])
+        .arg(repository().join("charts/dynamo-operator"))
+        .arg("--values")
+        .arg(file.path())
+        .output()
+        .unwrap();
+    assert!(rendered.status.success(), "{rendered:?}");
+    std::fs::write(&file, rendered.stdout).unwrap();
+    let cpu = "-o=jsonpath={..requests.cpu}";
+    let create = [
+        "create",
+        "--dry-run=server",
+        cpu,
+        "-f",
+        file.path().to_str().unwrap(),
+    ];
+    let (done, text) = kubectl(server::shared().await, &create);
+    assert!(done && text.contains("500m") && text.contains("0.5"), "{text}");
 }
 
 #[tokio::test]

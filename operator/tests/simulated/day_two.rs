@@ -170,8 +170,9 @@ async fn k24_a_member_is_out_for_repair_until_its_claim_says_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k37_more_memory_restarts_nobody_and_less_than_a_limit_does() {
-    let world = serving(3).await;
+async fn k37_raising_the_memory_limit_restarts_no_pod_and_removing_it_restarts_all() {
+    let spec = json!({"ring": {"partitions": 16}, "resources": {"limits": {"memory": "1Gi"}}});
+    let world = Simulated::serving(spec).await.world;
     let operator = world.operator();
     let pods = uids(&world).await;
     let amounts =

@@ -31,6 +31,8 @@
 //! | all pods restart while no operator runs | `api_server/life`; `e2e/tests/kubernetes` |
 //! | a spec is bad | `api_server/specs` |
 //! | the API server refuses objects; a quota refuses pods; a size or class is mistyped | `refused` |
+//! | several quotas apply, or a quota has a scope | `api_server/quotas` |
+//! | the kubelet defers a resize or cannot complete it | `resources` |
 //! | k8s nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
 //! | backups fail, cannot begin, or may not be made; a new cluster begins with one | `backups` |
 //! | a cluster goes from plaintext to TLS and back, its Secrets vanish or are another one's | `security` |
@@ -60,6 +62,7 @@ mod loss;
 mod mind;
 mod people;
 mod refused;
+mod resources;
 mod security;
 mod tokens;
 

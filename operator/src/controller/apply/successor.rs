@@ -1,32 +1,33 @@
-//! I/O: whether Kubernetes would create a pod again, asked before the old one ends.
+//! I/O: checks, before a pod is evicted, that Kubernetes would create its replacement.
 
-use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use k8s_openapi::{
+    NamespaceResourceScope,
     api::{
         apps::v1::StatefulSet,
-        core::v1::{
-            Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, ResourceRequirements, Volume,
-        },
+        core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume},
     },
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use kube::{Api, Client, Resource as _, ResourceExt as _, api::PostParams, core::Status};
+use kube::{
+    Api, Client, Resource, ResourceExt as _,
+    api::{ListParams, PostParams},
+    core::Status,
+};
+use serde::de::DeserializeOwned;
 
 use super::{ApplyError, error::refused, pods::failed};
-use crate::{
-    controller::{names, plan::PodVersion, validate::ValidatedCluster},
-    crd::quantity,
-};
+use crate::controller::{names, plan::PodVersion, quota, validate::ValidatedCluster};
 
 /// Ends the name of a pod that is only tried.
 const TRIED: &str = "-tried";
 
-/// Creates the pod that would come next, without keeping it: a quota, a `LimitRange`, a webhook or a policy says what it
-/// would say later.
+/// Creates the pod's replacement in a dry run, so that quotas, `LimitRange`s, webhooks and policies check it.
 ///
 /// # Errors
-/// If they would refuse it. Where nobody can say, as with a webhook that knows no dry runs, it is taken for allowed.
+/// [`ApplyError::Successor`] if the replacement would be rejected. If no dry run is possible, the replacement
+/// counts as admitted.
 pub(super) async fn tried(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -58,13 +59,20 @@ pub(super) async fn tried(
     if lacks_right(&status, "pods") || knows_no_dry_run(&status) {
         return Ok(());
     }
-    if status.message.contains(EXCEEDED) {
-        let old = pods.get_opt(&pod.name).await.map_err(error)?;
-        if old.is_none_or(|old| makes_room(&status.message, &old)) {
+    // Quotas are the last admission step, so all other steps have admitted the replacement.
+    let why = if let Some(rejection) = quota::Rejection::parse(&status.message) {
+        let Some(old) = pods.get_opt(&pod.name).await.map_err(error)? else {
             return Ok(());
+        };
+        let quotas = list_if_allowed(client, &cluster.namespace).await.map_err(error)?;
+        let limit_ranges = list_if_allowed(client, &cluster.namespace).await.map_err(error)?;
+        match quota::exceeded(&rejection, &quotas, &limit_ranges, &old, &successor) {
+            Some(why) => why,
+            None => return Ok(()),
         }
-    }
-    let why = status.message.replace(TRIED, "");
+    } else {
+        status.message.replace(TRIED, "")
+    };
     let source = kube::Error::Api(status);
     if !refused(&source) {
         return Err(error(source));
@@ -117,135 +125,20 @@ pub(super) fn knows_no_dry_run(status: &Status) -> bool {
     status.message.contains("does not support dry run")
 }
 
-/// How a quota refuses: `exceeded quota: NAME, requested: limits.cpu=1,pods=1, used: ..., limited: ...`. `checkRequest` in
-/// <https://github.com/kubernetes/kubernetes/blob/master/staging/src/k8s.io/apiserver/pkg/admission/plugin/resourcequota/controller.go>
-const EXCEEDED: &str = "exceeded quota: ";
-
-/// A quota counts the old pod beside the new one that is tried. It would be content without the old one.
-fn makes_room(refusal: &str, old: &Pod) -> bool {
-    let amounts = |word: &str| -> Option<BTreeMap<&str, i128>> {
-        let (_, rest) = refusal.split_once(word)?;
-        let list = rest.split(", ").next()?;
-        let pairs = list.split(',').map(|pair| pair.split_once('='));
-        pairs
-            .map(|pair| pair.and_then(|(name, amount)| Some((name, quantity::milli(amount)?))))
-            .collect()
-    };
-    let all = (amounts("requested: "), amounts("used: "), amounts("limited: "));
-    let (Some(requested), Some(used), Some(limited)) = all else {
-        return false;
-    };
-    requested.iter().all(|(name, requested)| {
-        let of = |amounts: &BTreeMap<&str, i128>| amounts.get(name).copied().unwrap_or(0);
-        requested + of(&used) - frees(old, name) <= of(&limited)
-    })
-}
-
-/// Thousandths of what a quota gets back when a pod ends. `podComputeUsageHelper` in
-/// <https://github.com/kubernetes/kubernetes/blob/master/pkg/quota/v1/evaluator/core/pods.go>
-fn frees(pod: &Pod, counted: &str) -> i128 {
-    if matches!(counted, "pods" | "count/pods") {
-        return 1000;
-    }
-    let Some(spec) = &pod.spec else { return 0 };
-    let (limits, resource) = match counted.split_once('.') {
-        Some(("limits", resource)) => (true, resource),
-        Some(("requests", resource)) => (false, resource),
-        _ => (false, counted),
-    };
-    uses(spec, |resources| {
-        let amounts = if limits {
-            &resources.limits
-        } else {
-            &resources.requests
-        };
-        amounts.as_ref()?.get(resource)
-    }) + overhead(spec, resource)
-}
-
-fn uses(spec: &PodSpec, amount: impl Fn(&ResourceRequirements) -> Option<&Quantity>) -> i128 {
-    let said = |resources: Option<&ResourceRequirements>| {
-        let amount = resources.and_then(&amount);
-        amount.and_then(|amount| quantity::milli(&amount.0))
-    };
-    // What a pod says as a whole counts in place of what its containers say.
-    if let Some(whole) = said(spec.resources.as_ref()) {
-        return whole;
-    }
-    let of = |container: &Container| said(container.resources.as_ref()).unwrap_or(0);
-    // Those that run beside the others, and those that run before them.
-    let first = spec.init_containers.as_deref().unwrap_or_default();
-    let (beside, before): (Vec<_>, Vec<_>) = first
-        .iter()
-        .partition(|container| container.restart_policy.as_deref() == Some("Always"));
-    let together: i128 = spec.containers.iter().chain(beside).map(of).sum();
-    before.into_iter().map(of).fold(together, i128::max)
-}
-
-fn overhead(spec: &PodSpec, resource: &str) -> i128 {
-    let overhead = spec.overhead.as_ref().and_then(|overhead| overhead.get(resource));
-    overhead
-        .and_then(|amount| quantity::milli(&amount.0))
-        .unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn pod(cpu: &str, memory: &str) -> Pod {
-        let amounts = json!({"cpu": cpu, "memory": memory});
-        let container = json!({"name": "node", "resources": {"limits": amounts, "requests": amounts}});
-        let small = json!({"name": "proxy", "resources": {"limits": {"memory": "16Mi"}}});
-        serde_json::from_value(json!({"spec": {"containers": [container, small]}})).unwrap()
-    }
-
-    /// The old pod has 500m, and 256Mi and 16Mi.
-    #[test]
-    fn a_quota_is_asked_as_if_the_old_pod_were_gone() {
-        let old = pod("500m", "256Mi");
-        for (requested, used, limited, fits) in [
-            (
-                "limits.memory=272Mi",
-                "limits.memory=816Mi",
-                "limits.memory=816Mi",
-                true,
-            ),
-            (
-                "limits.memory=300Mi",
-                "limits.memory=816Mi",
-                "limits.memory=816Mi",
-                false,
-            ),
-            (
-                "limits.memory=300Mi",
-                "limits.memory=816Mi",
-                "limits.memory=844Mi",
-                true,
-            ),
-            ("pods=1", "pods=3", "pods=3", true),
-            ("cpu=1,pods=1", "cpu=2,pods=3", "cpu=2500m,pods=3", true),
-            ("cpu=1,pods=1", "cpu=2,pods=3", "cpu=2,pods=3", false),
-            (
-                "requests.memory=256Mi",
-                "requests.memory=768Mi",
-                "requests.memory=768Mi",
-                true,
-            ),
-            (
-                "limits.ephemeral-storage=1Gi",
-                "limits.ephemeral-storage=0",
-                "limits.ephemeral-storage=1",
-                false,
-            ),
-        ] {
-            let refusal = format!(
-                "pods \"demo-a-0-tried\" is forbidden: exceeded quota: q, requested: {requested}, used: {used}, limited: {limited}"
-            );
-            assert_eq!(makes_room(&refusal, &old), fits, "{refusal}");
+/// Lists the namespace's objects. Returns an empty list if that is forbidden, as under the roles of earlier
+/// releases.
+async fn list_if_allowed<K>(client: &Client, namespace: &str) -> kube::Result<Vec<K>>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    let api = Api::<K>::namespaced(client.clone(), namespace);
+    match api.list(&ListParams::default()).await {
+        Ok(list) => Ok(list.items),
+        Err(kube::Error::Api(status)) if status.code == 403 => {
+            let resource = K::plural(&());
+            tracing::warn!(namespace, %resource, "quota check is incomplete: grant the operator `list` on this resource");
+            Ok(Vec::new())
         }
-        assert!(!makes_room("exceeded quota: of another release", &old));
+        Err(error) => Err(error),
     }
 }

@@ -13,7 +13,7 @@ use crate::controller::{
 
 /// Seconds that must have passed. What is missing may come in a moment, such as a Secret that is applied after the cluster, and
 /// tools that wait for a cluster give up as soon as it is Stalled.
-const PATIENCE_S: i64 = 30;
+pub(super) const PATIENCE_S: i64 = 30;
 /// Why a kubelet cannot create a container, and says that trying again does not help.
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/kubelet/images/types.go>
 const NEVER: [&str; 3] = [

@@ -1,6 +1,8 @@
 //! Pods that are otherwise than the spec asks: made again one by one, or resized.
 
-use std::collections::BTreeSet;
+use std::{cmp::Ordering, collections::BTreeSet};
+
+use k8s_openapi::api::apps::v1::StatefulSet;
 
 use super::{MemberView, Planner, PodVersion, Stance, Step};
 use crate::{
@@ -8,7 +10,8 @@ use crate::{
         facts::template_annotation,
         members::MemberState,
         names,
-        observe::{Container, PodFacts, template_hash},
+        observe::{Container, PodFacts, StatefulSetFacts, template_hash},
+        resize::ResizeStage,
     },
     crd::conditions::shortened,
     ring,
@@ -79,8 +82,13 @@ impl Planner<'_> {
             let why = format!("pods still to restart: {}; {cost}", outdated.len());
             return restart_step(next, &why);
         };
-        let message =
+        let mut message =
             format!("{label} gets the CPU and memory of the spec, without a restart if Kubernetes can");
+        let wanted = self.cluster.spec.resources.limits.memory.as_ref();
+        let limits = wanted.zip(next.pod?.memory_limit.as_ref());
+        if limits.is_some_and(|(wanted, actual)| wanted.compare(actual) == Some(Ordering::Greater)) {
+            message += ". The page cache uses the higher memory limit at once, the node's memory budget after its next restart";
+        }
         let step = Step::Resize {
             pod: version,
             hash: hash.clone(),
@@ -190,24 +198,48 @@ impl Planner<'_> {
         never_served || (self.left_to_people().is_none() && self.needed(member).is_none())
     }
 
-    /// Made from another template than the one that Kubernetes would use now, or for another size.
+    /// Compares the pod with its StatefulSet's template. Returns `None` while that template is itself out of
+    /// date, because a replacement pod would be outdated too.
     pub(super) fn outdated(&self, member: &MemberView) -> Option<Outdated> {
         let pod = member.pod.filter(|pod| !pod.deleting)?;
         let set = self.observed.stateful_sets.get(member.stateful_set)?;
         let mut sets = self.desired.stateful_sets.iter();
         let wanted = sets.find(|set| set.metadata.name.as_deref() == Some(member.stateful_set))?;
         let hash = template_hash(wanted)?;
-        if !set.current || set.template_hash.as_ref() != Some(&hash) {
+        if !has_template(set, wanted) {
             return None;
         }
         let mut zones = self.cluster.zones.iter();
         let zone = zones.find(|zone| zone.layout.stateful_set == member.stateful_set)?;
         let asked = zone.restarted_at.is_some() && zone.restarted_at != pod.restarted_at;
-        if asked || pod.too_large || pod.template_hash.as_ref() != Some(&hash) {
+        // Another Kubernetes node may be large enough for the replacement.
+        let resize = pod.resize.as_ref();
+        let is_infeasible = resize.is_some_and(|resize| resize.stage == ResizeStage::Infeasible);
+        if asked || is_infeasible || pod.template_hash.as_ref() != Some(&hash) {
             return Some(Outdated::Template);
         }
         let resources = template_annotation(wanted, names::RESOURCES_HASH)?;
-        (pod.resources_hash.as_ref() != Some(&resources)).then_some(Outdated::Resources(resources))
+        if pod.resources_hash.as_ref() == Some(&resources) {
+            None
+        } else if self.is_memory_limit_lowered(pod) {
+            Some(Outdated::Template)
+        } else {
+            Some(Outdated::Resources(resources))
+        }
+    }
+
+    /// Returns true if the spec lowers the pod's memory limit or sets its first one. That needs a restart: a
+    /// node derives its memory budget from the limit at startup, and the kubelet does not apply a limit below
+    /// the current usage, which includes the page cache.
+    fn is_memory_limit_lowered(&self, pod: &PodFacts) -> bool {
+        let wanted = self.cluster.spec.resources.limits.memory.as_ref();
+        wanted.is_some_and(|wanted| {
+            let order = pod
+                .memory_limit
+                .as_ref()
+                .and_then(|actual| wanted.compare(actual));
+            order.is_none_or(Ordering::is_lt)
+        })
     }
 
     /// StatefulSets are being written from which pods will then be recreated.
@@ -216,7 +248,7 @@ impl Planner<'_> {
             && self.desired.stateful_sets.iter().any(|wanted| {
                 let name = wanted.metadata.name.as_deref().unwrap_or_default();
                 let found = self.observed.stateful_sets.get(name);
-                found.is_some_and(|found| found.template_hash != template_hash(wanted) || !found.current)
+                found.is_some_and(|found| !has_template(found, wanted))
             })
     }
 
@@ -232,6 +264,13 @@ impl Planner<'_> {
         };
         rings.len() == 1 && listed().all(ready)
     }
+}
+
+/// Returns true if the StatefulSet controller creates pods from the template of `wanted`.
+fn has_template(set: &StatefulSetFacts, wanted: &StatefulSet) -> bool {
+    set.current
+        && set.template_hash == template_hash(wanted)
+        && set.resources_hash == template_annotation(wanted, names::RESOURCES_HASH)
 }
 
 fn restart_step(member: &MemberView, why: &str) -> Option<(Step, Stance)> {

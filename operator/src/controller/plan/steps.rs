@@ -52,6 +52,7 @@ impl Planner<'_> {
             self.cannot_start(),
             self.no_volume(),
             self.too_small(),
+            self.stuck_resize(),
         ];
         together(ring.into_iter().chain(others.into_iter().flatten())).or(urgent)
     }

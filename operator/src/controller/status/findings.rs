@@ -41,11 +41,10 @@ pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, q
     }
     let told = plan.ring.as_ref().map(|ring| ring.ring().version());
     let agreed = rings.len() == 1 && told.is_some() && rings.contains(&told);
-    // A user who waits for Ready after a change waits for the last restart, and for the last volume that is
-    // replaced.
+    // After a change, Ready waits for the last restart, resize and volume replacement.
     let restarts = matches!(
         plan.stance,
-        Stance::Progressing("RollingRestart" | "ClaimsTerminating", _)
+        Stance::Progressing("RollingRestart" | "Resizing" | "ClaimsTerminating", _)
     );
     let available = quorum.truth == Truth::True || restores;
     if valid == total && agreed && as_wanted && !restarts && available {

@@ -125,6 +125,7 @@ fn k12_k13_kubectl_rollout_restart_is_heeded_but_not_one_of_earlier_days() {
 
 #[test]
 fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
+    use super::super::resize::{Resize, ResizeStage};
     let mut world = World::serving(json!({}));
     let template = world.observed.stateful_sets["demo-a"].template_hash.clone();
     world.spec(&json!({"resources": {"requests": {"cpu": "2"}}}));
@@ -134,6 +135,10 @@ fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
         template,
         "no pod has to restart"
     );
+    check(&world, "rest: RollingRestart");
+    for set in world.observed.stateful_sets.values_mut() {
+        set.resources_hash = super::template_annotation(&wanted, names::RESOURCES_HASH);
+    }
     check(&world, "resize demo-a-0: RollingRestart");
     let Step::Resize { hash, .. } = world.plan().0 else {
         panic!()
@@ -141,7 +146,12 @@ fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
     world.pod("demo-a-0", |pod| pod.resources_hash = Some(hash));
     check(&world, "resize demo-b-0: RollingRestart");
     // Its k8s node has no room: another one may have.
-    world.pod("demo-a-0", |pod| pod.too_large = true);
+    let infeasible = Resize {
+        stage: ResizeStage::Infeasible,
+        since: None,
+        message: String::new(),
+    };
+    world.pod("demo-a-0", |pod| pod.resize = Some(infeasible));
     check(&world, "restart demo-a-0: RollingRestart");
 }
 

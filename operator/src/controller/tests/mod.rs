@@ -120,6 +120,7 @@ impl World {
                 cluster_id: Some(valid.cluster_id.to_string()),
                 claim_size: Some(valid.spec.storage.size.clone()),
                 template_hash: template_hash(set),
+                resources_hash: template_annotation(set, names::RESOURCES_HASH),
                 current: true,
                 ..StatefulSetFacts::default()
             };
