@@ -41,7 +41,7 @@ bench-lite: ## measure puts and gets per second, and latencies, on a cluster of 
 profile: ## make a flame graph of one node under load, with perf; PUTS=100 (percent) TASKS=64 DURATION=20 (seconds)
 	@PUTS=$(PUTS) TASKS=$(TASKS) DURATION=$(DURATION) .ci/profile $(if $(NODES),,--nodes 3) $(FLAGS)
 
-test: ## run the tests that CI runs (lint, unit, logic, processes, api, e2e on a real Kubernetes), print totals, clean up
+test: ## run the tests that CI runs, from lint to Kubernetes in containers; allow 30 minutes, or 75 on a new machine
 	@.ci/test
 
 test-unit: ## run the tests that need only this machine: units, properties, real processes on loopback
@@ -56,7 +56,7 @@ test-processes: ## test node processes that are killed, cut off from the network
 test-api: ## test the operator against a real kube-apiserver
 	@.ci/test api
 
-test-e2e: ## test the chart on a Kubernetes in containers (kind), which is removed afterwards
+test-e2e: ## test installation, scaling, outages, drains, access and backups on a temporary Kubernetes in containers (kind)
 	@.ci/test e2e
 
 test-monitoring: ## test the chart's alerts with recorded outages; builds Prometheus' promtool once

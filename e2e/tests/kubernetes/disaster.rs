@@ -17,9 +17,6 @@ use kube::{Api, ResourceExt};
 
 use crate::{Suite, data, seconds, told};
 
-const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups}, \
-                     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
-
 /// A namespace that no disaster reaches.
 const ELSEWHERE: &str = "default";
 
@@ -43,8 +40,8 @@ api_bind_addr = "0.0.0.0:3900"
 /// K20, D70.
 pub(crate) async fn k20_d70_a_lost_cluster_comes_back_in_another_shape(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
-    cluster.apply(cluster.namespace, CLAIM).await?;
-    backed_up(suite, "to: 'claim://backups/demo'").await?;
+    create_claim(cluster, "backups").await?;
+    back_up(suite, "once", "to: 'claim://backups/demo'").await?;
     lost(cluster).await?;
     restored(suite, "from: 'claim://backups/demo/latest'").await
 }
@@ -54,7 +51,7 @@ pub(crate) async fn k20_d70_everything_comes_back_from_a_bucket(suite: &Suite) -
     let cluster = &suite.cluster;
     let secret = garage(cluster).await?;
     cluster.apply(cluster.namespace, &secret).await?;
-    backed_up(suite, "to: 's3://acme/demo', credentials: garage").await?;
+    back_up(suite, "once", "to: 's3://acme/demo', credentials: garage").await?;
     lost(cluster).await?;
     let uninstall = [
         "uninstall",
@@ -121,18 +118,27 @@ async fn garage(cluster: &Cluster) -> anyhow::Result<String> {
     ))
 }
 
-/// Makes one complete backup of the cluster. `place` is a part of its manifest.
-async fn backed_up(suite: &Suite, place: &str) -> anyhow::Result<()> {
+/// Creates a PVC for backups.
+pub(crate) async fn create_claim(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let manifest = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}}}, \
+         spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}}}"
+    );
+    cluster.apply(cluster.namespace, &manifest).await
+}
+
+/// Creates the `DynamoBackup` `name` and waits for its backup. `destination` holds YAML fields of its spec.
+pub(crate) async fn back_up(suite: &Suite, name: &str, destination: &str) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let manifest = format!(
-        "{{apiVersion: dynamo.rs/v1alpha1, kind: DynamoBackup, metadata: {{name: once}}, \
-         spec: {{cluster: {}, {place}}}}}",
+        "{{apiVersion: dynamo.rs/v1alpha1, kind: DynamoBackup, metadata: {{name: {name}}}, \
+         spec: {{cluster: {}, {destination}}}}}",
         cluster.name
     );
     cluster.apply(cluster.namespace, &manifest).await?;
     let backups = Api::<DynamoBackup>::namespaced(cluster.client.clone(), cluster.namespace);
     let status = wait::until("the backup is complete", seconds(180), || async {
-        let status: DynamoBackupStatus = backups.get("once").await?.status.unwrap_or_default();
+        let status: DynamoBackupStatus = backups.get(name).await?.status.unwrap_or_default();
         let ready = conditions::find(&status.conditions, conditions::READY).context("no condition yet")?;
         Ok(if ready.reason == "Complete" {
             Look::Done(status)

@@ -7,6 +7,7 @@
 //! arguments the program runs what fits into `make test`, and with `DYNAMO_TEST_WHOLE=1` the rest, too. It
 //! needs a cluster that has the images: `e2e/kind/up` makes one, or `KUBECONFIG` names one.
 
+mod cancelled_restore;
 mod clients;
 mod convergence;
 mod copies;
@@ -59,7 +60,7 @@ enum When {
     Always,
     /// In every run, and before all that follow, which need it.
     Needed,
-    /// In whole runs: `make test` has no time for it.
+    /// Only with `DYNAMO_TEST_WHOLE=1`, which `make soak` sets.
     Whole,
     /// Only if it is named, as it needs what not every machine has.
     Named,
@@ -79,7 +80,7 @@ macro_rules! scenario {
     };
 }
 
-const SCENARIOS: [Scenario; 34] = [
+const SCENARIOS: [Scenario; 35] = [
     scenario!(upgrade::k13_k39_an_older_release_is_upgraded_under_load, Named),
     scenario!(install::helm_installs_the_operator, Needed),
     scenario!(install::k1_ten_lines_become_a_ready_cluster, Needed),
@@ -91,10 +92,10 @@ const SCENARIOS: [Scenario; 34] = [
         outages::k11_a_killed_pod_returns_with_its_data_and_the_same_ring,
         Whole
     ),
-    scenario!(zone_loss::x_zone_loss_costs_no_operation_and_no_write, Whole),
-    scenario!(outages::k35_data_are_served_without_the_operator, Whole),
+    scenario!(zone_loss::x_zone_loss_costs_no_operation_and_no_write),
+    scenario!(outages::k35_data_are_served_without_the_operator),
     scenario!(outages::k19_all_pods_deleted_at_once_return_with_the_data, Whole),
-    scenario!(outages::k12_all_pods_restart_under_load_and_nothing_fails, Whole),
+    scenario!(outages::k12_all_pods_restart_under_load_and_nothing_fails),
     scenario!(copies::k10_k22_claims_deleted_by_mistake_cost_nothing, Whole),
     scenario!(copies::k1_k10_two_volumes_lost_at_once_say_what_they_need, Whole),
     scenario!(
@@ -102,8 +103,8 @@ const SCENARIOS: [Scenario; 34] = [
         Whole
     ),
     scenario!(clients::k12_k16_k25_k35_k37_what_plain_clients_see, Whole),
-    scenario!(security::k21_d69_a_pod_is_known_by_its_service_account, Whole),
-    scenario!(laptop::k31_d69_a_kubeconfig_is_enough, Whole),
+    scenario!(security::k21_d69_a_pod_is_known_by_its_service_account),
+    scenario!(laptop::k31_d69_a_kubeconfig_is_enough),
     scenario!(security::d69_tls_comes_and_is_renewed_under_load, Whole),
     scenario!(laboratory::a_lab_of_six_members_with_fault_hooks, Needed),
     scenario!(hooks::the_release_image_has_no_fault_hooks),
@@ -120,14 +121,12 @@ const SCENARIOS: [Scenario; 34] = [
         Whole
     ),
     scenario!(elastic::s_d24_k25_members_go_and_come_under_load),
-    scenario!(drains::k16_one_zone_is_drained_and_another_is_not, Whole),
+    scenario!(drains::k16_one_zone_is_drained_and_another_is_not),
     scenario!(laboratory::the_lab_goes_with_its_volumes),
     scenario!(install::k15_a_deleted_cluster_returns_with_its_volumes),
+    scenario!(cancelled_restore::k20_d70_a_cancelled_restore_keeps_only_client_writes),
     scenario!(disaster::k20_d70_everything_comes_back_from_a_bucket, Named),
-    scenario!(
-        disaster::k20_d70_a_lost_cluster_comes_back_in_another_shape,
-        Whole
-    ),
+    scenario!(disaster::k20_d70_a_lost_cluster_comes_back_in_another_shape),
     scenario!(install::k15_uninstall_leaves_the_volumes),
 ];
 
