@@ -266,6 +266,9 @@ pub(crate) fn not_ready(reason: &str) -> Failure {
 
 impl From<&TypedRefused> for Reason {
     fn from(why: &TypedRefused) -> Self {
+        if matches!(why, TypedRefused::Overflow) {
+            Limit::CounterRange.record();
+        }
         match why {
             TypedRefused::Operation(OperationError::WrongType(_)) => Self::WrongKind,
             TypedRefused::TooLong { .. } => Self::PutTooLarge,

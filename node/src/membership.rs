@@ -19,7 +19,7 @@ use dynamo_core::{
         Announcer, Changes, Delta, DeltaRefusal, DeltaRequest, Detector, DigestReply, Gossip, GossipPartner,
         LogEntry, MemberEntry, PolicyEntryError, RingVersion, SelfHistory, View, ViewDigest,
     },
-    ring::{Member, Ring},
+    ring::{Member, Ring, WEIGHT_MAX},
     transition::{LocalProgress, ProposeRefused, StepMark, Transition},
     types::{ClusterId, Incarnation, MemberId, Zone},
 };
@@ -220,6 +220,9 @@ impl Membership {
                     ..entry
                 }
             });
+            if started.since.len() >= dynamo_core::membership::history::LIVES_SINCE_MAX {
+                Limit::UnconfirmedRestarts.record();
+            }
             let view = view.with_history(SelfHistory {
                 previous: started
                     .previous
@@ -293,7 +296,12 @@ impl Membership {
         ring: Arc<Ring>,
         dead: BTreeSet<MemberId>,
     ) -> Result<(), Failure> {
-        let refused = |error: ProposeRefused| Failure::new(Reason::StalePlan, error.to_string());
+        let refused = |error: ProposeRefused| {
+            if matches!(error, ProposeRefused::TooMany) {
+                Limit::RingChanges.record();
+            }
+            Failure::new(Reason::StalePlan, error.to_string())
+        };
         self.change_view(writer, |view| {
             view.propose(Arc::clone(&ring), dead.clone()).map_err(refused)
         })
@@ -606,9 +614,10 @@ pub(crate) enum GossipTarget {
 /// INVALID_ARGUMENT with the rule.
 pub(crate) fn member(id: &str, zone: &str, weight: u32) -> Result<Member, Failure> {
     let invalid = |error: dynamo_core::types::NameError| Failure::invalid(error.to_string());
-    if weight > 100 {
+    if weight > WEIGHT_MAX {
+        Limit::AdminArgument.record();
         return Err(Failure::invalid(format!(
-            "the weight of {id:?} is {weight} but must be 1..=100"
+            "the weight of {id:?} is {weight} but must be 1..={WEIGHT_MAX}"
         )));
     }
     Ok(Member {

@@ -80,7 +80,7 @@ impl ReplicaCount {
 }
 
 impl Quorum {
-    /// The highest number of replicas.
+    /// The highest number of replicas. Unreachable: a ring has at most [`FACTOR_MAX`](crate::ring::FACTOR_MAX).
     pub const N_MAX: u32 = 64;
 
     /// `n` replicas of which `r` answer a read and `w` accept a write; no further conditions.

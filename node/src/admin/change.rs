@@ -14,6 +14,7 @@ use dynamo_proto::admin::{
 
 use crate::{
     failure::{Failure, Reason},
+    limit::Limit,
     messages::convert,
     node::{Node, RingsInUse, step_name},
     storage::aside,
@@ -225,7 +226,7 @@ async fn work_out(
     .await;
     let plan = worked_out
         .map_err(|error| Failure::new(Reason::Storage, format!("working out the ring: {error}")))?
-        .map_err(|error| Failure::invalid(error.to_string()))?;
+        .map_err(|error| Failure::invalid(error.to_string()).at_limit(Limit::AdminArgument))?;
     Ok(PlannedChange {
         plan,
         dead,
@@ -276,6 +277,7 @@ fn read(node: &Node, newest: &Ring, base: &Ring, target: RingTarget) -> Result<D
 
 fn member(node: &Node, id: &MemberId, asked: &TargetMember, now: Option<&Member>) -> Result<Member, Failure> {
     if asked.weight > WEIGHT_MAX {
+        Limit::AdminArgument.record();
         let message = format!(
             "the weight of {id} is {} but must be 1..={WEIGHT_MAX}",
             asked.weight

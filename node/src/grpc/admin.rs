@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
-    ring::Ring,
+    ring::{FACTOR_MAX, Ring},
     types::ClusterId,
 };
 use dynamo_proto::admin::{
@@ -47,8 +47,6 @@ use crate::{
 const PARTITIONS_DEFAULT: u32 = 256;
 /// N of a bootstrap that names none.
 const FACTOR_DEFAULT: u32 = 3;
-/// The largest N.
-const FACTOR_MAX: u32 = 7;
 /// Seeds that a join may add.
 const SEEDS_MAX: usize = 100;
 
@@ -114,12 +112,14 @@ impl Admin for AdminService {
             request.factor
         };
         if !(1..=FACTOR_MAX).contains(&factor) {
+            Limit::AdminArgument.record();
             return Err(
                 Failure::invalid(format!("the factor is {factor} but must be 1..={FACTOR_MAX}")).into(),
             );
         }
-        let ring = Ring::bootstrap(cluster, members, partitions, factor)
-            .map_err(|error| Failure::invalid(format!("these members make no ring: {error}")))?;
+        let ring = Ring::bootstrap(cluster, members, partitions, factor).map_err(|error| {
+            Failure::invalid(format!("these members make no ring: {error}")).at_limit(Limit::AdminArgument)
+        })?;
         let others = request
             .members
             .iter()

@@ -30,7 +30,10 @@ use tonic::{
 };
 
 use super::is_rust;
-use crate::failure::{Failure, Reason};
+use crate::{
+    failure::{Failure, Reason},
+    limit::Limit,
+};
 
 /// Messages of fewer bytes do not count, so that large ones do not hold them up.
 pub(crate) const SMALL_BYTES: u64 = 64 << 10;
@@ -61,8 +64,9 @@ impl UploadDeadline {
         self.0 = (self.0 + earned).min(Instant::now() + STALL_MAX);
     }
 
-    /// Returns the error message for a missed deadline.
+    /// Records a missed deadline and returns its error message.
     pub(crate) fn message() -> String {
+        Limit::StalledUpload.record();
         format!(
             "the request body stalled for {} s or arrived at less than {} KiB/s; send the whole request again",
             STALL_MAX.as_secs(),

@@ -7,7 +7,7 @@ use dynamo_proto::v1::{
     field_update, typed_value::Value, update_request,
 };
 
-use crate::failure::Failure;
+use crate::{failure::Failure, limit::Limit};
 
 /// What a client asks for; the core checks that it fits the bucket.
 ///
@@ -48,7 +48,13 @@ pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
 /// A merged value, for a client.
 pub(crate) fn typed_value(view: ValueView) -> TypedValue {
     let value = match view {
-        ValueView::Counter(sum) => Value::Counter(sum),
+        ValueView::Counter(sum) => {
+            // The sum saturates if concurrent increments overflow together.
+            if sum == i64::MAX || sum == i64::MIN {
+                Limit::CounterRange.record();
+            }
+            Value::Counter(sum)
+        }
         ValueView::Set(members) => Value::Set(SetValue { members }),
         ValueView::Flag(on) => Value::Flag(on),
         ValueView::Register(value) => Value::Register(RegisterValue {

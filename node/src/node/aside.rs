@@ -8,6 +8,7 @@ use dynamo_proto::peer::TreeHashesRequest;
 use super::Node;
 use crate::{
     clock,
+    limit::Limit,
     storage::{
         Disk, aside,
         set_aside::kept::{self, KeptStore, gives_way},
@@ -41,6 +42,7 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
         if !node.needs_no_copy().await || Arc::strong_count(&node.salvages) > 1 {
             continue;
         }
+        Limit::QuarantinedStores.record();
         let data_dir = node.config.data_dir.clone();
         let name = store.name.clone();
         let deleted = aside(node.records.store.blocks(), move || {

@@ -13,7 +13,7 @@ use dynamo_core::{
 use parking_lot::Mutex;
 
 use super::names::NameConflicts;
-use crate::{clock, rollback::copies::CopiedVolumes};
+use crate::{clock, limit::Limit, rollback::copies::CopiedVolumes};
 
 /// Deleted keys that came back are counted up to here.
 const RETURNED_KEYS_MAX: usize = 100_000;
@@ -188,7 +188,11 @@ impl NodeTrust {
     /// A deleted key may have come back. Gives how many did so far, if it was not known.
     pub(crate) fn returned(&self, key: KeyHash) -> Option<usize> {
         let mut known = self.returned_keys.lock();
-        (known.len() < RETURNED_KEYS_MAX && known.insert(key)).then(|| known.len())
+        if known.len() >= RETURNED_KEYS_MAX {
+            Limit::ReturnedKeys.record();
+            return None;
+        }
+        known.insert(key).then(|| known.len())
     }
 
     /// Peers remember a life of this member that the store does not, or more of its own.

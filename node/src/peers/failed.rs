@@ -6,7 +6,7 @@ use dynamo_proto::peer::Refusal;
 use tonic::{Code, Status};
 
 use super::Destination;
-use crate::failure;
+use crate::{failure, limit::Limit};
 
 /// How a call to a peer failed.
 #[derive(Debug, Clone)]
@@ -64,6 +64,9 @@ fn answered(reason: &str, past_handshake: bool, status: Status) -> CallError {
 
 /// The stream gave no answer.
 pub(super) fn lost(lost: Lost) -> CallError {
+    if matches!(lost, Lost::Full) {
+        Limit::PeerQueue.record();
+    }
     match lost {
         Lost::Full => CallError {
             sent: false,

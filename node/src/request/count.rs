@@ -12,6 +12,7 @@ use tonic::Status;
 
 use crate::{
     failure::{Failure, Reason},
+    limit::Limit,
     node::{Node, RingsInUse},
 };
 
@@ -75,7 +76,7 @@ async fn run(
         }
         if all.len() > BUCKETS_MAX {
             let message = format!("there are more than {BUCKETS_MAX} buckets; name the one to be counted");
-            return Err(Failure::new(Reason::Overloaded, message));
+            return Err(Failure::new(Reason::Overloaded, message).at_limit(Limit::CountedBuckets));
         }
         // A slow reader gets fewer progress reports.
         let _ = reports.try_send(Ok(report.clone()));

@@ -17,6 +17,7 @@ use futures::future::join_all;
 use crate::{
     clock,
     failure::{Failure, Reason},
+    limit::Limit,
     messages::convert,
     node::Node,
     storage::DataKey,
@@ -80,6 +81,7 @@ pub(crate) async fn flood(
         ))
     })?;
     if request.ttl > TTL_MAX {
+        Limit::AdminArgument.record();
         return Err(Failure::invalid(format!(
             "the time to live is {} hops but may be {TTL_MAX} at most",
             request.ttl

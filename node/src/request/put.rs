@@ -23,6 +23,7 @@ use crate::{
     clock,
     config::DurabilityMode,
     failure::{Failure, Reason},
+    limit::Limit,
     messages::write::{Command, NamedWrite, WriteEffect},
     node::{Node, OperationGuard, RingsInUse, ServedBy},
     peers::{self, Destination, ReplicaWriteOptions},
@@ -287,6 +288,7 @@ impl RunningPut {
         let hint_for = hint_for.map(|owner| self.node.hint_owner(owner));
         let intent = self.command.intent(&self.node);
         let typed = matches!(self.command.change, WriteEffect::Typed(..));
+        let has_op_id = self.command.op_id.is_some();
         // A node that keeps a hint, or has lost something, does not have all of the value.
         let is_whole = |_: &DataType| hint_for.is_none() && !self.node.trust.is_suspect_anywhere();
         let shown = self.command.shown().filter(is_whole);
@@ -305,6 +307,9 @@ impl RunningPut {
                 Ok(prepared) => prepared,
                 Err(error) => return local_done(&key, Err(error)),
             };
+            if typed && has_op_id && prepared.dot.counter > crdt::OP_IDS_MAX as u64 {
+                Limit::OpIds.record();
+            }
             let context = if typed {
                 crdt::reply_context(&covered, prepared.dot, &prepared.delta)
             } else {

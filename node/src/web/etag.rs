@@ -5,7 +5,7 @@ use bytes::Bytes;
 use tonic::codegen::http::HeaderMap;
 
 use super::{answer::CONTEXT, parse::from_token};
-use crate::failure::Failure;
+use crate::{failure::Failure, limit::Limit};
 
 /// The maximum number of entity tags in a list. Each tag of a write may cost one conditional write.
 const TAGS_MAX: usize = 32;
@@ -31,6 +31,7 @@ pub(super) fn list(headers: &HeaderMap, name: &str) -> Result<Option<EntityTags>
     let members = lines.flat_map(|line| split(line.as_bytes()));
     let members: Vec<&[u8]> = members.take(TAGS_MAX + 1).collect();
     if members.len() > TAGS_MAX {
+        Limit::EntityTags.record();
         return Err(Failure::invalid(format!(
             "{name} may list at most {TAGS_MAX} entity tags"
         )));

@@ -2,13 +2,14 @@
 
 use crate::types::{Incarnation, MemberId, Zone};
 
-/// Longest address in bytes: a DNS name of 253, a colon and a port, with room for brackets.
+/// Maximum length of an address. Unreachable: a DNS name has at most 253 bytes, plus a colon and a port.
 pub const ADDRESS_BYTES_MAX: usize = 264;
-/// Longest name of a release in bytes.
+/// Maximum length of a release name. Unreachable: the name is the version number of the crate.
 pub const RELEASE_BYTES_MAX: usize = 64;
-/// Versions and numbers of starts lie below this, so that adding one never overflows.
+/// Upper bound of entry versions and start counts, so that adding one never overflows. Unreachable: a start adds
+/// 2^20 to the version only up to half of this bound, and every other change adds one.
 pub const COUNTER_MAX: u64 = 1 << 48;
-/// Storage sequence numbers lie below this.
+/// Upper bound of storage sequence numbers. Unreachable: at a million writes a second it takes 2,000 years.
 pub const SYNCED_MAX: u64 = 1 << 56;
 
 /// A member's own statement, spread by gossip; nobody else may change it. Ordered by (incarnation, version).

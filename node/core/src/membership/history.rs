@@ -12,8 +12,9 @@ use crate::types::{Incarnation, MemberId};
 /// The shortest interval at which a node announces how far its storage is synced.
 pub const ANNOUNCE_INTERVAL_MS: u64 = 10_000;
 
-/// Lives after the previous one that a member remembers at most.
-const LIVES_SINCE_MAX: usize = 64;
+/// Maximum number of unconfirmed incarnations that a member records. At this number, the check for a missing
+/// incarnation is skipped until a peer confirms the store.
+pub const LIVES_SINCE_MAX: usize = 64;
 
 /// What a member knows of its own past when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +88,7 @@ pub struct Claim {
     pub lives: Vec<LifeEntry>,
 }
 
-/// Lives that one claim names: the present one and the one before.
+/// Incarnations in one claim. Never exceeded: a node names only its current and its previous incarnation.
 pub const LIVES_MAX: usize = 2;
 
 /// Decides when a member says how far its storage is synced.

@@ -94,7 +94,7 @@ pub struct StepMark {
     pub step: Step,
 }
 
-/// Most proposals that one message tells of: more than members that keep to [`SUPERSEDED_MAX`] can make.
+/// Maximum number of proposals in one message. Unreachable: members stop proposing at [`SUPERSEDED_MAX`].
 pub const PROPOSALS_MAX: usize = 64;
 
 /// Rings before the base that are [kept](NextRings::kept) at most; the newest ones.

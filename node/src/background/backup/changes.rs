@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// Records that one request may name: 2 MiB.
+/// Maximum number of records in one request (2 MiB). `dynamoctl` splits its requests at half this number.
 const KNOWN_MAX: usize = 128 << 10;
 /// Messages that wait for the caller.
 const AHEAD: usize = 2;

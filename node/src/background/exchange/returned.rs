@@ -9,7 +9,7 @@ use dynamo_core::{
 };
 use dynamo_proto::peer::{Copy, TreeHashesResponse};
 
-use crate::{clock, node::Node, storage::DataKey};
+use crate::{clock, limit::Limit, node::Node, storage::DataKey};
 
 /// The log names at most this many keys.
 const NAMED_MAX: usize = 100;
@@ -49,6 +49,9 @@ pub(super) fn moments(node: &Node, peer: &TreeHashesResponse) -> (u64, u64) {
 pub(super) async fn count(node: &Arc<Node>, lacked: &[Position], newer_ms: u64) {
     if newer_ms == 0 {
         return;
+    }
+    if lacked.len() >= dynamo_core::entropy::exchange::ONLY_HERE_MAX {
+        Limit::ReturnedKeys.record();
     }
     let grace_ms = node.config.background.reap_grace_ms;
     for position in lacked {

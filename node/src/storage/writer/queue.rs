@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use super::{WriteError, WriterOperation};
-use crate::storage::StoreError;
+use crate::{limit::Limit, storage::StoreError};
 
 /// Operations that may wait; further ones are refused at once.
 pub const QUEUE_OPERATIONS_MAX: usize = 4096;
@@ -95,6 +95,7 @@ impl WriterQueue {
         let full = state.operations.len() >= QUEUE_OPERATIONS_MAX
             || (!first && state.bytes + bytes > QUEUE_BYTES_MAX);
         if full {
+            Limit::WriteQueue.record();
             return Err(WriteError::Overloaded);
         }
         state.bytes += bytes;
