@@ -442,3 +442,36 @@ pub(crate) fn observed_outages(seed: u64) -> Job {
     ];
     job(&knobs, &plan)
 }
+
+/// Replicas receive the writes of a few busy keys at different times.
+pub(crate) fn watched_lagging_replicas(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        observers: true,
+        mix: DELETES,
+        keys: 4,
+        safety_ms: 4000,
+        ..strict(seed)
+    };
+    let plan = [
+        (500, Fault::Lag(0, 0b010, 1000)),
+        (500, Fault::SlowDisk(2, 60, 3000)),
+        (2000, Fault::Lag(1, 0b001, 1000)),
+    ];
+    job(&knobs, &plan)
+}
+
+/// One node is paused while all others restart and lose their journals of changed keys.
+pub(crate) fn watched_journal_gap(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 6,
+        observers: true,
+        mix: DELETES,
+        keys: 100,
+        safety_ms: 4000,
+        ..strict(seed)
+    };
+    let mut plan = vec![(2000, Fault::Pause(0, 2000))];
+    plan.extend((1..6).map(|node| (3800, Fault::Kill(node, 10))));
+    job(&knobs, &plan)
+}

@@ -41,3 +41,13 @@ fn d14_d15_listings_and_watches_are_correct_across_outages() {
         );
     }
 }
+
+#[test]
+fn d15_watches_neither_go_back_nor_miss_changes_after_a_journal_gap() {
+    for plan in [plans::watched_lagging_replicas, plans::watched_journal_gap] {
+        for job in (1..=explored(20, 1)).map(plan) {
+            let stats = holds(&job.knobs, &job.plan).stats;
+            assert!(stats.watch_events > 50, "{stats:?}");
+        }
+    }
+}
