@@ -25,18 +25,19 @@ use crate::{
 
 pub(crate) mod limits;
 
-mod memory;
+pub(crate) mod memory;
 
-use memory::MemoryLimit;
+use memory::{MemoryBudget, MemoryLimit};
 
 /// Connections that wait for the node to take them.
 const BACKLOG: u32 = 1024;
-/// Caches for hints, which are mostly read once, in order.
-const HINT_CACHE_BYTES: usize = 4 << 20;
+/// Unsent bytes that the kernel buffers for an accepted connection. By default a client that stops reading
+/// pins up to 4 MiB, which counts against the cgroup: `tcp_notsent_lowat` and `tcp_wmem` in
+/// <https://docs.kernel.org/networking/ip-sysctl.html>.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 /// A terabyte of files. A get from one that is not open has to be made by another thread.
 const OPEN_TABLES_MAX: usize = 16_384;
-/// RocksDB's write buffers for hints.
-const HINT_BUFFER_BYTES: usize = 8 << 20;
 
 /// Where sockets and stores come from.
 pub trait Host: Send + Sync + 'static {
@@ -54,6 +55,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// Opens what the node keeps.
     fn open(&self, config: &Config) -> impl Future<Output = anyhow::Result<Stores>> + Send;
+
+    /// Returns the memory limit of the process in bytes, from which the node derives its budget.
+    fn memory_limit(&self) -> Option<usize> {
+        None
+    }
 
     /// The newest generation of formats that the node says it reads. A simulated host may pose as an older release.
     fn formats(&self) -> u32 {
@@ -87,7 +93,7 @@ impl Host for Machine {
             },
             _ => TcpListener::bind(address).await?,
         };
-        Ok(listener.tap_io(without_delay as fn(&mut TcpStream)))
+        Ok(listener.tap_io(configure_accepted as fn(&mut TcpStream)))
     }
 
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<TcpStream>> + Send + 'static {
@@ -100,8 +106,13 @@ impl Host for Machine {
     }
 
     async fn open(&self, config: &Config) -> anyhow::Result<Stores> {
+        let budget = MemoryBudget::new(MemoryLimit::new(self.memory_limit()), config);
         let config = config.clone();
-        tokio::task::spawn_blocking(move || open(&config)).await?
+        tokio::task::spawn_blocking(move || open(&config, &budget)).await?
+    }
+
+    fn memory_limit(&self) -> Option<usize> {
+        memory::cgroup_limit()
     }
 }
 
@@ -123,6 +134,14 @@ pub(crate) fn reached_at(listener: &impl Listener<Addr = SocketAddr>) -> io::Res
     })
 }
 
+fn configure_accepted(stream: &mut TcpStream) {
+    without_delay(stream);
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&*stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+}
+
 /// Small messages must not wait for the acknowledgement of earlier ones.
 fn without_delay(stream: &mut TcpStream) {
     if let Err(error) = stream.set_nodelay(true) {
@@ -130,35 +149,31 @@ fn without_delay(stream: &mut TcpStream) {
     }
 }
 
-fn open(config: &Config) -> anyhow::Result<Stores> {
+fn open(config: &Config, budget: &MemoryBudget) -> anyhow::Result<Stores> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("cannot create the data directory {}", config.data_dir.display()))?;
     Ok(Stores {
-        data: open_part(config, StoreKind::Data)?,
-        hints: open_part(config, StoreKind::Hints)?,
+        data: open_part(config, budget, StoreKind::Data)?,
+        hints: open_part(config, budget, StoreKind::Hints)?,
     })
 }
 
-fn open_part(config: &Config, part: StoreKind) -> anyhow::Result<Arc<dyn Store>> {
+fn open_part(config: &Config, budget: &MemoryBudget, part: StoreKind) -> anyhow::Result<Arc<dyn Store>> {
     let common = RocksOptions {
         open_files_max: i32::try_from(limits::files_each().min(OPEN_TABLES_MAX))?,
         ..RocksOptions::default()
     };
     let options = match part {
-        StoreKind::Data => {
-            let memory = MemoryLimit::of_this_process();
-            let cache_bytes = memory.cache_bytes(&config.limits);
-            RocksOptions {
-                record_cache_bytes: cache_bytes / 4 * 3,
-                block_cache_bytes: cache_bytes / 4,
-                write_buffer_bytes: memory.within(common.write_buffer_bytes, 8),
-                ..common
-            }
-        }
+        StoreKind::Data => RocksOptions {
+            record_cache_bytes: budget.caches / 4 * 3,
+            block_cache_bytes: budget.caches / 4,
+            write_buffer_bytes: budget.write_buffers,
+            ..common
+        },
         StoreKind::Hints => RocksOptions {
-            record_cache_bytes: HINT_CACHE_BYTES / 2,
-            block_cache_bytes: HINT_CACHE_BYTES / 2,
-            write_buffer_bytes: HINT_BUFFER_BYTES,
+            record_cache_bytes: budget.hint_caches / 2,
+            block_cache_bytes: budget.hint_caches / 2,
+            write_buffer_bytes: budget.hint_write_buffers,
             ..common
         },
     };
@@ -172,12 +187,12 @@ fn open_part(config: &Config, part: StoreKind) -> anyhow::Result<Arc<dyn Store>>
             "the store was set aside; going on with an empty one"
         );
     }
-    Ok(buffered(store, config))
+    Ok(buffered(store, config, budget))
 }
 
-fn buffered(store: RocksStore, config: &Config) -> Arc<dyn Store> {
+fn buffered(store: RocksStore, config: &Config, budget: &MemoryBudget) -> Arc<dyn Store> {
     match config.durability.mode {
-        DurabilityMode::Buffered => Arc::new(BufferedStore::new(store, config.durability.buffer_bytes_max)),
+        DurabilityMode::Buffered => Arc::new(BufferedStore::new(store, budget.durability_buffer)),
         _ => Arc::new(store),
     }
 }

@@ -39,11 +39,16 @@ use crate::{
         guard::{AllowedCallers, GuardedService},
         inflow::{Inflow, SpecialMethods},
         kv::{KvService, TargetCheck},
+        outflow::Outflow,
         peer::PeerService,
         tools::Tools,
         traced::TracedService,
     },
-    host::{Host, Machine, Stores, limits, reached_at},
+    host::{
+        Host, Machine, Stores, limits,
+        memory::{MemoryBudget, MemoryLimit, NodeMemory},
+        reached_at,
+    },
     membership::{Addresses, Membership},
     net::{BoundedListener, Connection},
     node::{DamagedRecords, Node, NodeTrust, Records, keep_room},
@@ -141,9 +146,11 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     };
 
     let (stores, opening) = (host.open(&config).await?, config.clone());
+    let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
+    tracing::info!(?budget, "memory budget in bytes");
     let blocks = stores.data.blocks();
     let here = addresses.peer.clone();
-    let opened = aside(blocks, move || open_storage(stores, &opening, &here)).await??;
+    let opened = aside(blocks, move || open_storage(stores, &opening, &budget, &here)).await??;
     let OpenedParts {
         records,
         watches,
@@ -198,7 +205,12 @@ struct OpenedParts {
 }
 
 /// Decides on the life of the data, and starts the writers of both stores. Waits for the disk.
-fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<OpenedParts> {
+fn open_storage(
+    stores: Stores,
+    config: &Config,
+    budget: &MemoryBudget,
+    here: &str,
+) -> anyhow::Result<OpenedParts> {
     let Stores { data, hints } = stores;
     let started = durable::start(&*data, clock::random_u64(), here);
     let started = started.inspect_err(|error| {
@@ -232,7 +244,7 @@ fn open_storage(stores: Stores, config: &Config, here: &str) -> anyhow::Result<O
         config.background.reap_grace_ms,
         config.background.actors_max,
     ));
-    let watches = Watches::new();
+    let watches = Watches::new(NodeMemory::new(*budget)?, config.limits.value_bytes_max);
     let follower = Arc::new(DataFollower::new(
         Arc::clone(&trees),
         Arc::clone(&garbage),
@@ -333,7 +345,7 @@ impl RunningNode {
             .max_decoding_message_size(client_bytes_max)
             .max_encoding_message_size(peer_bytes_max);
         let kv = InterceptedService::new(TracedService(DeadlineLayer(kv)), TargetCheck(Arc::clone(node)));
-        let inflow_bytes_max = config.limits.request_bytes_in_flight_max;
+        let inflow_bytes_max = node.memory().budget.requests;
         let others = SpecialMethods {
             one_value: &["/dynamo.v1.KeyValue/Put", "/dynamo.v1.KeyValue/PutIf"],
             exempt: &[],
@@ -360,10 +372,13 @@ impl RunningNode {
             stops: clients_closing.clone(),
         };
         let (served, room) = (Arc::clone(node), kv.room());
-        let web = layer_fn(move |grpc| Web {
-            grpc,
-            node: Arc::clone(&served),
-            room: Arc::clone(&room),
+        let web = layer_fn(move |grpc| Outflow {
+            service: Web {
+                grpc,
+                node: Arc::clone(&served),
+                room: Arc::clone(&room),
+            },
+            pool: Arc::clone(&served.memory().responses),
         });
         let mut clients = ageing(config.limits.connection_age_s)
             .accept_http1(true)

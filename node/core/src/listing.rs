@@ -15,6 +15,12 @@ use crate::types::{KeyHash, MemberId};
 use crate::version::KeyState;
 use crate::wire::{DecodeError, Reader};
 
+mod buffer;
+mod prefixes;
+
+pub use buffer::ScanBuffer;
+pub use prefixes::PrefixSet;
+
 /// Bytes of a position before the bucket's name.
 const BUCKET_START: usize = 9;
 

@@ -3,6 +3,10 @@
 //! Replicas get a write at different times. A node that told whatever it read last would go back and forth
 //! between an old value and a new one. So it merges what it reads into what it holds.
 
+mod quota;
+
+pub use quota::{TopicQuota, TopicSize, eviction_victim};
+
 use crate::reading::VisibleRecord;
 use crate::types::digest_u64;
 use crate::version::KeyState;

@@ -8,6 +8,8 @@ pub(crate) mod guard;
 
 pub(crate) mod inflow;
 
+pub(crate) mod outflow;
+
 pub(crate) mod kv;
 
 pub(crate) mod deadline;

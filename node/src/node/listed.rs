@@ -1,9 +1,13 @@
 //! The contents of buckets on this node, page by page: keys for a listing, and totals.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
-use dynamo_core::version::KeyState;
+use dynamo_core::{
+    listing::PrefixSet,
+    types::{KeyHash, PartitionId},
+    version::KeyState,
+};
 use dynamo_proto::{peer, v1};
 
 use super::Node;
@@ -24,12 +28,29 @@ pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 const COUNTED_MAX: usize = 10_000;
 
 impl Node {
-    /// One page of this node's records in a range, values left out.
+    /// Returns one page of this node's records in a range, without their values.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or may have lost writes in the range: such a replica must not count
+    /// towards the quorum of a listing.
     pub(crate) async fn scan_local(&self, request: peer::ScanRequest) -> Result<peer::ScanResponse, Failure> {
+        let hashes = request.hash_first..=request.hash_last;
+        if let Some(partition) = self.first_suspect_partition(&hashes)? {
+            // Not NOT_READY, for which the sender would count this node as unreachable.
+            let message = format!(
+                "cannot list partition {}: this replica is recovering",
+                partition.0
+            );
+            return Err(Failure::new(Reason::QuorumNotMet, message));
+        }
         let wanted = IndexQuery {
             bucket: Some(request.bucket),
-            prefix: request.prefix,
-            hashes: request.hash_first..=request.hash_last,
+            prefixes: if request.prefixes.is_empty() {
+                PrefixSet::new([request.prefix])
+            } else {
+                PrefixSet::new(request.prefixes)
+            },
+            hashes,
             after: position(request.after)?,
         };
         let entries = request.limit.clamp(1, PAGE_KEYS_MAX) as usize;
@@ -46,6 +67,17 @@ impl Node {
         })
     }
 
+    fn first_suspect_partition(&self, hashes: &RangeInclusive<u64>) -> Result<Option<PartitionId>, Failure> {
+        if !self.trust.waits() && !self.trust.is_suspect_anywhere() {
+            return Ok(None);
+        }
+        let in_use = self.serving()?;
+        let ring = in_use.placement().ring();
+        let [first, last] = [hashes.start(), hashes.end()].map(|hash| ring.partition_of(KeyHash(*hash)).0);
+        let mut partitions = (first..=last).map(PartitionId);
+        Ok(partitions.find(|partition| self.is_suspect(*partition)))
+    }
+
     /// What buckets have among the next records of a range.
     ///
     /// # Errors
@@ -59,7 +91,7 @@ impl Node {
         }
         let wanted = IndexQuery {
             bucket: Some(request.bucket).filter(|bucket| !bucket.is_empty()),
-            prefix: Bytes::new(),
+            prefixes: PrefixSet::new([Bytes::new()]),
             hashes: request.hash_first..=request.hash_last,
             after: position(request.after)?,
         };

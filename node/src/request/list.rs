@@ -1,23 +1,20 @@
 //! Listings: partition after partition, merging pages of enough replicas that no acknowledged key is missed.
 //!
-//! A task fills a channel that holds two pages. So a slow client slows down the listing, and memory stays
-//! bounded. A client that does not read at all loses its place.
+//! A task fills a channel that holds one page, so a slow client slows down the listing and memory stays
+//! bounded. A listing whose client stops reading ends after [`UNREAD_MAX`].
 
-use std::{future::ready, ops::RangeInclusive, sync::Arc, time::Duration};
+mod scanner;
+
+use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dynamo_core::{
-    coordinator::FailureKind,
-    listing::{ListingStep, PageRequest, Position, RangeListing, ScanPage, ScannedKey},
-    types::{ClusterId, MemberId, PartitionId},
-    version::{Context, KeyState},
+    listing::{ListingStep, Position, PrefixSet, RangeListing, ScannedKey},
+    types::{ClusterId, PartitionId},
+    version::Context,
 };
-use dynamo_proto::{peer, v1};
-use futures::{
-    FutureExt as _, Stream, StreamExt as _,
-    future::join_all,
-    stream::{self, once},
-};
+use dynamo_proto::v1;
+use futures::{FutureExt as _, Stream, StreamExt as _, stream::once};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout},
@@ -25,16 +22,18 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use self::scanner::Scanner;
 use crate::{
     clock::wall_ms,
     config::REQUEST_TIMEOUT_MS_MAX,
     failure::{Failure, Reason},
+    net::ConnectionInfo,
     node::{Node, Permit, RingsInUse},
     telemetry::metrics::ClientOperation,
 };
 
 /// Pages that wait for the client.
-const PAGES_BUFFERED: usize = 2;
+const PAGES_BUFFERED: usize = 1;
 /// A client that takes no page for this long does not get the others.
 const UNREAD_MAX: Duration = Duration::from_millis(REQUEST_TIMEOUT_MS_MAX);
 /// A page of keys that are this long together is sent, however few they are: clients take 4 MiB by default.
@@ -42,21 +41,22 @@ const PAGE_BYTES: usize = 1 << 20;
 /// A client that has had no page for this long gets what there is, if only the word that it goes on: clients
 /// wait no longer than some seconds.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
-/// Partitions whose first pages are fetched while the client is still given an earlier one's keys.
-const PARTITIONS_AHEAD: usize = 8;
-/// Keys that one call to a replica returns.
-const SCAN_KEYS: u32 = 500;
+/// The replicas of this many partitions receive their first request in parallel, when the listing starts.
+const PREFETCH_PARTITIONS: usize = 32;
+/// Estimated memory of a listing that waits for its client: pages of replicas, and pages for the client.
+pub(crate) const BLOCKED_LISTING_BYTES: usize = 2 << 20;
 
 /// A listing, checked.
-#[derive(Debug, Clone)]
 pub(crate) struct Listing {
     pub(crate) bucket: String,
-    pub(crate) prefix: Bytes,
+    pub(crate) prefixes: PrefixSet,
     pub(crate) page_token: Bytes,
     pub(crate) page_size: u32,
     pub(crate) limit: u64,
     /// Each key comes with a context.
     pub(crate) with_contexts: bool,
+    /// The client's connection. `None` for a listing that the node itself consumes.
+    pub(crate) connection: Option<ConnectionInfo>,
 }
 
 type PageSender = mpsc::Sender<Result<v1::ListKeysResponse, Status>>;
@@ -83,17 +83,18 @@ pub(crate) fn stream(
     tokio::spawn(async move {
         let started = Instant::now();
         let mut pager = Pager {
+            node: Arc::clone(&node),
             unread: false,
             pages: pages_in,
             page: v1::ListKeysResponse::default(),
             cluster: in_use.cluster_id(),
             bytes: 0,
             sent: started,
-            last: after.clone(),
+            last: after,
             left: listing.limit,
             listing,
         };
-        let mut result = list(&node, &in_use, after, &mut pager).await;
+        let mut result = list(&node, in_use, &mut pager).await;
         if pager.unread {
             result = Err(unread());
         }
@@ -114,6 +115,7 @@ pub(crate) fn stream(
 
 /// Collects keys into pages.
 struct Pager {
+    node: Arc<Node>,
     /// The client took no page for too long.
     unread: bool,
     pages: PageSender,
@@ -130,8 +132,18 @@ struct Pager {
 }
 
 impl Pager {
-    /// False if the client is gone, or does not read.
+    /// Returns false if the client is gone or does not read.
     async fn send(&mut self, page: Result<v1::ListKeysResponse, Status>) -> bool {
+        // While the client is behind, the listing's buffers count against the budget for responses.
+        let connection = self.listing.connection.as_ref();
+        let _hold = connection
+            .filter(|_| self.pages.capacity() == 0)
+            .map(|connection| {
+                self.node
+                    .memory()
+                    .responses
+                    .hold(connection, BLOCKED_LISTING_BYTES)
+            });
         let sent = timeout(UNREAD_MAX, self.pages.send(page)).await;
         self.unread = sent.is_err();
         matches!(sent, Ok(Ok(())))
@@ -162,7 +174,7 @@ impl Pager {
 
     /// Notes that all keys up to a position have been given; false if the client is gone.
     async fn looked(&mut self, position: Option<&Position>) -> bool {
-        if position.is_some() {
+        if position > self.last.as_ref() {
             self.last = position.cloned();
         }
         self.last.is_none() || self.sent.elapsed() < SILENCE_MAX || self.send_page().await
@@ -221,162 +233,77 @@ fn unread() -> Failure {
     Failure::new(Reason::ReadTimedOut, message)
 }
 
-async fn list(
-    node: &Arc<Node>,
-    in_use: &Arc<RingsInUse>,
-    after: Option<Position>,
-    pager: &mut Pager,
-) -> Result<(), Failure> {
-    let ring = in_use.reading()?.ring();
-    let first = after
-        .as_ref()
-        .map_or(PartitionId(0), |position| ring.partition_of(position.hash()));
-    let wanted = (pager.listing.bucket.clone(), pager.listing.prefix.clone());
-    let begun = (first.0..ring.partitions()).map(PartitionId).map(|partition| {
-        let after = after.clone().filter(|_| partition == first);
-        begin(node, in_use, &wanted, partition, after)
-    });
-    // Most buckets have few keys in each partition: to wait for one after the other would take longer than all else.
-    let mut begun = stream::iter(begun).buffered(PARTITIONS_AHEAD);
-    while let Some(partition) = begun.next().await {
-        if !partition?.finish(pager).await? {
-            break;
-        }
+/// Lists the keys behind the pager's position. If reads move to another ring, the former primaries may erase
+/// their copies, so the listing resumes with the new ring.
+async fn list(node: &Arc<Node>, mut in_use: Arc<RingsInUse>, pager: &mut Pager) -> Result<(), Failure> {
+    while let Some(newer) = list_on_ring(node, &in_use, pager).await? {
+        in_use = newer;
     }
     Ok(())
 }
 
-/// The listing of one partition.
-struct PartitionListing<'a> {
-    node: &'a Arc<Node>,
-    in_use: &'a Arc<RingsInUse>,
-    bucket: &'a str,
-    prefix: &'a Bytes,
-    id: PartitionId,
-    listing: RangeListing,
-}
-
-/// Begins to list a partition: the first pages are here.
-async fn begin<'a>(
-    node: &'a Arc<Node>,
-    in_use: &'a Arc<RingsInUse>,
-    (bucket, prefix): &'a (String, Bytes),
-    partition: PartitionId,
-    after: Option<Position>,
-) -> Result<PartitionListing<'a>, Failure> {
+/// Returns `None` once the listing has ended, or the current rings if reads have moved away from `in_use`.
+async fn list_on_ring(
+    node: &Arc<Node>,
+    in_use: &RingsInUse,
+    pager: &mut Pager,
+) -> Result<Option<Arc<RingsInUse>>, Failure> {
+    let ring = in_use.reading()?.ring();
+    let mut after = pager.last.clone();
+    let first = after
+        .as_ref()
+        .map_or(0, |after| ring.partition_of(after.hash()).0);
+    let partitions = (first..ring.partitions()).map(PartitionId);
+    let Listing { bucket, prefixes, .. } = &pager.listing;
     let policy = node.bucket(bucket);
-    let listing = RangeListing::new(
-        node.read_candidates(in_use, partition, policy.n)?.primaries,
-        in_use.quorum_of(&policy)?.absence(),
-        after,
-        wall_ms(),
-    );
-    let mut begun = PartitionListing {
-        node,
-        in_use,
-        bucket,
-        prefix,
-        id: partition,
-        listing,
+    let needed = in_use.quorum_of(&policy)?.absence();
+    let mut scanner = Scanner::new(node, in_use.me(), ring.members().len(), bucket, prefixes);
+    let primaries = |scanner: &Scanner, partition| {
+        let mut primaries = node.read_candidates(in_use, partition, policy.n)?.primaries;
+        scanner.rank(&mut primaries);
+        Ok::<_, Failure>(primaries)
     };
-    begun.fetch_next().await?;
-    Ok(begun)
-}
-
-impl PartitionListing<'_> {
-    /// Lists all of it; false once the client has all it asked for.
-    async fn finish(mut self, pager: &mut Pager) -> Result<bool, Failure> {
+    for partition in partitions.clone().take(PREFETCH_PARTITIONS) {
+        let reachable = primaries(&scanner, partition)?.into_iter();
+        for primary in reachable
+            .filter(|primary| primary.reachable)
+            .take(needed as usize)
+        {
+            scanner.prefetch(&primary.member, after.as_ref());
+        }
+    }
+    for partition in partitions {
+        let hashes = ring.range(partition);
+        let mut listing = RangeListing::new(primaries(&scanner, partition)?, needed, after.take(), wall_ms());
         loop {
-            while let Some(found) = self.listing.next_key() {
-                if !pager.add(found).await {
-                    return Ok(false);
-                }
-            }
-            if !pager.looked(self.listing.decided()).await {
-                return Ok(false);
-            }
-            match self.listing.progress() {
-                ListingStep::Pages => self.fetch_next().await?,
-                ListingStep::Done => return Ok(true),
+            match listing.progress() {
+                ListingStep::Pages => {}
+                ListingStep::Done => break,
                 ListingStep::Unavailable { needed, got, .. } => {
                     let message = format!(
-                        "partition {} has {got} replicas that can be listed of the {needed} that are needed; go on from the \
-                         last page's token",
-                        self.id.0
+                        "cannot list partition {}: {got} replicas are available and {needed} are required; \
+                         resume from the last page's token",
+                        partition.0
                     );
                     return Err(Failure::new(Reason::QuorumNotMet, message));
                 }
             }
-        }
-    }
-
-    /// The pages that are needed next, of all replicas at once.
-    async fn fetch_next(&mut self) -> Result<(), Failure> {
-        let range = self.in_use.reading()?.ring().range(self.id);
-        let requests = self.listing.next_requests().into_iter();
-        let pages = join_all(requests.map(|request| self.fetch(&range, request))).await;
-        for (member, page) in pages {
-            self.listing.add_page(&member, page);
-        }
-        Ok(())
-    }
-
-    async fn fetch(
-        &self,
-        hashes: &RangeInclusive<u64>,
-        request: PageRequest,
-    ) -> (MemberId, Result<ScanPage, FailureKind>) {
-        let node = self.node;
-        let mut message = peer::ScanRequest {
-            header: None,
-            bucket: self.bucket.to_owned(),
-            prefix: self.prefix.clone(),
-            prefixes: Vec::new(),
-            hash_first: *hashes.start(),
-            hash_last: *hashes.end(),
-            after: request
-                .after
-                .map(|position| position.as_bytes().clone())
-                .unwrap_or_default(),
-            limit: SCAN_KEYS,
-        };
-        let response = if request.member == *self.in_use.me() {
-            node.scan_local(message).await.map_err(|failure| {
-                tracing::warn!(error = failure.message, "cannot scan the local store");
-                FailureKind::Storage
-            })
-        } else {
-            match node.membership.to(&request.member) {
-                Some(to) => {
-                    message.header = Some(to.header());
-                    node.peers
-                        .scan(&to, message)
-                        .await
-                        .map_err(|failure| failure.kind)
-                }
-                None => Err(FailureKind::Unreachable),
+            for (member, page) in scanner.pages(&hashes, listing.next_requests()).await {
+                listing.add_page(&member, page);
             }
-        };
-        (
-            request.member,
-            response.and_then(|response| decode_page(response).ok_or(FailureKind::Storage)),
-        )
+            let current = node.serving()?;
+            if !current.reads_like(in_use) {
+                return Ok(Some(current));
+            }
+            while let Some(found) = listing.next_key() {
+                if !pager.add(found).await {
+                    return Ok(None);
+                }
+            }
+            if !pager.looked(listing.decided()).await {
+                return Ok(None);
+            }
+        }
     }
-}
-
-fn decode_page(response: peer::ScanResponse) -> Option<ScanPage> {
-    let entries = response.entries.into_iter().map(|entry| {
-        Some(ScannedKey {
-            position: Position::decode(entry.position).ok()?,
-            state: KeyState::decode(entry.state).ok()?,
-        })
-    });
-    Some(ScanPage {
-        entries: entries.collect::<Option<Vec<_>>>()?,
-        position: match response.position {
-            position if position.is_empty() => None,
-            position => Some(Position::decode(position).ok()?),
-        },
-        done: response.done,
-    })
+    Ok(None)
 }

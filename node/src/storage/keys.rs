@@ -188,6 +188,11 @@ pub(super) fn entry_of(data_key: &[u8]) -> Bytes {
     [&[ENTRY], bucket, hash, key].concat().into()
 }
 
+/// Returns the user key in an index entry, or `None` if the entry is truncated.
+pub(super) fn key_of_entry(entry: &[u8]) -> Option<&[u8]> {
+    entry.get(2 + usize::from(*entry.get(1)?) + HASH_BYTES..)
+}
+
 /// The data key that an entry names.
 ///
 /// # Errors

@@ -15,19 +15,22 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
+use dynamo_core::listing::PrefixSet;
 use parking_lot::Mutex;
 
 use super::{
     Batch, DataKey, ScanLimit, Space, Store, StoreError, Writer,
-    keys::{EntryRange, HashRange, entry_of, named_by},
+    keys::{EntryRange, HashRange, entry_of, key_of_entry, named_by},
     look,
     records::not_a_key,
     writer::WriteError,
 };
 use crate::durable;
 
-/// Entries looked at in one go for keys that begin alike.
-const ENTRIES_MAX: usize = 10_000;
+/// Index entries that one page examines at most. With a prefix, few of them may match.
+const ENTRIES_MAX: usize = 20_000;
+/// Index entries that are read from the store at a time.
+const ENTRIES_PER_READ: usize = 1000;
 
 /// How much of the store the index covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,8 +112,8 @@ impl Index {
 pub struct IndexQuery {
     /// None: of all buckets.
     pub bucket: Option<String>,
-    /// Of that bucket, those whose keys begin so.
-    pub prefix: Bytes,
+    /// The key must start with one of these prefixes.
+    pub prefixes: PrefixSet,
     /// Of these hashes.
     pub hashes: std::ops::RangeInclusive<u64>,
     /// Behind this position.
@@ -157,7 +160,7 @@ fn by_walking(store: &dyn Store, wanted: &IndexQuery, limit: ScanLimit) -> Resul
     for (key, state) in page.entries {
         let key = DataKey::parse(key).map_err(|error| not_a_key(&error))?;
         let is_wanted = wanted.bucket.as_ref().is_none_or(|bucket| key.bucket() == bucket)
-            && key.key().starts_with(&wanted.prefix);
+            && wanted.prefixes.matches(&key.key());
         found.looked = Some(key.clone());
         if is_wanted {
             found.records.push((key, state));
@@ -174,28 +177,32 @@ fn by_index(
 ) -> Result<IndexPage, StoreError> {
     let range =
         EntryRange::new(bucket, &wanted.hashes, wanted.after.as_ref()).map_err(|error| not_a_key(&error))?;
-    let entries = if wanted.prefix.is_empty() {
-        limit.entries
-    } else {
-        ENTRIES_MAX
+    let read_limit = ScanLimit {
+        entries: ENTRIES_PER_READ,
+        ..limit
     };
-    let page = store.scan(Space::Meta, range.as_range(), ScanLimit { entries, ..limit })?;
-    let mut found = IndexPage {
-        done: page.done,
-        ..IndexPage::default()
-    };
-    let mut keys = Vec::new();
-    for (entry, _) in page.entries {
-        if keys.len() == limit.entries {
-            found.done = false;
-            break;
-        }
-        let key = named_by(&entry).map_err(|error| not_a_key(&error))?;
-        found.looked = Some(key.clone());
-        if key.key().starts_with(&wanted.prefix) {
-            keys.push(key);
+    let (start, end) = range.as_range();
+    let mut found = IndexPage::default();
+    let (mut keys, mut last, mut examined) = (Vec::new(), None::<Bytes>, 0);
+    while !found.done && keys.len() < limit.entries && examined < ENTRIES_MAX {
+        let start = last.as_deref().map_or(start, Bound::Excluded);
+        let page = store.scan(Space::Meta, (start, end), read_limit)?;
+        found.done = page.done;
+        for (entry, _) in page.entries {
+            if keys.len() == limit.entries {
+                found.done = false;
+                break;
+            }
+            // A malformed entry is not skipped: parsing it reports the error.
+            if key_of_entry(&entry).is_none_or(|key| wanted.prefixes.matches(key)) {
+                keys.push(named_by(&entry).map_err(|error| not_a_key(&error))?);
+            }
+            examined += 1;
+            last = Some(entry);
         }
     }
+    let last = last.map(|entry| named_by(&entry)).transpose();
+    found.looked = last.map_err(|error| not_a_key(&error))?;
     let places: Vec<Bytes> = keys.iter().map(|key| key.as_bytes().clone()).collect();
     let states = store.get_sorted(Space::Data, &places, limit.bytes)?;
     if states.len() < keys.len() {

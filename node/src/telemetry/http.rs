@@ -70,6 +70,7 @@ async fn readyz(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> (St
 
 async fn metrics(State(node): State<Arc<Node>>) -> (StatusCode, String) {
     let encoded = node.metrics.encode(&node.snapshot());
+    let encoded = encoded.and_then(|text| Ok(text + &node.encode_usage_metrics()?));
     match encoded.and_then(|text| Ok(text + &node.security.encode_metrics()?)) {
         Ok(text) => (StatusCode::OK, text),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

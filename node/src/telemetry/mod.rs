@@ -4,6 +4,7 @@ pub(crate) mod http;
 pub(crate) mod metrics;
 pub(crate) mod security;
 pub(crate) mod traces;
+pub(crate) mod usage;
 
 mod observed;
 

@@ -18,8 +18,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{TICK, WatchTarget, topic::Topic};
-use crate::{clock, failure::Failure, node::Node};
+use super::{TICK, WatchTarget, scan::ScanQueue, topic::Topic};
+use crate::{clock, failure::Failure, node::Node, telemetry::usage::WatchLimit};
 
 /// How long a member may keep its answer while nothing changes.
 const WAIT_MS: u32 = 2000;
@@ -35,6 +35,7 @@ const PREFIXES_MAX: usize = 64;
 pub(super) struct Feed {
     pub(super) bucket: String,
     pub(super) topics: Mutex<Topics>,
+    pub(super) scans: ScanQueue,
     /// Grows with each new watch. Members are then asked at once, for the topics that there are now.
     round: watch::Sender<u64>,
     members: watch::Sender<BTreeMap<MemberId, JournalProgress>>,
@@ -73,10 +74,15 @@ impl Feed {
         let feed = Arc::new(Self {
             bucket: bucket.to_owned(),
             topics: Mutex::default(),
+            scans: ScanQueue::default(),
             round: watch::Sender::new(0),
             members: watch::Sender::new(unasked.collect()),
         });
-        let task = tokio::spawn(Arc::clone(&feed).follow_all(Arc::clone(node)));
+        let (running, node) = (Arc::clone(&feed), Arc::clone(node));
+        let task = tokio::spawn(async move {
+            let follow = Arc::clone(&running).follow_all(Arc::clone(&node));
+            tokio::join!(follow, running.scans.run(&node, &running.bucket));
+        });
         (feed, AbortOnDropHandle::new(task))
     }
 
@@ -113,6 +119,7 @@ impl Feed {
         };
         let followed = match what {
             WatchTarget::Key(key) => followed(ring.partition_of(KeyHash::of(&self.bucket, key))),
+            WatchTarget::Prefix(_) if !heard.contains(&false) => followed(PartitionId(0)),
             WatchTarget::Prefix(_) => (0..ring.partitions())
                 .map(PartitionId)
                 .map(followed)
@@ -168,8 +175,11 @@ impl Feed {
             heard = JournalProgress::Not;
             if let Some(answer) = answer {
                 heard = JournalProgress::Round(round);
+                if answer.missed && !cursor.is_empty() {
+                    node.memory().metrics.on_watch_limit(WatchLimit::Journal);
+                }
                 cursor = Bytes::copy_from_slice(&answer.cursor);
-                self.pass_on(&member, &answer);
+                self.pass_on(&node, &member, &answer);
             }
             self.members
                 .send_if_modified(|members| members.insert(member.clone(), heard) != Some(heard));
@@ -181,7 +191,7 @@ impl Feed {
         }
     }
 
-    fn pass_on(&self, member: &MemberId, answer: &ChangesResponse) {
+    fn pass_on(&self, node: &Node, member: &MemberId, answer: &ChangesResponse) {
         if answer.missed {
             self.missed();
         }
@@ -192,14 +202,13 @@ impl Feed {
                 .into_iter()
                 .chain(prefixes_of(&topics.prefixes, &change.key))
             {
-                topic.changed(member, change);
+                topic.changed(node, member, change);
             }
         }
     }
 
     fn missed(&self) {
-        let topics = self.topics.lock();
-        for topic in topics.keys.values().chain(topics.prefixes.values()) {
+        for topic in self.topics.lock().iter() {
             topic.missed();
         }
     }
@@ -215,6 +224,10 @@ impl Topics {
             WatchTarget::Key(key) => (&mut self.keys, key),
             WatchTarget::Prefix(prefix) => (&mut self.prefixes, prefix),
         }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.keys.values().chain(self.prefixes.values())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -254,8 +267,8 @@ fn members(node: &Node) -> BTreeSet<MemberId> {
         .collect()
 }
 
-/// The entries whose names a key begins with, without a look at all the others.
-fn prefixes_of<'a, T>(all: &'a BTreeMap<Bytes, T>, key: &'a Bytes) -> impl Iterator<Item = &'a T> {
+/// Returns the entries whose names are prefixes of `key`, longest first, without scanning the map.
+pub(super) fn prefixes_of<'a, T>(all: &'a BTreeMap<Bytes, T>, key: &'a Bytes) -> impl Iterator<Item = &'a T> {
     let mut length = Some(key.len());
     std::iter::from_fn(move || {
         loop {

@@ -21,8 +21,6 @@ use crate::{
     storage::writer::{Follower, RecordChange},
 };
 
-/// Of all buckets together.
-const BYTES_MAX: usize = 8 << 20;
 /// Of one answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// What a change takes beside its key.
@@ -34,8 +32,9 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Between two looks at changes of keys that the follower does not want.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
-#[derive(Default)]
 pub(super) struct Journal {
+    /// The limit for all buckets together.
+    bytes_max: usize,
     /// Whether there is a bucket: all that a write looks at while nobody watches.
     followed: AtomicBool,
     state: Mutex<JournalState>,
@@ -63,6 +62,18 @@ struct BucketLog {
 }
 
 impl Journal {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            followed: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+
     /// The changes after a cursor, once there is one or the request's time is over.
     ///
     /// A request that does not wait ends those that do. So a follower that wants other keys need not cancel its
@@ -129,20 +140,20 @@ impl Follower for Journal {
             log.changes.push_back(change);
             log.grown.send_modify(|_| ());
         }
-        state.forget(clock::monotonic_ms());
+        state.forget(clock::monotonic_ms(), self.bytes_max);
         self.followed.store(!state.buckets.is_empty(), SeqCst);
     }
 }
 
 impl JournalState {
-    fn forget(&mut self, now_ms: u64) {
+    fn forget(&mut self, now_ms: u64, bytes_max: usize) {
         if now_ms >= self.leases_at_ms {
             self.leases_at_ms = now_ms + 1000;
             self.buckets.retain(|_, log| now_ms < log.asked_ms + LEASE_MS);
             self.bytes = self.buckets.values().map(|log| log.bytes).sum();
         }
         // From the largest, so that a busy bucket takes nothing from a quiet one.
-        while self.bytes > BYTES_MAX
+        while self.bytes > bytes_max
             && let Some(log) = self.buckets.values_mut().max_by_key(|log| log.bytes)
         {
             let count = log.changes.len().div_ceil(16);
@@ -190,6 +201,8 @@ mod tests {
     use super::*;
     use crate::storage::{DataKey, writer::PreviousRecord};
 
+    const BYTES_MAX: usize = 8 << 20;
+
     fn write(journal: &Journal, bucket: &str, key: &[u8]) {
         journal.committed(&[RecordChange {
             place: DataKey::new(bucket, key).unwrap().into(),
@@ -212,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_busy_bucket_has_gaps_that_are_told_and_a_quiet_one_has_none() {
-        let journal = Journal::default();
+        let journal = Journal::new(BYTES_MAX);
         let (mut busy, mut quiet) = (Bytes::new(), Bytes::new());
         assert_eq!(ask(&journal, "busy", &mut busy), None);
         assert_eq!(ask(&journal, "quiet", &mut quiet), None);
@@ -235,7 +248,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_are_noted_no_more_once_nobody_asks() {
-        let journal = Journal::default();
+        let journal = Journal::new(BYTES_MAX);
         let mut cursor = Bytes::new();
         ask(&journal, "flags", &mut cursor);
         tokio::time::advance(Duration::from_millis(2 * LEASE_MS)).await;

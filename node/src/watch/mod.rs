@@ -16,6 +16,10 @@ mod journal;
 
 mod picture;
 
+mod quota;
+
+mod scan;
+
 mod topic;
 
 mod watcher;
@@ -24,17 +28,18 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use dynamo_core::watch::TopicQuota;
 use dynamo_proto::peer::{ChangesRequest, ChangesResponse};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-pub(crate) use self::watcher::open;
+pub(crate) use self::watcher::{EncodedEvents, EventEncoding, open};
 use self::{
     feed::{Feed, RunningFeed},
     journal::Journal,
@@ -43,21 +48,22 @@ use self::{
 };
 use crate::{
     failure::{Failure, Reason, not_ready},
+    host::memory::{ByteCounter, NodeMemory, SendPool},
     node::Node,
     storage::writer::Follower,
+    telemetry::usage::WatchLimit,
 };
 
 /// Watches on one node.
 const WATCHERS_MAX: usize = 10_000;
 /// Buckets that are watched at one node. Each keeps a call open to every member.
 const BUCKETS_MAX: usize = 256;
-/// Of all pictures together.
-const BYTES_MAX: usize = 192 << 20;
-/// A picture larger than this leaves [`RESERVED_BYTES`] to the small ones.
-const SMALL_BYTES: usize = 2 << 20;
-const RESERVED_BYTES: usize = 64 << 20;
-/// Reads and listings that all topics have under way.
+/// The estimated memory of a topic besides its picture: its task and its state.
+const TOPIC_BYTES: usize = 6 << 10;
+/// Bounds on the reads that all topics have in flight. Further reads wait.
+const READS_MIN: usize = 8;
 const READS_MAX: usize = 128;
+/// Listings that all buckets have in flight. Further listings wait.
 const LISTINGS_MAX: usize = 8;
 /// How often feeds and topics look at the ring, the policy and the clock.
 const TICK: Duration = Duration::from_secs(1);
@@ -68,14 +74,30 @@ enum WatchTarget {
     Prefix(Bytes),
 }
 
+impl WatchTarget {
+    fn name(&self) -> &Bytes {
+        let (Self::Key(name) | Self::Prefix(name)) = self;
+        name
+    }
+}
+
 /// The watches of one node, and what it notes for those of others.
 pub(crate) struct Watches {
+    pub(crate) memory: NodeMemory,
     journal: Arc<Journal>,
     feeds: Mutex<BTreeMap<String, RunningFeed>>,
     places: Arc<Semaphore>,
     reads: Semaphore,
     listings: Semaphore,
-    bytes: AtomicUsize,
+    quota: TopicQuota,
+    /// Pictures, and the fixed memory of watchers and topics.
+    values: ByteCounter,
+    /// Encoded events that clients have not read yet.
+    events: Arc<SendPool>,
+    /// Changed keys that topics have not read yet.
+    backlog: ByteCounter,
+    backlog_max: usize,
+    next_topic: AtomicU64,
 }
 
 /// Keeps a topic alive.
@@ -86,14 +108,23 @@ struct Subscription {
 }
 
 impl Watches {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(memory: NodeMemory, value_bytes_max: usize) -> Self {
+        let budget = memory.budget;
+        // Each read in flight holds a value that is not charged yet.
+        let reads = (budget.watch_values / value_bytes_max.max(1)).clamp(READS_MIN, READS_MAX);
         Self {
-            journal: Arc::default(),
+            journal: Arc::new(Journal::new(budget.watch_journal)),
             feeds: Mutex::default(),
             places: Arc::new(Semaphore::new(WATCHERS_MAX)),
-            reads: Semaphore::new(READS_MAX),
+            reads: Semaphore::new(reads),
             listings: Semaphore::new(LISTINGS_MAX),
-            bytes: AtomicUsize::new(0),
+            quota: TopicQuota::new(budget.watch_values),
+            values: ByteCounter::default(),
+            events: SendPool::new(budget.watch_events, memory.metrics.evictions.clone()),
+            backlog: ByteCounter::default(),
+            backlog_max: budget.watch_backlog,
+            next_topic: AtomicU64::new(0),
+            memory,
         }
     }
 
@@ -106,9 +137,23 @@ impl Watches {
         WATCHERS_MAX - self.places.available_permits()
     }
 
-    /// Of all pictures.
+    pub(crate) fn buckets(&self) -> usize {
+        self.feeds.lock().len()
+    }
+
+    /// Returns the memory held for this node's watches. The journal is left out: it serves all nodes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+        self.values.get() + self.events.used() + self.backlog.get()
+    }
+
+    /// Returns the memory in use, by the name of its share in the budget.
+    pub(crate) fn usage(&self) -> [(&'static str, usize); 4] {
+        [
+            ("watch_values", self.values.get()),
+            ("watch_events", self.events.used()),
+            ("watch_journal", self.journal.bytes()),
+            ("watch_backlog", self.backlog.get()),
+        ]
     }
 
     fn join(
@@ -119,20 +164,27 @@ impl Watches {
     ) -> Result<Subscription, Failure> {
         let mut feeds = self.feeds.lock();
         if feeds.len() >= BUCKETS_MAX && !feeds.contains_key(&lens.bucket) {
-            let message = format!("{BUCKETS_MAX} buckets are watched here; try another node, or later");
+            node.memory().metrics.on_watch_limit(WatchLimit::Buckets);
+            let message = format!(
+                "cannot start the watch: this node's limit of {BUCKETS_MAX} watched buckets is reached; retry \
+                 later or at another node"
+            );
             return Err(Failure::new(Reason::Overloaded, message));
         }
+        // Dropped again if the topic exists.
+        let overhead = self.charge_overhead(node, TOPIC_BYTES + what.name().len())?;
         let (feed, _) = feeds
             .entry(lens.bucket.clone())
             .or_insert_with(|| Feed::start(node, &lens.bucket));
         let mut topics = feed.topics.lock();
         let (like, name) = topics.like(what);
         let topic = like.entry(name.clone()).or_insert_with(|| {
-            let topic = Topic::new(what.clone(), lens);
+            let topic = Topic::new(self, what.clone(), lens, self.next_topic.fetch_add(1, Relaxed));
             let keeper = TopicUpdater {
                 node: Arc::clone(node),
                 feed: Arc::clone(feed),
                 topic: Arc::clone(&topic),
+                _overhead: overhead,
             };
             tokio::spawn(keeper.run());
             topic
@@ -144,11 +196,11 @@ impl Watches {
         })
     }
 
-    /// Ends a topic, and its feed if it was the last. Without a reason only if nobody watches it. True if it
-    /// has ended.
+    /// Ends a topic and frees its picture. Ends the feed too if this was its last topic. Without a failure,
+    /// the topic ends only if it has no watchers. Returns true if the topic has ended.
     fn end(&self, feed: &Feed, topic: &Topic, why: Option<Failure>) -> bool {
         let mut feeds = self.feeds.lock();
-        if topic.told.borrow().is_some() {
+        if topic.has_ended() {
             return true;
         }
         if why.is_none() && topic.told.receiver_count() > 0 {
@@ -163,25 +215,9 @@ impl Watches {
         if topics.is_empty() {
             feeds.remove(&feed.bucket);
         }
+        drop((topics, feeds));
+        topic.clear(self);
         true
-    }
-
-    /// A picture has changed its size.
-    fn resize(&self, before: usize, now: usize) {
-        self.bytes.fetch_add(now.wrapping_sub(before), Relaxed);
-    }
-
-    /// Whether a picture of the given size, which is counted already, may stay.
-    fn has_room(&self, bytes: usize) -> Result<(), Failure> {
-        let most = BYTES_MAX - if bytes > SMALL_BYTES { RESERVED_BYTES } else { 0 };
-        if self.bytes() <= most {
-            return Ok(());
-        }
-        let message = format!(
-            "the keys and values that are watched at this node take more than {} MiB; watch a longer prefix",
-            most >> 20
-        );
-        Err(Failure::new(Reason::WatchTooLarge, message))
     }
 }
 

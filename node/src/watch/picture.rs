@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound::{Excluded, Unbounded},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
@@ -18,13 +18,14 @@ use dynamo_core::{
     version::{Context, KeyState},
     watch,
 };
-use dynamo_proto::v1;
+use dynamo_proto::v1::{self, typed_value::Value};
+use parking_lot::Mutex;
 use prost::Message as _;
 
-use crate::request::read;
+use crate::{host::memory::SendBuffer, request::read};
 
 /// What an entry takes in memory beside its key and record, about.
-const ENTRY_BYTES: usize = 700;
+const ENTRY_BYTES: usize = 750;
 
 /// What decides how a record is shown.
 #[derive(Clone)]
@@ -44,8 +45,15 @@ pub(super) struct Entry {
     /// Of what is shown; 0: no value.
     digest: u64,
     pub(super) found: v1::GetResponse,
+    /// The encoded length of `found`.
+    found_bytes: usize,
     expires_at_ms: Option<u64>,
+    /// The encoded events of this entry that are still being sent to a watcher.
+    events: Mutex<Vec<(EventVariant, Weak<SendBuffer>)>>,
 }
+
+/// Watchers with the same variant receive the same bytes: the name of the encoding, and the event's size.
+type EventVariant = (&'static str, usize);
 
 pub(super) struct Picture {
     pub(super) lens: DisplayRules,
@@ -63,6 +71,7 @@ pub(super) struct Picture {
 }
 
 /// How far a watcher has come.
+#[derive(Clone)]
 pub(super) struct Cursor {
     /// While it is told what is there: the last key so far. No key is empty.
     listed: Option<Bytes>,
@@ -81,10 +90,14 @@ impl DisplayRules {
     fn entry(&self, key: Bytes, stored: Bytes, wall_ms: u64) -> Entry {
         let state = decode(&stored);
         let shown = reading::show(self.conflict, &state, wall_ms);
+        let digest = watch::digest(&state, shown.as_ref(), wall_ms);
+        let found = self.found(&key, &state, shown, usize::MAX);
         Entry {
             record_digest: record_hash(&[], &stored),
-            digest: watch::digest(&state, shown.as_ref(), wall_ms),
-            found: self.found(&key, &state, shown, usize::MAX),
+            digest,
+            found_bytes: found.encoded_len(),
+            found,
+            events: Mutex::default(),
             expires_at_ms: watch::next_expiry(&state, wall_ms),
             key,
             stored,
@@ -131,7 +144,7 @@ impl Entry {
         room: usize,
         wall_ms: u64,
     ) -> v1::Changed {
-        let found = if self.found.encoded_len() <= room {
+        let found = if self.found_bytes <= room {
             self.found.clone()
         } else {
             let (lens, state) = (lens(), self.state());
@@ -149,8 +162,30 @@ impl Entry {
         }
     }
 
+    /// Returns the approximate size of the event for a client that accepts `room` bytes of values.
+    pub(super) fn event_bytes(&self, room: usize) -> usize {
+        self.key.len() + self.found_bytes.min(room)
+    }
+
+    /// Returns the encoded event that another watcher is still being sent, or else the result of `encode`.
+    pub(super) fn shared_event(
+        &self,
+        variant: EventVariant,
+        encode: impl FnOnce() -> Option<Arc<SendBuffer>>,
+    ) -> Option<Arc<SendBuffer>> {
+        let mut events = self.events.lock();
+        events.retain(|(_, event)| event.strong_count() > 0);
+        let mut matching = events.iter().filter(|(other, _)| *other == variant);
+        matching.find_map(|(_, event)| event.upgrade()).or_else(|| {
+            let event = encode()?;
+            events.push((variant, Arc::downgrade(&event)));
+            Some(event)
+        })
+    }
+
     fn bytes(&self) -> usize {
-        let typed = self.found.typed.as_ref().map_or(0, v1::TypedValue::encoded_len);
+        let typed = self.found.typed.as_ref();
+        let typed = typed.map_or(0, |typed| typed.encoded_len() + element_bytes(typed));
         ENTRY_BYTES + self.key.len() + self.stored.len() + typed
     }
 }
@@ -283,6 +318,18 @@ impl Picture {
             self.expiries.remove(&(at_ms, key.clone()));
         }
         Some((number, entry))
+    }
+}
+
+/// Returns the memory that the members of a set or the fields of a map take besides their contents.
+fn element_bytes(typed: &v1::TypedValue) -> usize {
+    match &typed.value {
+        Some(Value::Set(set)) => size_of_val(set.members.as_slice()),
+        Some(Value::Map(map)) => {
+            let values = map.fields.iter().filter_map(|field| field.value.as_ref());
+            size_of_val(map.fields.as_slice()) + values.map(element_bytes).sum::<usize>()
+        }
+        _ => 0,
     }
 }
 

@@ -1,12 +1,6 @@
 //! A key or a prefix that is watched, and the task that keeps its picture current for all its watchers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem::take,
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -24,27 +18,31 @@ use tokio::{
 };
 
 use super::{
-    TICK, WatchTarget,
+    TICK, WatchTarget, Watches,
     feed::Feed,
     picture::{DisplayRules, Picture},
+    quota::TopicUsage,
 };
 use crate::{
     clock,
-    config::PAGE_KEYS_MAX,
-    failure::{Failure, Reason, not_ready},
+    failure::{Failure, not_ready},
+    host::memory::ByteCharge,
     messages::convert,
     node::Node,
     request::{
         Deadline,
         get::{self, Query, ReadFanout},
-        list, read,
+        read,
     },
+    telemetry::usage::WatchLimit,
 };
 
 /// Keys that one topic reads at a time.
 const READS_MAX: usize = 32;
-/// Of the keys that wait to be read. Beyond, all keys are compared instead.
-const CHANGED_BYTES_MAX: usize = 1 << 20;
+/// The memory of a changed key in the backlog besides its bytes.
+const CHANGE_BYTES: usize = 400;
+/// The part of the node's backlog that a topic may use once the backlog is half full.
+const BACKLOG_SHARE_DIVISOR: usize = 64;
 /// Deleted keys are remembered at least this long, for watchers that lag.
 const GONE_KEPT: Duration = Duration::from_secs(30);
 /// After it has woken its watchers a topic pauses this long for each. Changes that come meanwhile are sent
@@ -58,7 +56,10 @@ type Waiter = oneshot::Sender<Result<(), Failure>>;
 
 pub(super) struct Topic {
     pub(super) what: WatchTarget,
+    /// Newer topics have higher numbers.
+    pub(super) sequence: u64,
     pub(super) picture: Mutex<Picture>,
+    pub(super) usage: Mutex<TopicUsage>,
     /// Wakes the watchers. Holds why the topic has ended, if it has.
     pub(super) told: watch::Sender<Option<Failure>>,
     due: Mutex<PendingChanges>,
@@ -71,7 +72,8 @@ pub(super) struct Topic {
 struct PendingChanges {
     /// By key: the members that have told of a change, and the digest of what each has.
     changed: BTreeMap<Bytes, BTreeMap<MemberId, u64>>,
-    changed_bytes: usize,
+    /// The memory of `changed`.
+    charge: Option<ByteCharge>,
     /// Keys may have changed that nobody has told of.
     missed: bool,
     /// New watchers wait first for a comparison, if one is due, and then for the reads that are due.
@@ -80,9 +82,11 @@ struct PendingChanges {
 }
 
 impl Topic {
-    pub(super) fn new(what: WatchTarget, lens: DisplayRules) -> Arc<Self> {
+    pub(super) fn new(watches: &Watches, what: WatchTarget, lens: DisplayRules, sequence: u64) -> Arc<Self> {
         Arc::new(Self {
             what,
+            sequence,
+            usage: Mutex::new(TopicUsage::new(&watches.values)),
             picture: Mutex::new(Picture::new(lens)),
             told: watch::Sender::new(None),
             due: Mutex::new(PendingChanges {
@@ -95,18 +99,45 @@ impl Topic {
         })
     }
 
-    pub(super) fn changed(&self, member: &MemberId, change: &ChangedKey) {
+    /// Queues a changed key for reading. If the backlog is full, schedules a comparison of all keys instead.
+    pub(super) fn changed(&self, node: &Node, member: &MemberId, change: &ChangedKey) {
+        let Watches {
+            backlog, backlog_max, ..
+        } = &node.watches;
         let due = &mut *self.due.lock();
-        if due.changed_bytes > CHANGED_BYTES_MAX {
-            due.missed = true;
-            return;
+        if !due.changed.contains_key(&change.key) {
+            let charge = due.charge.get_or_insert_with(|| backlog.charge(0));
+            let is_large = charge.bytes() > backlog_max / BACKLOG_SHARE_DIVISOR;
+            if backlog.get() > if is_large { backlog_max / 2 } else { *backlog_max } {
+                if !std::mem::replace(&mut due.missed, true) {
+                    node.memory().metrics.on_watch_limit(WatchLimit::Backlog);
+                }
+                return;
+            }
+            charge.resize(charge.bytes() + change.key.len() + CHANGE_BYTES);
         }
-        let members = due.changed.entry(change.key.clone()).or_insert_with(|| {
-            due.changed_bytes += change.key.len() + 64;
-            BTreeMap::new()
-        });
+        // A slice would keep the member's whole response alive.
+        let members = due
+            .changed
+            .entry(Bytes::copy_from_slice(&change.key))
+            .or_default();
         members.insert(member.clone(), change.digest);
         self.to_read.notify_one();
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.told.borrow().is_some()
+    }
+
+    /// Frees the memory of an ended topic, which stalled watchers may keep alive, and stops its task.
+    pub(super) fn clear(&self, watches: &Watches) {
+        let mut picture = self.picture.lock();
+        *picture = Picture::new(picture.lens.clone());
+        watches.resize(self, 0);
+        drop(picture);
+        let due = &mut *self.due.lock();
+        (due.changed, due.charge) = (BTreeMap::new(), None);
+        self.to_tell.notify_one();
     }
 
     pub(super) fn missed(&self) {
@@ -127,6 +158,7 @@ pub(super) struct TopicUpdater {
     pub(super) node: Arc<Node>,
     pub(super) feed: Arc<Feed>,
     pub(super) topic: Arc<Topic>,
+    pub(super) _overhead: ByteCharge,
 }
 
 /// Keys of which the picture has more than a get has found, each with the digest of the picture's record.
@@ -153,38 +185,33 @@ impl TopicUpdater {
                 watches.end(&self.feed, &self.topic, Some(not_ready("it stops, or leaves the ring")));
             }
         }
-        let mut picture = self.topic.picture.lock();
-        watches.resize(picture.bytes, 0);
-        // Watchers that read nothing must not keep the values.
-        *picture = Picture::new(picture.lens.clone());
     }
 
-    /// Changes the picture, within the node's room for pictures.
+    /// Changes the picture, then enforces the node's memory budget for pictures.
     fn paint<T>(&self, change: impl FnOnce(&mut Picture) -> T) -> T {
-        let watches = &self.node.watches;
-        let mut picture = self.topic.picture.lock();
+        let (watches, topic) = (&self.node.watches, &self.topic);
+        let mut picture = topic.picture.lock();
         let (bytes, last) = (picture.bytes, picture.last);
-        let changed = change(&mut picture);
+        let result = change(&mut picture);
         if picture.last != last {
-            self.topic.to_tell.notify_one();
+            topic.to_tell.notify_one();
         }
-        let grown = picture.bytes;
-        watches.resize(bytes, grown);
-        if grown > bytes && watches.has_room(grown).is_err() {
+        if topic.has_ended() {
+            drop(picture);
+            topic.clear(watches);
+        } else if watches.resize(topic, picture.bytes) && picture.bytes > bytes {
             picture.forget_gone(last);
-            watches.resize(grown, picture.bytes);
-            if let Err(failure) = watches.has_room(picture.bytes) {
-                watches.end(&self.feed, &self.topic, Some(failure));
-                self.topic.to_tell.notify_one();
-            }
+            watches.resize(topic, picture.bytes);
+            drop(picture);
+            watches.enforce_quota(&self.node, &self.feed, topic);
         }
-        changed
+        result
     }
 
     /// Wakes the watchers after changes, and ends values whose time is over. Returns if the topic has ended.
     async fn tell(&self) {
         let (mut told, mut gone) = (0, (Instant::now(), 0));
-        while self.topic.told.borrow().is_none() {
+        while !self.topic.has_ended() {
             let conflict = self.node.bucket(&self.feed.bucket).conflict;
             let (last, expiry_ms) = self.paint(|picture| {
                 picture.refresh(conflict, clock::wall_ms());
@@ -208,10 +235,13 @@ impl TopicUpdater {
     async fn read_changes(&self) {
         loop {
             self.topic.to_read.notified().await;
-            let (changed, waiters) = {
-                let mut due = self.topic.due.lock();
-                due.changed_bytes = 0;
-                (take(&mut due.changed), take(&mut due.before_reading))
+            let (changed, _charge, waiters) = {
+                let due = &mut *self.topic.due.lock();
+                (
+                    take(&mut due.changed),
+                    due.charge.take(),
+                    take(&mut due.before_reading),
+                )
             };
             let read = |(key, members)| async move {
                 if self.read_change(key, members).await.is_none() {
@@ -220,6 +250,7 @@ impl TopicUpdater {
             };
             stream::iter(changed).for_each_concurrent(READS_MAX, read).await;
             for waiter in waiters {
+                self.topic.usage.lock().establish();
                 let _ = waiter.send(Ok(()));
             }
         }
@@ -260,7 +291,7 @@ impl TopicUpdater {
                 (take(&mut due.missed), take(&mut due.before_comparing))
             };
             let compared = if missed || !hearing.is_ok_and(|hearing| hearing.enough) {
-                self.compare().await
+                Box::pin(self.compare()).await
             } else {
                 Ok(Doubts::new())
             };
@@ -284,7 +315,7 @@ impl TopicUpdater {
                 }
             }
             if doubted_at.elapsed() >= doubts_wait {
-                self.settle(&mut doubts).await;
+                Box::pin(self.settle(&mut doubts)).await;
                 doubted_at = Instant::now();
             }
             let pause = began.elapsed() * COMPARE_PAUSES + clock::until_next(TICK);
@@ -293,44 +324,13 @@ impl TopicUpdater {
     }
 
     async fn compare(&self) -> Result<Doubts, Failure> {
-        let prefix = match &self.topic.what {
-            WatchTarget::Key(key) => return self.get_all(vec![key.clone()]).await,
-            WatchTarget::Prefix(prefix) => prefix.clone(),
-        };
-        let _turn = self.node.watches.listings.acquire().await;
-        let listing = list::Listing {
-            bucket: self.feed.bucket.clone(),
-            prefix,
-            page_token: Bytes::new(),
-            page_size: PAGE_KEYS_MAX,
-            limit: u64::MAX,
-            with_contexts: true,
-        };
-        let mut unlisted: BTreeSet<Bytes> = self.topic.picture.lock().keys_with_values();
-        let place = self.node.admit()?.untimed();
-        let mut pages = pin!(list::stream(
-            Arc::clone(&self.node),
-            self.node.reading()?,
-            listing,
-            place
-        )?);
-        let mut doubts = Doubts::new();
-        while let Some(page) = pages.next().await {
-            let page = page.map_err(|_| {
-                let message =
-                    "too few replicas answer to list the keys with this prefix; watch at another node";
-                Failure::new(Reason::QuorumNotMet, message)
-            })?;
-            let differing = page.keys.into_iter().zip(page.contexts).filter(|(key, context)| {
-                unlisted.remove(key);
-                let held = self.topic.picture.lock().get(key);
-                held.is_none_or(|entry| entry.found.context != context)
-            });
-            let differing = differing.map(|(key, _)| key).collect();
-            doubts.extend(self.get_all(differing).await?);
+        match &self.topic.what {
+            WatchTarget::Key(key) => self.get_all(vec![key.clone()]).await,
+            WatchTarget::Prefix(prefix) => {
+                let stale = self.feed.scans.stale_keys(prefix, &self.topic).await?;
+                self.get_all(stale.keys).await
+            }
         }
-        doubts.extend(self.get_all(unlisted.into_iter().collect()).await?);
-        Ok(doubts)
     }
 
     async fn get_all(&self, keys: Vec<Bytes>) -> Result<Doubts, Failure> {

@@ -5,33 +5,69 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use dynamo_core::access::{Action, Right};
 use dynamo_proto::v1::{self, watch_event::Event, watch_request};
-use futures::{Stream, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, Sleep, sleep, sleep_until},
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     Subscription, WATCHERS_MAX, WatchTarget, again,
-    picture::{Cursor, DisplayRules, NextEvent},
+    picture::{Cursor, DisplayRules, Entry, NextEvent},
 };
 use crate::{
     clock,
     config::KEY_BYTES_MAX,
     failure::{Failure, Reason},
+    host::memory::{ByteCharge, SendBuffer, SendChunks},
     messages::{convert, fit},
     net::ConnectionInfo,
     node::Node,
     security::Requester,
+    telemetry::usage::WatchLimit,
 };
 
 /// As `kv.proto` promises. Rights are checked again as often.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// A client that has not read to the end of its watch within this time loses its connection.
 const LAST_WORD_WAIT: Duration = Duration::from_secs(5);
+/// The estimated memory of a watcher: its state, its task and its stream.
+const WATCHER_BYTES: usize = 4 << 10;
+/// Events above this size are encoded once for all watchers. Smaller events are sent in batches.
+const SHARED_EVENT_BYTES: usize = 4 << 10;
+/// A batch of small events is sent once it has this size.
+const BATCH_BYTES: usize = 16 << 10;
+/// The interval at which a watcher checks whether the budget for events has room again.
+const BUDGET_RETRY: Duration = Duration::from_millis(50);
+
+/// A wire format of events.
+#[derive(Clone, Copy)]
+pub(crate) struct EventEncoding {
+    /// Identifies the format among the cached encodings of an event.
+    pub(crate) name: &'static str,
+    pub(crate) encode: fn(Event) -> Vec<u8>,
+}
+
+/// The body of a watch. The frames are charged to the memory budget. The last item is always an error.
+pub(crate) type EncodedEvents = BoxStream<'static, Result<Bytes, Failure>>;
+
+enum NextBuffer {
+    Ready(Arc<SendBuffer>),
+    /// The next event does not fit into the budget for events.
+    OverBudget,
+    UpToDate,
+}
 
 struct Watcher {
+    connection: ConnectionInfo,
+    encoding: EventEncoding,
+    /// Has one permit, which the buffer in flight holds. A stalled client therefore pins a single buffer.
+    in_flight: Arc<Semaphore>,
+    _overhead: ByteCharge,
     node: Arc<Node>,
     requester: Requester,
     joined: Subscription,
@@ -54,8 +90,9 @@ pub(crate) async fn open(
     node: &Arc<Node>,
     request: v1::WatchRequest,
     requester: Requester,
-    line: ConnectionInfo,
-) -> Result<impl Stream<Item = Result<v1::WatchEvent, Failure>> + Send + use<>, Failure> {
+    connection: ConnectionInfo,
+    encoding: EventEncoding,
+) -> Result<EncodedEvents, Failure> {
     let bucket = convert::bucket_name(&request.bucket)?;
     let what = match request.what {
         Some(watch_request::What::Key(key)) => WatchTarget::Key(convert::record_key(bucket, &key)?.key()),
@@ -75,22 +112,32 @@ pub(crate) async fn open(
     let place = Arc::clone(&node.watches.places)
         .try_acquire_owned()
         .map_err(|_| {
-            let message = format!("{WATCHERS_MAX} watches are open here; try another node, or later");
+            node.memory().metrics.on_watch_limit(WatchLimit::Watches);
+            let message = format!(
+                "cannot start the watch: this node's limit of {WATCHERS_MAX} watches is reached; retry later \
+                 or at another node"
+            );
             Failure::new(Reason::Overloaded, message)
         })?;
+    let overhead = node.watches.charge_overhead(node, WATCHER_BYTES)?;
     let joined = node.watches.join(node, lens, &what)?;
     joined.feed.catch_up().await;
     // A connection that has reached its age waits for its last stream. Watches that began together end apart.
     let age_ms = node.config.limits.connection_age_s * 1000;
     let age = (age_ms > 0).then(|| Duration::from_millis(age_ms + clock::random_u64() % (age_ms / 5)));
     let clients_closing = node.process.clients_closing();
+    let to_cut = connection.clone();
     let cut = tokio::spawn(async move {
         let aged = sleep(age.map_or(Duration::MAX, |age| age + ALIVE_INTERVAL));
         clients_closing.run_until_cancelled(aged).await;
         sleep(LAST_WORD_WAIT).await;
-        line.cut();
+        to_cut.cut();
     });
     let watcher = Watcher {
+        connection,
+        encoding,
+        in_flight: Arc::new(Semaphore::new(1)),
+        _overhead: overhead,
         node: Arc::clone(node),
         requester,
         room: fit::room(request.reply_bytes_max),
@@ -102,46 +149,111 @@ pub(crate) async fn open(
         _place: place,
         _cut: AbortOnDropHandle::new(cut),
     };
-    Ok(stream::try_unfold(Box::new(watcher), |mut watcher| async move {
-        let event = Some(watcher.next().await?);
-        Ok(Some((v1::WatchEvent { event }, watcher)))
-    }))
+    let buffers = stream::try_unfold(Box::new(watcher), |mut watcher| async move {
+        let chunks = watcher.next().await?;
+        Ok::<_, Failure>(Some((stream::iter(chunks).map(Ok::<_, Failure>), watcher)))
+    });
+    Ok(buffers.try_flatten().boxed())
 }
 
 impl Watcher {
-    async fn next(&mut self) -> Result<Event, Failure> {
-        loop {
+    /// Waits until the previous buffer has been written and there is something new to send.
+    async fn next(&mut self) -> Result<SendChunks, Failure> {
+        let permit = Arc::clone(&self.in_flight).acquire_owned().await.ok();
+        let buffer = loop {
             if self.alive.deadline() <= Instant::now() {
-                return self.alive();
+                let alive = self.alive()?;
+                break self.buffer((self.encoding.encode)(alive));
             }
-            let next = self.cursor.as_mut().map(|cursor| {
-                self.joined.told.mark_unchanged();
-                self.joined.topic.picture.lock().next(cursor)
-            });
-            // After the look, since the picture of a topic that has ended is empty.
-            if let Some(failure) = &*self.joined.told.borrow() {
-                return Err(failure.clone());
-            }
-            match next {
-                Some(NextEvent::Changed(entry)) => {
-                    let lens = || self.joined.topic.picture.lock().lens.clone();
-                    return Ok(Event::Changed(entry.changed(lens, self.room, clock::wall_ms())));
-                }
-                Some(NextEvent::Ready) => return Ok(Event::Ready(v1::Ready {})),
-                Some(NextEvent::TooSlow) => {
-                    return Err(again("this watch was read too slowly to learn of every delete"));
-                }
-                Some(NextEvent::Nothing) | None => {}
+            let is_over_budget = match self.next_buffer()? {
+                NextBuffer::Ready(buffer) => break buffer,
+                NextBuffer::OverBudget => true,
+                NextBuffer::UpToDate => false,
+            };
+            if is_over_budget {
+                sleep(BUDGET_RETRY).await;
+                continue;
             }
             tokio::select! {
                 () = &mut self.alive => {}
                 _ = self.joined.told.changed() => {}
                 caught_up = &mut self.catching_up, if self.cursor.is_none() => {
+                    self.check_topic()?;
                     caught_up.unwrap_or_else(|_| Err(again("this watch has ended")))?;
                     self.cursor = Some(self.joined.topic.picture.lock().cursor());
                 }
             }
-        }
+        };
+        Ok(self.node.watches.events.send(&self.connection, buffer, permit))
+    }
+
+    /// Encodes one large event or a batch of small events, and advances the cursor past them.
+    fn next_buffer(&mut self) -> Result<NextBuffer, Failure> {
+        let mut batch = Vec::new();
+        let stop = loop {
+            self.joined.told.mark_unchanged();
+            let mut cursor = self.cursor.clone();
+            let next = cursor
+                .as_mut()
+                .map(|cursor| self.joined.topic.picture.lock().next(cursor));
+            // Checked after reading the picture, because the picture of an ended topic is empty.
+            self.check_topic()?;
+            let event = match next {
+                Some(NextEvent::Changed(entry)) => {
+                    let bytes = entry.event_bytes(self.room);
+                    if bytes > SHARED_EVENT_BYTES
+                        && batch.is_empty()
+                        && let Some(buffer) = self.shared_event(&entry, bytes)
+                    {
+                        self.cursor = cursor;
+                        return Ok(NextBuffer::Ready(buffer));
+                    }
+                    if bytes > SHARED_EVENT_BYTES || !self.node.watches.events.admit(batch.len() + bytes) {
+                        break NextBuffer::OverBudget;
+                    }
+                    self.changed(&entry)
+                }
+                Some(NextEvent::Ready) => Event::Ready(v1::Ready {}),
+                Some(NextEvent::TooSlow) => {
+                    self.node.memory().metrics.on_watch_limit(WatchLimit::Lag);
+                    return Err(again("this watch was read too slowly to learn of every delete"));
+                }
+                Some(NextEvent::Nothing) | None => break NextBuffer::UpToDate,
+            };
+            self.cursor = cursor;
+            batch.append(&mut (self.encoding.encode)(event));
+            if batch.len() >= BATCH_BYTES {
+                break NextBuffer::UpToDate;
+            }
+        };
+        Ok(if batch.is_empty() {
+            stop
+        } else {
+            NextBuffer::Ready(self.buffer(batch))
+        })
+    }
+
+    /// Returns the failure with which the topic has ended, if it has.
+    fn check_topic(&self) -> Result<(), Failure> {
+        self.joined.told.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns `None` if the event is not encoded yet and does not fit into the budget.
+    fn shared_event(&self, entry: &Entry, bytes: usize) -> Option<Arc<SendBuffer>> {
+        entry.shared_event((self.encoding.name, bytes), || {
+            let is_admitted = self.node.watches.events.admit(bytes);
+            is_admitted.then(|| self.buffer((self.encoding.encode)(self.changed(entry))))
+        })
+    }
+
+    fn changed(&self, entry: &Entry) -> Event {
+        let lens = || self.joined.topic.picture.lock().lens.clone();
+        Event::Changed(entry.changed(lens, self.room, clock::wall_ms()))
+    }
+
+    fn buffer(&self, mut encoded: Vec<u8>) -> Arc<SendBuffer> {
+        encoded.shrink_to_fit();
+        self.node.watches.events.buffer(encoded.into())
     }
 
     fn alive(&mut self) -> Result<Event, Failure> {

@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 
 use axum::body::Body as Content;
-use dynamo_proto::v1::{self, key_value_server::KeyValue as _, watch_event::Event, watch_request::What};
+use dynamo_proto::v1::{self, watch_event::Event, watch_request::What};
 use futures::StreamExt as _;
 use serde_json::json;
 use tonic::{
     Status,
+    body::Body,
     codegen::http::{HeaderMap, StatusCode, header::ACCEPT},
 };
 
@@ -15,9 +16,13 @@ use super::{
     answer::{self, HttpError, HttpResponse, bytes_json, found_json},
     call::Call,
 };
-use crate::failure::reason_word;
+use crate::{failure::reason_word, grpc::outflow::PrechargedBody, watch::EventEncoding};
 
 const EVENT_STREAM: &str = "text/event-stream";
+const ENCODING: EventEncoding = EventEncoding {
+    name: "sse",
+    encode: |event| encode(Ok(event)).into_bytes(),
+};
 
 pub(super) async fn serve(mut call: Call<'_>) -> Result<HttpResponse, HttpError> {
     let what = match call.parsed.key.clone() {
@@ -30,14 +35,18 @@ pub(super) async fn serve(mut call: Call<'_>) -> Result<HttpResponse, HttpError>
         what: Some(what),
         reply_bytes_max: u32::MAX,
     };
-    match call.kv.watch(call.request(request)).await {
+    match call.kv.open_watch(call.request(request), ENCODING).await {
         Ok(events) => {
-            let events = events
-                .into_inner()
-                .map(|event| Ok::<_, Infallible>(encode(event)));
-            Ok(event_stream(Content::from_stream(events)))
+            let end = |failure| encode(Err(Status::from(failure))).into();
+            let events = events.map(move |frame| Ok::<_, Infallible>(frame.unwrap_or_else(end)));
+            // A placeholder of unknown length, so that a HEAD request gets no Content-Length.
+            let placeholder = Content::from_stream(futures::stream::empty::<Result<String, Infallible>>());
+            let mut response = event_stream(placeholder);
+            let body = Body::new(Content::from_stream(events));
+            response.extensions_mut().insert(PrechargedBody::new(body));
+            Ok(response)
         }
-        Err(status) => reject(status, &call.head.headers),
+        Err(failure) => reject(failure.into(), &call.head.headers),
     }
 }
 
@@ -75,20 +84,19 @@ fn event_stream(events: Content) -> HttpResponse {
 }
 
 /// Encodes one event. Serialized JSON contains no line break, so no key or value can end the event early.
-fn encode(event: Result<v1::WatchEvent, Status>) -> String {
-    let (name, data) = match event.map(|event| event.event) {
-        Ok(Some(Event::Changed(changed))) => {
+fn encode(event: Result<Event, Status>) -> String {
+    let (name, data) = match event {
+        Ok(Event::Changed(changed)) => {
             let mut data = found_json(&changed.found.unwrap_or_default());
             data["key"] = bytes_json(&changed.key);
             data["digest"] = format!("{:016x}", changed.digest).into();
             ("changed", data)
         }
-        Ok(Some(Event::Ready(_))) => ("ready", json!({})),
-        Ok(Some(Event::Alive(alive))) => (
+        Ok(Event::Ready(_)) => ("ready", json!({})),
+        Ok(Event::Alive(alive)) => (
             "alive",
             json!({"followed": alive.followed, "replicas": alive.replicas}),
         ),
-        Ok(None) => return String::new(),
         Err(status) => (
             "end",
             json!({"reason": reason_word(&status), "message": status.message()}),

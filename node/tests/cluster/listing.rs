@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_proto::{admin::CountBucketsRequest, v1};
 use tonic::Code;
 
-use crate::harness::{Cluster, Shape, count, put};
+use crate::harness::{Cluster, Shape, apart, count, put, until};
 
 async fn list(
     cluster: &Cluster,
@@ -213,4 +213,74 @@ async fn buckets_are_counted_and_emptied_by_what_was_listed() {
         }
     }
     assert_eq!(counted("old").await, [held("old", 1, 99)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listing_a_small_bucket_takes_one_scan_per_replica() {
+    for (nodes, scans_max) in [(3, 2), (5, 5)] {
+        let shape = Shape {
+            partitions: 256,
+            ..Shape::new(nodes, 0)
+        };
+        let cluster = Cluster::start(shape).await;
+        let wanted: BTreeSet<String> = (0..40).map(|number| format!("key-{number}")).collect();
+        for key in &wanted {
+            cluster.accepted(0, put(key, "value", &Bytes::new())).await;
+        }
+        let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
+        assert!(end.is_none(), "{end:?}");
+        let mut listed = keys(&pages);
+        listed.sort();
+        assert_eq!(listed, Vec::from_iter(wanted));
+        let scans = cluster.metrics("dynamo_listing_scans_total", "").await;
+        assert!((2..=scans_max).contains(&scans), "{scans} scans on {nodes} nodes");
+    }
+}
+
+/// Large values make every replica return many short pages, which end at different keys.
+#[tokio::test(flavor = "multi_thread")]
+async fn d14_scans_of_many_pages_return_each_key_once() {
+    let cluster = Cluster::start(Shape::new(4, 0)).await;
+    let value = "x".repeat(500_000);
+    let wanted: BTreeSet<String> = (0..50).map(|number| format!("key-{number}")).collect();
+    for key in &wanted {
+        cluster.accepted(0, put(key, &value, &Bytes::new())).await;
+    }
+    let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
+    assert!(end.is_none(), "{end:?}");
+    let mut listed = keys(&pages);
+    listed.sort();
+    assert_eq!(listed, Vec::from_iter(wanted));
+    assert!(cluster.metrics("dynamo_listing_scans_total", "").await > 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d14_a_replica_that_lost_its_disk_does_not_count_for_a_listing() {
+    let shape = Shape {
+        configure: |config| {
+            apart(config);
+            config.background.recovery_delay_ms = 600_000;
+        },
+        ..Shape::new(3, 0)
+    };
+    let mut cluster = Cluster::start(shape).await;
+    // Nodes 1 and 2 acknowledge the key. Then node 1 loses its disk.
+    cluster.stop_node(0).await;
+    cluster.accepted(1, put("key", "value", &Bytes::new())).await;
+    cluster.start_node(0).await;
+    cluster.all_valid().await;
+    cluster.stop_node(1).await;
+    cluster.start_emptied(1).await;
+    cluster.all_valid().await;
+    until("node 1 is suspect", || async {
+        cluster.metric(1, "dynamo_partitions_suspect", "").await > 0
+    })
+    .await;
+    let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
+    assert!(end.is_none(), "{end:?}");
+    assert_eq!(keys(&pages), ["key"]);
+
+    cluster.stop_node(2).await;
+    let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
+    assert_eq!((pages.len(), end.unwrap().code()), (0, Code::Unavailable));
 }

@@ -36,6 +36,8 @@ mod listing;
 
 mod membership;
 
+mod memory;
+
 mod placement;
 
 mod quorums;

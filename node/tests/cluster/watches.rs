@@ -34,7 +34,7 @@ use crate::harness::{Cluster, Shape, apart, deadline, get, put, quick, until, un
 pub(crate) struct Watch {
     events: Streaming<v1::WatchEvent>,
     /// The keys that have a value.
-    there: BTreeMap<String, v1::Changed>,
+    pub(crate) there: BTreeMap<String, v1::Changed>,
     /// Each change after `Ready`, as `key=values`.
     changes: Vec<String>,
     alive: Option<v1::Alive>,
@@ -65,11 +65,11 @@ impl Watch {
         Ok(watch)
     }
 
-    async fn at(cluster: &Cluster, index: usize, what: What) -> Self {
+    pub(crate) async fn at(cluster: &Cluster, index: usize, what: What) -> Self {
         Self::open(cluster.kv(index), request(what)).await.unwrap()
     }
 
-    async fn until(&mut self, met: impl Fn(&Self) -> bool) -> Result<(), Status> {
+    pub(crate) async fn until(&mut self, met: impl Fn(&Self) -> bool) -> Result<(), Status> {
         let end = Instant::now() + deadline();
         while !met(self) {
             let event = timeout_at(end, self.events.message()).await;
@@ -394,7 +394,8 @@ async fn a_watcher_that_does_not_read_misses_only_old_values_and_keeps_no_node_f
         small.until(|watch| watch.changes.len() == told).await.unwrap();
     }
     assert_eq!(small.there["big"].found.as_ref().unwrap().left_out, 1);
-    assert!(cluster.metric(0, "dynamo_watches_bytes", "").await < 600_000);
+    // The latest value, and one unread event for each of the two stalled watchers.
+    assert!(cluster.metric(0, "dynamo_watches_bytes", "").await < 1_600_000);
     write(&cluster, 0, "big", "last", &mut context).await;
     slow.shows("big=last").await;
     assert!(slow.changes.len() < 15, "{}", slow.changes.len());
@@ -438,4 +439,39 @@ async fn a_watch_ends_at_the_age_of_connections_and_where_its_keys_take_too_much
     );
     assert_eq!(open.len(), 13);
     Watch::at(&cluster, 0, Key(format!("{name}0").into())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefix_watches_that_start_together_share_their_scans() {
+    const USERS: u64 = 200;
+    let shape = Shape {
+        partitions: 256,
+        ..Shape::new(3, 0)
+    };
+    let cluster = &Cluster::start(shape).await;
+    let write = |user| async move {
+        cluster
+            .accepted(0, put(&format!("user{user}/a"), "x", &NONE))
+            .await;
+    };
+    join_all((0..USERS).map(write)).await;
+    let kv = &cluster.kv(0);
+    let open = |prefix: String| async {
+        Watch::open(kv.clone(), request(Prefix(prefix.into())))
+            .await
+            .unwrap()
+    };
+    let prefixes = (0..USERS).map(|user| format!("user{user}/"));
+    let mut watches = join_all(prefixes.chain(["user19".to_owned()]).map(open)).await;
+    assert_eq!(
+        watches.pop().unwrap().there.len(),
+        11,
+        "a prefix that covers others"
+    );
+    for (user, watch) in watches.iter().enumerate() {
+        assert_eq!(watch.shown(), format!("user{user}/a=x"));
+    }
+    // Without sharing, each watch takes two scans.
+    let scans = cluster.metrics("dynamo_listing_scans_total", "").await;
+    assert!((2..USERS).contains(&scans), "{scans} scans");
 }

@@ -308,3 +308,31 @@ fn positions_are_ordered_as_their_parts_and_read_back() {
     assert!(all.windows(2).all(|pair| pair[0].as_bytes() < pair[1].as_bytes()));
     assert!(Position::new(&"b".repeat(255), b"").is_ok() && Position::new(&"b".repeat(256), b"").is_err());
 }
+
+/// Splits a scan of the whole hash space into 16 partitions, of which every third is skipped.
+#[test]
+fn scan_buffer_yields_exactly_the_keys_of_each_requested_partition() {
+    let replica: Replica = (0..100).map(|key| (position(key), value())).collect();
+    for page_keys in [1, 3, 50, 1000] {
+        let mut buffer = ScanBuffer::new(page(&replica, None, page_keys), None).unwrap();
+        for partition in (0..16_u64).filter(|partition| partition % 3 != 1) {
+            let hashes = partition << 60..=(partition << 60) | (u64::MAX >> 4);
+            let mut listing = RangeListing::new(candidates([true, false, false]), 1, None, 0);
+            let (keys, end) = run(&mut listing, |request| {
+                loop {
+                    if let Some(page) = buffer.take_page(&hashes, request.after.as_ref()) {
+                        return Ok(page);
+                    }
+                    let after = buffer.continuation().cloned();
+                    buffer = ScanBuffer::new(page(&replica, after.as_ref(), page_keys), after).unwrap();
+                }
+            });
+            let expected = replica.keys().filter(|key| hashes.contains(&key.hash().0));
+            assert_eq!(keys, expected.cloned().collect::<Vec<_>>());
+            assert_eq!(end, ListingStep::Done);
+        }
+    }
+    let mut unordered = page(&replica, None, 10);
+    unordered.entries.swap(2, 3);
+    assert!(ScanBuffer::new(unordered, None).is_none());
+}

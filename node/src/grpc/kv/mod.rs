@@ -2,13 +2,17 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use dynamo_core::access::{Action, Right};
+use dynamo_core::{
+    access::{Action, Right},
+    listing::PrefixSet,
+};
 use dynamo_lane::{Clients, Serving};
 use dynamo_proto::{CLUSTER_METADATA, v1, v1::key_value_server::KeyValue};
-use futures::{Stream, StreamExt as _, TryStreamExt as _, future::join_all, stream::BoxStream};
-use tonic::{Request, Response, Status, Streaming, service::Interceptor};
+use futures::{Stream, StreamExt as _, future::join_all, stream::Empty};
+use prost::Message;
+use tonic::{Request, Response, Status, Streaming, body::Body, service::Interceptor};
 
-use super::deadline;
+use super::{deadline, outflow::PrechargedBody};
 use crate::{
     admin::buckets,
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
@@ -21,8 +25,10 @@ use crate::{
     node::Node,
     request::{Deadline, list, put_if, read, write, yield_for_cancellation},
     security::Requester,
-    watch,
+    watch::{self, EncodedEvents, EventEncoding},
 };
+
+mod events;
 
 mod limit;
 
@@ -38,6 +44,26 @@ pub(crate) struct KvService {
 impl KvService {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self { node }
+    }
+
+    /// Starts a watch whose events are written in `encoding`.
+    pub(crate) async fn open_watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+        encoding: EventEncoding,
+    ) -> Result<EncodedEvents, Failure> {
+        let limit = limit::of(request.get_ref().reply_bytes_max, request.metadata());
+        let (requester, connection) = (Requester::of(&request), ConnectionInfo::of(request.extensions()));
+        let mut request = request.into_inner();
+        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
+        request.reply_bytes_max = limit;
+        watch::open(&self.node, request, requester, connection, encoding).await
+    }
+
+    /// Wraps the result of a read, unless the memory budget for responses is spent.
+    fn respond<T: Message>(&self, message: T) -> Result<Response<T>, Status> {
+        self.node.admit_response(message.encoded_len())?;
+        Ok(Response::new(message))
     }
 }
 
@@ -72,7 +98,7 @@ impl KeyValue for KvService {
         authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         request.reply_bytes_max = limit;
         let _permit = self.node.admit()?;
-        Ok(Response::new(read::serve(&self.node, request, deadline).await?))
+        self.respond(read::serve(&self.node, request, deadline).await?)
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
@@ -131,16 +157,16 @@ impl KeyValue for KvService {
         Ok(Response::new(decided.into_update_if()))
     }
 
-    type WatchStream = BoxStream<'static, Result<v1::WatchEvent, Status>>;
+    /// The events bypass tonic's encoder: see [`PrechargedBody`].
+    type WatchStream = Empty<Result<v1::WatchEvent, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let limit = limit::of(request.get_ref().reply_bytes_max, request.metadata());
-        let (requester, line) = (Requester::of(&request), ConnectionInfo::of(request.extensions()));
-        let mut request = request.into_inner();
-        authorize(&self.node, &requester, Right::Read, &request.bucket)?;
-        request.reply_bytes_max = limit;
-        let events = watch::open(&self.node, request, requester, line).await?;
-        Ok(Response::new(events.err_into().boxed()))
+        let body = events::WatchBody(Some(self.open_watch(request, events::ENCODING).await?));
+        let mut response = Response::new(futures::stream::empty());
+        response
+            .extensions_mut()
+            .insert(PrechargedBody::new(Body::new(body)));
+        Ok(response)
     }
 
     async fn ensure_bucket(
@@ -174,7 +200,7 @@ impl KeyValue for KvService {
         let request = request.into_inner();
         authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         let _permit = self.node.admit()?;
-        Ok(Response::new(read::replica(&self.node, request).await?))
+        self.respond(read::replica(&self.node, request).await?)
     }
 
     async fn batch_get(
@@ -204,7 +230,7 @@ impl KeyValue for KvService {
                 break;
             }
         }
-        Ok(Response::new(reply.finish(count)))
+        self.respond(reply.finish(count))
     }
 
     async fn batch_put(
@@ -241,6 +267,7 @@ impl KeyValue for KvService {
         let stream = stream::ClientStream {
             node: Arc::clone(&self.node),
             requester: Arc::new(Requester::of(&request)),
+            connection: ConnectionInfo::of(request.extensions()),
         };
         Ok(Response::new(dynamo_lane::serve(
             stream,
@@ -257,7 +284,7 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::ListKeysRequest>,
     ) -> Result<Response<Self::ListKeysStream>, Status> {
-        let requester = Requester::of(&request);
+        let (requester, connection) = (Requester::of(&request), ConnectionInfo::of(request.extensions()));
         let request = request.into_inner();
         authorize(&self.node, &requester, Right::Read, &request.bucket)?;
         let in_use = self.node.serving()?;
@@ -273,7 +300,7 @@ impl KeyValue for KvService {
         };
         let listing = list::Listing {
             bucket,
-            prefix: request.prefix,
+            prefixes: PrefixSet::new([request.prefix]),
             page_token: request.page_token,
             page_size,
             limit: if request.limit == 0 {
@@ -282,7 +309,9 @@ impl KeyValue for KvService {
                 request.limit
             },
             with_contexts: request.with_contexts,
+            connection: Some(connection),
         };
+        self.node.admit_response(list::BLOCKED_LISTING_BYTES)?;
         let place = self.node.admit()?.untimed();
         Ok(Response::new(Box::pin(list::stream(
             Arc::clone(&self.node),

@@ -12,7 +12,9 @@ use prost::Message as _;
 use super::{authorize, may_see_value};
 use crate::{
     failure::{Failure, to_error},
+    host::memory::SMALL_RESPONSE_BYTES,
     messages::write::{ClientWrite, WriteReply},
+    net::ConnectionInfo,
     node::Node,
     request::{Deadline, read, write},
     security::Requester,
@@ -29,6 +31,7 @@ pub(super) const BOUNDS: Bounds = Bounds {
 pub(super) struct ClientStream {
     pub(super) node: Arc<Node>,
     pub(super) requester: Arc<Requester>,
+    pub(super) connection: ConnectionInfo,
 }
 
 impl Serves for ClientStream {
@@ -39,6 +42,7 @@ impl Serves for ClientStream {
             let asked = (request.timeout_ms > 0).then(|| Duration::from_millis(request.timeout_ms.into()));
             let deadline = Deadline::within(asked, self.node.config.limits.request_timeout_ms);
             let (node, requester) = (Arc::clone(&self.node), Arc::clone(&self.requester));
+            let connection = self.connection.clone();
             let bytes = request.encoded_len();
             let answer = Box::pin(async move {
                 let method = request.request.as_ref().map_or("", method);
@@ -47,7 +51,12 @@ impl Serves for ClientStream {
                     let error = answer.as_ref().err()?;
                     Some(error.reason.clone())
                 });
-                let answer = answer.await;
+                let mut answer = answer.await;
+                if let Ok(response) = &mut answer
+                    && let Err(failure) = charge(&node, &connection, response)
+                {
+                    answer = Err(failure.into());
+                }
                 Some(Response {
                     id: request.id,
                     response: Some(answer.unwrap_or_else(ResponseKind::Error)),
@@ -87,6 +96,25 @@ async fn serve_request(
         }
         None => Err(Failure::invalid("a request on a stream must ask something").into()),
     }
+}
+
+/// Charges the response to a read to the memory budget for as long as it waits in the stream's queue.
+fn charge(node: &Node, connection: &ConnectionInfo, response: &mut ResponseKind) -> Result<(), Failure> {
+    let bytes = response.encoded_len();
+    let field = match response {
+        ResponseKind::Get(get) => Some(&mut get.context),
+        ResponseKind::ReplicaGet(get) => get.state.as_mut(),
+        _ => None,
+    };
+    if let Some(field) = field.filter(|_| bytes >= SMALL_RESPONSE_BYTES) {
+        node.admit_response(bytes)?;
+        *field = node
+            .memory()
+            .responses
+            .hold(connection, bytes)
+            .attach(field.clone());
+    }
+    Ok(())
 }
 
 /// As a single call would be named.

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::storage::{
-    memory::MemoryStore,
+    host::memory::MemoryStore,
     writer::{Durability, Expected, Swap, WriterOptions},
 };
 
@@ -149,7 +149,7 @@ proptest! {
             for bucket in ["a", "b", "ab", "none"] {
                 let wanted = IndexQuery {
                     bucket: Some(bucket.to_owned()),
-                    prefix: prefix.map(|byte| vec![byte].into()).unwrap_or_default(),
+                    prefixes: PrefixSet::new([prefix.map(|byte| vec![byte].into()).unwrap_or_default()]),
                     hashes: 0..=u64::MAX,
                     after: after.clone(),
                 };

@@ -1,0 +1,140 @@
+//! Divides a node's memory for watched values among topics. A topic is a watched key or prefix.
+//!
+//! New topics may fill five sixths of the budget. The last sixth is a reserve into which established topics
+//! can grow, so admitting new topics never ends an established topic.
+
+/// The memory for all topics of a node, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct TopicQuota(usize);
+
+/// The memory of one topic.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TopicSize {
+    bytes: usize,
+    /// The part of `bytes` that was within the admission limit. `None` while the topic is loading.
+    admitted: Option<usize>,
+}
+
+impl TopicQuota {
+    pub fn new(bytes: usize) -> Self {
+        Self(bytes)
+    }
+
+    pub fn bytes(self) -> usize {
+        self.0
+    }
+
+    /// Returns the total memory up to which a topic of `topic_bytes` is admitted. Large topics stop earlier,
+    /// which leaves memory for small topics.
+    pub fn admission_limit(self, topic_bytes: usize) -> usize {
+        let is_large = topic_bytes > self.0 / 96;
+        self.0 - self.reserve() * if is_large { 2 } else { 1 }
+    }
+
+    fn reserve(self) -> usize {
+        self.0 / 6
+    }
+}
+
+impl TopicSize {
+    pub fn bytes(self) -> usize {
+        self.bytes
+    }
+
+    pub fn is_established(self) -> bool {
+        self.admitted.is_some()
+    }
+
+    /// Marks the topic as loaded.
+    pub fn establish(&mut self) {
+        self.admitted.get_or_insert(self.bytes);
+    }
+
+    /// Records a new size. `total` is the memory of all topics, including the new size.
+    pub fn resize(&mut self, bytes: usize, total: usize, quota: TopicQuota) {
+        self.bytes = bytes;
+        if let Some(admitted) = &mut self.admitted
+            && (bytes < *admitted || total <= quota.admission_limit(bytes))
+        {
+            *admitted = bytes;
+        }
+    }
+
+    /// Returns false if the topic must end after it has grown: a loading topic is beyond its admission
+    /// limit, or an established topic has alone outgrown the reserve.
+    pub fn fits(self, total: usize, quota: TopicQuota) -> bool {
+        if self.is_established() {
+            self.excess() <= quota.reserve()
+        } else {
+            total <= quota.admission_limit(self.bytes)
+        }
+    }
+
+    /// Returns the growth beyond the admission limit.
+    fn excess(self) -> usize {
+        self.admitted.map_or(0, |admitted| self.bytes - admitted)
+    }
+}
+
+/// Returns the index of the topic to end when the budget is exceeded: the newest topic that uses more than an
+/// equal share of the reserve. `topics` is ordered from the oldest to the newest.
+///
+/// Returns `None` if established topics have not used up the reserve. The excess then belongs to a loading
+/// topic, which ends itself.
+pub fn eviction_victim(topics: &[TopicSize], quota: TopicQuota) -> Option<usize> {
+    let excesses = topics.iter().map(|topic| topic.excess());
+    let grown = excesses.clone().filter(|excess| *excess > 0).count();
+    if excesses.clone().sum::<usize>() <= quota.reserve() {
+        return None;
+    }
+    topics
+        .iter()
+        .rposition(|topic| topic.excess() > quota.reserve() / grown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const QUOTA: TopicQuota = TopicQuota(9600);
+
+    /// Returns a topic that was established at 50 bytes and then grew by `growth` on a full node.
+    fn grown(growth: usize) -> TopicSize {
+        let mut size = TopicSize::default();
+        size.resize(50, 50, QUOTA);
+        size.establish();
+        size.resize(50 + growth, 9000, QUOTA);
+        size
+    }
+
+    #[test]
+    fn new_topics_leave_a_reserve_for_established_topics() {
+        let mut size = TopicSize::default();
+        size.resize(100, 8000, QUOTA);
+        assert!(size.fits(8000, QUOTA) && !size.fits(8001, QUOTA));
+        size.resize(101, 6400, QUOTA);
+        assert!(size.fits(6400, QUOTA) && !size.fits(6401, QUOTA));
+        assert!(grown(1600).fits(9600, QUOTA) && !grown(1601).fits(9600, QUOTA));
+    }
+
+    #[test]
+    fn growth_within_the_admission_limit_does_not_count_against_the_reserve() {
+        let mut size = grown(0);
+        size.resize(5000, 5000, QUOTA);
+        size.resize(5010, 9000, QUOTA);
+        assert_eq!(size.excess(), 10);
+        size.resize(40, 9000, QUOTA);
+        assert_eq!(size.excess(), 0);
+    }
+
+    #[test]
+    fn eviction_picks_the_newest_topic_above_an_equal_share() {
+        let victim = |growths: &[usize]| {
+            let topics: Vec<_> = growths.iter().copied().map(grown).collect();
+            eviction_victim(&topics, QUOTA)
+        };
+        assert_eq!(victim(&[0, 800, 800]), None);
+        assert_eq!(victim(&[700, 600, 600, 10, 0]), Some(2));
+        assert_eq!(victim(&[1500, 100, 100]), Some(0));
+    }
+}

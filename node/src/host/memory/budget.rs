@@ -1,0 +1,179 @@
+//! Splits the memory limit among the consumers in a node. This is the only place that sizes them.
+
+use super::MemoryLimit;
+use crate::config::Config;
+
+const MIB: usize = 1 << 20;
+/// The cache size if no limit is known, and the minimum on a machine without a limit.
+const DEFAULT_CACHE_BYTES: usize = 128 * MIB;
+
+/// The bytes that each consumer may use.
+///
+/// The shares add up to about three quarters of the limit. The rest is for the binary, connections, Merkle trees,
+/// tombstone garbage collection and the allocator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemoryBudget {
+    /// This node's part of the memory limit. `None` if the process has no limit.
+    pub(crate) limit: Option<usize>,
+    /// The record cache and the block cache of the data store.
+    pub(crate) caches: usize,
+    /// The memtables of the data store.
+    pub(crate) write_buffers: usize,
+    pub(crate) hint_caches: usize,
+    pub(crate) hint_write_buffers: usize,
+    /// Writes that are not in the log yet, in durability mode `buffered`. Applies to each of the two stores.
+    pub(crate) durability_buffer: usize,
+    /// Large requests in flight. Applies to the client port and to the peer port separately.
+    pub(crate) requests: usize,
+    /// Responses that clients have not read yet.
+    pub(crate) responses: usize,
+    /// Watched keys and values, and the state of each watch.
+    pub(crate) watch_values: usize,
+    /// Encoded events that watchers have not read yet.
+    pub(crate) watch_events: usize,
+    /// The journal of changed keys.
+    pub(crate) watch_journal: usize,
+    /// Changed keys that are waiting to be read.
+    pub(crate) watch_backlog: usize,
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(memory: MemoryLimit, config: &Config) -> Self {
+        let nodes = config.limits.nodes_sharing_memory.max(1) as usize;
+        let (limit, default_caches) = match memory {
+            MemoryLimit::Limited(bytes) => (Some(bytes / nodes), usize::MAX),
+            // Other applications may need the memory.
+            MemoryLimit::Machine(bytes) => (None, (bytes / nodes / 16).max(DEFAULT_CACHE_BYTES)),
+            MemoryLimit::Unknown => (None, DEFAULT_CACHE_BYTES),
+        };
+        let share = |divisor: usize, min: usize, max: usize| {
+            limit.map_or(max, |limit| (limit / divisor).max(min).min(max))
+        };
+        // A setting that was raised above its default is a deliberate choice, and is not lowered.
+        let setting = |divisor, configured: usize, default: usize| {
+            if configured > default {
+                configured
+            } else {
+                share(divisor, MIB, configured)
+            }
+        };
+        let defaults = Config::default();
+        let caches = config.limits.block_cache_bytes.unwrap_or(default_caches);
+        Self {
+            limit,
+            caches: share(4, 8 * MIB, caches),
+            write_buffers: share(8, 8 * MIB, 64 * MIB),
+            hint_caches: share(128, MIB, 4 * MIB),
+            hint_write_buffers: share(128, 2 * MIB, 8 * MIB),
+            durability_buffer: setting(
+                64,
+                config.durability.buffer_bytes_max,
+                defaults.durability.buffer_bytes_max,
+            ),
+            requests: setting(
+                32,
+                config.limits.request_bytes_in_flight_max,
+                defaults.limits.request_bytes_in_flight_max,
+            ),
+            responses: share(16, 4 * MIB, 256 * MIB),
+            watch_values: share(8, 4 * MIB, 192 * MIB),
+            watch_events: share(16, 2 * MIB, 64 * MIB),
+            watch_journal: share(128, MIB / 4, 8 * MIB),
+            watch_backlog: share(128, MIB / 4, 8 * MIB),
+        }
+    }
+
+    /// Returns the total of each consumer, by its label in metrics.
+    pub(crate) fn shares(&self) -> [(&'static str, usize); 10] {
+        [
+            ("caches", self.caches),
+            ("write_buffers", self.write_buffers),
+            ("hints", self.hint_caches + self.hint_write_buffers),
+            ("durability_buffers", 2 * self.durability_buffer),
+            ("requests", 2 * self.requests),
+            ("responses", self.responses),
+            ("watch_values", self.watch_values),
+            ("watch_events", self.watch_events),
+            ("watch_journal", self.watch_journal),
+            ("watch_backlog", self.watch_backlog),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn budget(memory: MemoryLimit, configure: impl FnOnce(&mut Config)) -> MemoryBudget {
+        let mut config = Config::default();
+        configure(&mut config);
+        MemoryBudget::new(memory, &config)
+    }
+
+    #[test]
+    fn caches_follow_the_memory_limit() {
+        for (memory, nodes, configured, expected) in [
+            (MemoryLimit::Limited(16 * MIB), 1, None, 8),
+            (MemoryLimit::Limited(256 * MIB), 1, None, 64),
+            (MemoryLimit::Limited(384 * MIB), 3, None, 32),
+            (MemoryLimit::Limited(8192 * MIB), 1, None, 2048),
+            (MemoryLimit::Limited(8192 * MIB), 4, None, 512),
+            (MemoryLimit::Limited(8192 * MIB), 1, Some(100), 100),
+            (MemoryLimit::Limited(1024 * MIB), 1, Some(1), 1),
+            (MemoryLimit::Limited(1024 * MIB), 1, Some(4096), 256),
+            (MemoryLimit::Machine(1024 * MIB), 1, None, 128),
+            (MemoryLimit::Machine(16384 * MIB), 1, None, 1024),
+            (MemoryLimit::Machine(16384 * MIB), 12, None, 128),
+            (MemoryLimit::Machine(16384 * MIB), 1, Some(8192), 8192),
+            (MemoryLimit::Unknown, 1, None, 128),
+        ] {
+            let budget = budget(memory, |config| {
+                config.limits.block_cache_bytes = configured.map(|mib| mib * MIB);
+                config.limits.nodes_sharing_memory = nodes;
+            });
+            assert_eq!(
+                budget.caches,
+                expected * MIB,
+                "{memory:?}, {nodes} nodes, {configured:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn shares_of_all_nodes_leave_nearly_a_quarter_of_the_limit() {
+        for nodes in [1, 3, 12] {
+            for mib_each in [80, 128, 160, 256, 1024, 4096, 65536] {
+                let limit = MemoryLimit::Limited(nodes * mib_each * MIB);
+                let budget = budget(limit, |config| config.limits.nodes_sharing_memory = nodes as u32);
+                let total: usize = budget.shares().iter().map(|(_, bytes)| bytes).sum();
+                assert!(total <= mib_each * MIB / 100 * 78, "{budget:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn request_budget_is_lowered_unless_the_setting_was_raised() {
+        for (configured, expected) in [(1, 1), (32, 8), (64, 64)] {
+            let budget = budget(MemoryLimit::Limited(256 * MIB), |config| {
+                config.limits.request_bytes_in_flight_max = configured * MIB;
+            });
+            assert_eq!(budget.requests, expected * MIB);
+        }
+    }
+
+    #[test]
+    fn the_manual_has_every_share_with_its_values() {
+        let page = include_str!("../../../../docs/memory.md");
+        let limits = [256, 1024].map(|mib| MemoryLimit::Limited(mib * MIB));
+        let budgets =
+            [limits[0], limits[1], MemoryLimit::Unknown].map(|limit| budget(limit, |_| ()).shares());
+        for (index, (name, _)) in budgets[0].iter().enumerate() {
+            let [small, large, unlimited] = budgets.map(|shares| shares[index].1 / MIB);
+            let values = format!("| {small} | {large} | {unlimited} |");
+            let row = page
+                .lines()
+                .find(|line| line.starts_with(&format!("| `{name}` |")));
+            assert!(row.is_some_and(|row| row.contains(&values)), "{name}: {values}");
+        }
+    }
+}

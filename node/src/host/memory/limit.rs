@@ -1,0 +1,111 @@
+//! Detects the memory limit of this process.
+
+use std::{env, fs, path::Path};
+
+/// The memory that the process may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MemoryLimit {
+    /// A container or a systemd unit limits the process to this many bytes.
+    Limited(usize),
+    /// There is no limit, and the machine has this many bytes.
+    Machine(usize),
+    /// There is no limit, and the machine's size is no guide. In a pod, for example, Kubernetes first evicts
+    /// the pods that use much more than they have requested.
+    Unknown,
+}
+
+impl MemoryLimit {
+    /// Classifies the process, given the limit that its host reports.
+    pub(crate) fn new(limit: Option<usize>) -> Self {
+        // Every container has it: https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/
+        let in_pod = env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+        match (limit, machine_bytes()) {
+            (Some(limit), _) => Self::Limited(limit),
+            (None, Some(machine)) if !in_pod => Self::Machine(machine),
+            (None, _) => Self::Unknown,
+        }
+    }
+}
+
+/// Returns the memory limit that cgroups impose on this process, in bytes.
+pub(crate) fn cgroup_limit() -> Option<usize> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    // cgroup v1 reports "no limit" as a huge number.
+    limit_of(&groups, Path::new("/sys/fs/cgroup"))
+        .filter(|limit| machine_bytes().is_none_or(|machine| *limit <= machine))
+}
+
+fn machine_bytes() -> Option<usize> {
+    total_of(&fs::read_to_string("/proc/meminfo").ok()?)
+}
+
+/// The line is `MemTotal:  24601512 kB`: proc_meminfo(5).
+fn total_of(meminfo: &str) -> Option<usize> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: usize = line.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
+}
+
+/// Returns the smallest limit among the process's cgroups and all their ancestors. `memory.high` counts as
+/// a limit, because the kernel throttles a cgroup above it: <https://docs.kernel.org/admin-guide/cgroup-v2.html>.
+///
+/// A line is `0::PATH` in cgroup v2 and `4:memory:PATH` in v1: cgroups(7). A container may see a path that
+/// exists only on the host. Its own cgroup is then the root.
+fn limit_of(groups: &str, root: &Path) -> Option<usize> {
+    let limits = groups.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let (root, files): (_, &[&str]) = match controllers {
+            "" => (root.to_owned(), &["memory.max", "memory.high"]),
+            "memory" => (root.join("memory"), &["memory.limit_in_bytes"]),
+            _ => return None,
+        };
+        let group = root.join(path.trim_start_matches('/'));
+        let with_parents = group.ancestors().take_while(|group| group.starts_with(&root));
+        let paths = with_parents.flat_map(|group| files.iter().map(|file| group.join(file)));
+        // "max", which means no limit, does not parse.
+        let limits = paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<usize>().ok());
+        limits.min()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn the_smallest_memory_limit_of_a_group_and_its_parents_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let set = |file: &str, limit: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, limit).unwrap();
+        };
+        let found = |groups: &str| limit_of(groups, root.path());
+        set("system.slice/dynamo.service/memory.max", "max\n");
+        assert_eq!(found("0::/system.slice/dynamo.service\n"), None);
+        set("system.slice/memory.max", "500\n");
+        set("other.slice/memory.max", "1\n");
+        assert_eq!(found("0::/system.slice/dynamo.service\n"), Some(500));
+        set("system.slice/dynamo.service/memory.high", "600\n");
+        assert_eq!(found("0::/system.slice/dynamo.service\n"), Some(500));
+        set("system.slice/memory.high", "400\n");
+        assert_eq!(found("0::/system.slice/dynamo.service\n"), Some(400));
+        // In a container.
+        set("memory.max", "700\n");
+        assert_eq!(found("0::/kubepods/pod/container\n"), Some(700));
+        // Version 1.
+        set("memory/memory.limit_in_bytes", "900\n");
+        set("memory/docker/container/memory.limit_in_bytes", "300\n");
+        assert_eq!(found("7:cpu,cpuacct:/\n4:memory:/docker/container\n"), Some(300));
+    }
+
+    #[test]
+    fn the_memory_of_the_machine_is_read() {
+        let meminfo = "MemTotal:       2048 kB\nMemFree:        1024 kB\n";
+        assert_eq!(total_of(meminfo), Some(2 * MIB));
+        assert_eq!(total_of(""), None);
+    }
+}

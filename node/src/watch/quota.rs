@@ -1,0 +1,103 @@
+//! Keeps the watched keys and values within the memory budget. The rules are in [`dynamo_core::watch`].
+
+use std::sync::Arc;
+
+use dynamo_core::watch::{TopicQuota, TopicSize, eviction_victim};
+
+use super::{Watches, again, feed::Feed, topic::Topic};
+use crate::{
+    failure::{Failure, Reason},
+    host::memory::{ByteCharge, ByteCounter},
+    node::Node,
+    telemetry::usage::WatchLimit,
+};
+
+/// The memory of one topic's picture.
+pub(super) struct TopicUsage {
+    charge: ByteCharge,
+    size: TopicSize,
+}
+
+impl TopicUsage {
+    pub(super) fn new(values: &ByteCounter) -> Self {
+        Self {
+            charge: values.charge(0),
+            size: TopicSize::default(),
+        }
+    }
+
+    /// Marks the topic as loaded. From now on only its own growth can end it.
+    pub(super) fn establish(&mut self) {
+        self.size.establish();
+    }
+}
+
+impl Watches {
+    /// Charges the fixed memory of a new watcher or topic.
+    ///
+    /// # Errors
+    /// `OVERLOADED` if the budget for new watches is spent.
+    pub(super) fn charge_overhead(&self, node: &Node, bytes: usize) -> Result<ByteCharge, Failure> {
+        let charge = self.values.charge(bytes);
+        if self.values.get() <= self.quota.admission_limit(0) {
+            return Ok(charge);
+        }
+        node.memory().metrics.on_watch_limit(WatchLimit::Memory);
+        let message = format!(
+            "cannot start the watch: other watches fill this node's budget of {} MiB; retry later or at \
+             another node",
+            self.quota.bytes() >> 20
+        );
+        Err(Failure::new(Reason::Overloaded, message))
+    }
+
+    /// Records the new size of a topic's picture. Returns true if the topic or the node is over its limit.
+    pub(super) fn resize(&self, topic: &Topic, bytes: usize) -> bool {
+        let mut usage = topic.usage.lock();
+        usage.charge.resize(bytes);
+        let total = self.values.get();
+        usage.size.resize(bytes, total, self.quota);
+        total > self.quota.bytes() || !usage.size.fits(total, self.quota)
+    }
+
+    /// Ends topics until the budget holds again, after `topic` has grown. The caller must not hold the lock
+    /// of a picture.
+    pub(super) fn enforce_quota(&self, node: &Node, feed: &Feed, topic: &Topic) {
+        let size = topic.usage.lock().size;
+        if !size.fits(self.values.get(), self.quota) {
+            let limit = if size.is_established() {
+                WatchLimit::Growth
+            } else {
+                WatchLimit::Memory
+            };
+            node.memory().metrics.on_watch_limit(limit);
+            self.end(feed, topic, Some(too_large(self.quota, size.bytes())));
+        }
+        while self.values.get() > self.quota.bytes() {
+            let mut topics = Vec::new();
+            for (feed, _) in self.feeds.lock().values() {
+                let pair = |topic: &Arc<Topic>| (Arc::clone(feed), Arc::clone(topic));
+                topics.extend(feed.topics.lock().iter().map(pair));
+            }
+            topics.sort_by_key(|(_, topic)| topic.sequence);
+            let sizes: Vec<_> = topics.iter().map(|(_, topic)| topic.usage.lock().size).collect();
+            let Some((feed, topic)) = eviction_victim(&sizes, self.quota).map(|index| &topics[index]) else {
+                return;
+            };
+            node.memory().metrics.on_watch_limit(WatchLimit::Growth);
+            let why = "the watched values have grown while this node's memory for watches is full";
+            self.end(feed, topic, Some(again(why)));
+        }
+    }
+}
+
+/// The error for a topic that did not fit when it had reached `bytes`.
+pub(super) fn too_large(quota: TopicQuota, bytes: usize) -> Failure {
+    let message = format!(
+        "the watch needs at least {} KiB, which with the other watches on this node exceeds the limit of {} \
+         MiB; watch a longer prefix, use another node, or raise the node's memory limit",
+        bytes >> 10,
+        quota.admission_limit(bytes) >> 20
+    );
+    Failure::new(Reason::WatchTooLarge, message)
+}
