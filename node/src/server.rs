@@ -154,6 +154,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let OpenedParts {
         records,
         watches,
+        memory,
         trust,
         faults,
         started,
@@ -165,7 +166,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let connect = connect_on(host, Arc::clone(&security));
     let node = Node::new(
         config,
-        (records, watches),
+        (records, watches, memory),
         trust,
         faults,
         membership,
@@ -197,6 +198,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
 struct OpenedParts {
     records: Records,
     watches: Watches,
+    memory: NodeMemory,
     trust: NodeTrust,
     faults: Faults,
     started: Started,
@@ -244,7 +246,8 @@ fn open_storage(
         config.background.reap_grace_ms,
         config.background.actors_max,
     ));
-    let watches = Watches::new(NodeMemory::new(*budget)?, config.limits.value_bytes_max);
+    let memory = NodeMemory::new(*budget)?;
+    let watches = Watches::new(&memory, config.limits.value_bytes_max);
     let follower = Arc::new(DataFollower::new(
         Arc::clone(&trees),
         Arc::clone(&garbage),
@@ -267,6 +270,7 @@ fn open_storage(
     Ok(OpenedParts {
         records,
         watches,
+        memory,
         trust: NodeTrust::new(started.life, !started.fresh, started.home.is_some(), recovery),
         faults,
         started,
@@ -345,7 +349,7 @@ impl RunningNode {
             .max_decoding_message_size(client_bytes_max)
             .max_encoding_message_size(peer_bytes_max);
         let kv = InterceptedService::new(TracedService(DeadlineLayer(kv)), TargetCheck(Arc::clone(node)));
-        let inflow_bytes_max = node.memory().budget.requests;
+        let inflow_bytes_max = node.memory.budget.requests;
         let others = SpecialMethods {
             one_value: &["/dynamo.v1.KeyValue/Put", "/dynamo.v1.KeyValue/PutIf"],
             exempt: &[],
@@ -378,7 +382,7 @@ impl RunningNode {
                 node: Arc::clone(&served),
                 room: Arc::clone(&room),
             },
-            pool: Arc::clone(&served.memory().responses),
+            pool: Arc::clone(&served.memory.responses),
         });
         let mut clients = ageing(config.limits.connection_age_s)
             .accept_http1(true)

@@ -47,18 +47,14 @@ impl NodeMemory {
 }
 
 impl Node {
-    pub(crate) fn memory(&self) -> &NodeMemory {
-        &self.watches.memory
-    }
-
     /// Returns the metrics of the memory budget in Prometheus' text format.
     ///
     /// # Errors
     /// If they cannot be encoded.
     pub(crate) fn encode_usage_metrics(&self) -> anyhow::Result<String> {
-        let responses = ("responses", self.memory().responses.used());
+        let responses = ("responses", self.memory.responses.used());
         let used = self.watches.usage().into_iter().chain([responses]);
-        Ok(self.memory().metrics.encode(used, self.watches.buckets())?)
+        Ok(self.memory.metrics.encode(used, self.watches.buckets())?)
     }
 
     /// Checks that a response to a read fits into the budget.
@@ -66,14 +62,14 @@ impl Node {
     /// # Errors
     /// `OVERLOADED` while unsent responses fill the budget.
     pub(crate) fn admit_response(&self, bytes: usize) -> Result<(), Failure> {
-        if bytes < SMALL_RESPONSE_BYTES || self.memory().responses.admit(bytes) {
+        if bytes < SMALL_RESPONSE_BYTES || self.memory.responses.admit(bytes) {
             return Ok(());
         }
-        self.memory().metrics.responses_refused.inc();
+        self.memory.metrics.responses_refused.inc();
         let message = format!(
             "cannot buffer a response of {bytes} bytes: responses that clients have not read yet fill this \
              node's budget of {} MiB; retry later or at another node",
-            self.memory().budget.responses >> 20
+            self.memory.budget.responses >> 20
         );
         Err(Failure::new(Reason::Overloaded, message))
     }

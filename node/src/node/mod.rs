@@ -24,6 +24,7 @@ use crate::{
     config::Config,
     failure::{Failure, Reason, not_ready},
     faults::Faults,
+    host::memory::NodeMemory,
     limit::Limit,
     membership::Membership,
     peers::{Connector, Peers},
@@ -97,6 +98,7 @@ pub(crate) struct Node {
     /// Of the conditional writes that it coordinates.
     pub(crate) turns: Arc<ConditionalWrites>,
     pub(crate) watches: Watches,
+    pub(crate) memory: NodeMemory,
     /// The ring for which all members had got what they are to hold when this one last looked.
     synced_by_all: parking_lot::Mutex<Option<RingVersion>>,
     /// Held by the task that merges a store that was set aside: none is deleted meanwhile.
@@ -107,7 +109,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(
         config: Config,
-        (records, watches): (Records, Watches),
+        (records, watches, memory): (Records, Watches, NodeMemory),
         trust: NodeTrust,
         faults: Faults,
         membership: Membership,
@@ -139,6 +141,7 @@ impl Node {
             peers,
             records,
             watches,
+            memory,
             trust,
             faults,
             security,

@@ -27,6 +27,7 @@ use crate::{
     clock::wall_ms,
     config::REQUEST_TIMEOUT_MS_MAX,
     failure::{Failure, Reason},
+    limit::Limit,
     net::ConnectionInfo,
     node::{Node, Permit, RingsInUse},
     telemetry::metrics::ClientOperation,
@@ -138,14 +139,12 @@ impl Pager {
         let connection = self.listing.connection.as_ref();
         let _hold = connection
             .filter(|_| self.pages.capacity() == 0)
-            .map(|connection| {
-                self.node
-                    .memory()
-                    .responses
-                    .hold(connection, BLOCKED_LISTING_BYTES)
-            });
+            .map(|connection| self.node.memory.responses.hold(connection, BLOCKED_LISTING_BYTES));
         let sent = timeout(UNREAD_MAX, self.pages.send(page)).await;
         self.unread = sent.is_err();
+        if self.unread {
+            Limit::StalledListing.record();
+        }
         matches!(sent, Ok(Ok(())))
     }
 

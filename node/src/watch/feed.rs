@@ -176,7 +176,7 @@ impl Feed {
             if let Some(answer) = answer {
                 heard = JournalProgress::Round(round);
                 if answer.missed && !cursor.is_empty() {
-                    node.memory().metrics.on_watch_limit(WatchLimit::Journal);
+                    node.memory.metrics.on_watch_limit(WatchLimit::Journal);
                 }
                 cursor = Bytes::copy_from_slice(&answer.cursor);
                 self.pass_on(&node, &member, &answer);

@@ -83,7 +83,6 @@ impl WatchTarget {
 
 /// The watches of one node, and what it notes for those of others.
 pub(crate) struct Watches {
-    pub(crate) memory: NodeMemory,
     journal: Arc<Journal>,
     feeds: Mutex<BTreeMap<String, RunningFeed>>,
     places: Arc<Semaphore>,
@@ -108,7 +107,7 @@ struct Subscription {
 }
 
 impl Watches {
-    pub(crate) fn new(memory: NodeMemory, value_bytes_max: usize) -> Self {
+    pub(crate) fn new(memory: &NodeMemory, value_bytes_max: usize) -> Self {
         let budget = memory.budget;
         // Each read in flight holds a value that is not charged yet.
         let reads = (budget.watch_values / value_bytes_max.max(1)).clamp(READS_MIN, READS_MAX);
@@ -124,7 +123,6 @@ impl Watches {
             backlog: ByteCounter::default(),
             backlog_max: budget.watch_backlog,
             next_topic: AtomicU64::new(0),
-            memory,
         }
     }
 
@@ -164,7 +162,7 @@ impl Watches {
     ) -> Result<Subscription, Failure> {
         let mut feeds = self.feeds.lock();
         if feeds.len() >= BUCKETS_MAX && !feeds.contains_key(&lens.bucket) {
-            node.memory().metrics.on_watch_limit(WatchLimit::Buckets);
+            node.memory.metrics.on_watch_limit(WatchLimit::Buckets);
             let message = format!(
                 "cannot start the watch: this node's limit of {BUCKETS_MAX} watched buckets is reached; retry \
                  later or at another node"

@@ -42,7 +42,7 @@ impl Watches {
         if self.values.get() <= self.quota.admission_limit(0) {
             return Ok(charge);
         }
-        node.memory().metrics.on_watch_limit(WatchLimit::Memory);
+        node.memory.metrics.on_watch_limit(WatchLimit::Memory);
         let message = format!(
             "cannot start the watch: other watches fill this node's budget of {} MiB; retry later or at \
              another node",
@@ -70,7 +70,7 @@ impl Watches {
             } else {
                 WatchLimit::Memory
             };
-            node.memory().metrics.on_watch_limit(limit);
+            node.memory.metrics.on_watch_limit(limit);
             self.end(feed, topic, Some(too_large(self.quota, size.bytes())));
         }
         while self.values.get() > self.quota.bytes() {
@@ -84,7 +84,7 @@ impl Watches {
             let Some((feed, topic)) = eviction_victim(&sizes, self.quota).map(|index| &topics[index]) else {
                 return;
             };
-            node.memory().metrics.on_watch_limit(WatchLimit::Growth);
+            node.memory.metrics.on_watch_limit(WatchLimit::Growth);
             let why = "the watched values have grown while this node's memory for watches is full";
             self.end(feed, topic, Some(again(why)));
         }

@@ -194,7 +194,7 @@ fn reject_oversized(node: &Node, scans: &mut BTreeMap<Bytes, RunningScan>) {
         let Some(scan) = prefix.and_then(|prefix| scans.remove(&prefix)) else {
             return;
         };
-        node.memory().metrics.on_watch_limit(WatchLimit::Memory);
+        node.memory.metrics.on_watch_limit(WatchLimit::Memory);
         let failure = too_large(watches.quota, scan.stale.charge.bytes());
         let _ = scan.request.reply.send(Err(failure));
     }

@@ -110,7 +110,7 @@ impl Topic {
             let is_large = charge.bytes() > backlog_max / BACKLOG_SHARE_DIVISOR;
             if backlog.get() > if is_large { backlog_max / 2 } else { *backlog_max } {
                 if !std::mem::replace(&mut due.missed, true) {
-                    node.memory().metrics.on_watch_limit(WatchLimit::Backlog);
+                    node.memory.metrics.on_watch_limit(WatchLimit::Backlog);
                 }
                 return;
             }

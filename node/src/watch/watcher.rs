@@ -112,7 +112,7 @@ pub(crate) async fn open(
     let place = Arc::clone(&node.watches.places)
         .try_acquire_owned()
         .map_err(|_| {
-            node.memory().metrics.on_watch_limit(WatchLimit::Watches);
+            node.memory.metrics.on_watch_limit(WatchLimit::Watches);
             let message = format!(
                 "cannot start the watch: this node's limit of {WATCHERS_MAX} watches is reached; retry later \
                  or at another node"
@@ -215,7 +215,7 @@ impl Watcher {
                 }
                 Some(NextEvent::Ready) => Event::Ready(v1::Ready {}),
                 Some(NextEvent::TooSlow) => {
-                    self.node.memory().metrics.on_watch_limit(WatchLimit::Lag);
+                    self.node.memory.metrics.on_watch_limit(WatchLimit::Lag);
                     return Err(again("this watch was read too slowly to learn of every delete"));
                 }
                 Some(NextEvent::Nothing) | None => break NextBuffer::UpToDate,

@@ -17,6 +17,7 @@ use crate::{
     admin::buckets,
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
     failure::{self, Failure, Reason},
+    limit::Limit,
     messages::{
         convert, fit,
         write::{ClientWrite, ConditionalReply},
@@ -293,6 +294,7 @@ impl KeyValue for KvService {
             0 => PAGE_KEYS_MAX,
             size if size <= PAGE_KEYS_MAX => size,
             size => {
+                Limit::PageKeys.record();
                 return Err(
                     Failure::invalid(format!("page_size is {size} but must be 1..={PAGE_KEYS_MAX}")).into(),
                 );
@@ -395,6 +397,7 @@ fn batch_size(keys: usize) -> Result<(), Failure> {
     if keys <= BATCH_KEYS_MAX {
         return Ok(());
     }
+    Limit::BatchKeys.record();
     Err(Failure::invalid(format!(
         "the batch has {keys} keys but may have at most {BATCH_KEYS_MAX}"
     )))

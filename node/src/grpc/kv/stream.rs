@@ -109,7 +109,7 @@ fn charge(node: &Node, connection: &ConnectionInfo, response: &mut ResponseKind)
     if let Some(field) = field.filter(|_| bytes >= SMALL_RESPONSE_BYTES) {
         node.admit_response(bytes)?;
         *field = node
-            .memory()
+            .memory
             .responses
             .hold(connection, bytes)
             .attach(field.clone());

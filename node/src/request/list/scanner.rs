@@ -189,7 +189,7 @@ impl ScanQuery {
         after: Option<&Position>,
     ) -> ScanResult<ScanPage> {
         let node = &self.node;
-        node.memory().metrics.listing_scans.inc();
+        node.memory.metrics.listing_scans.inc();
         let mut request = peer::ScanRequest {
             header: None,
             bucket: self.bucket.clone(),
