@@ -3,7 +3,10 @@
 use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use dynamo_core::bucket::{BucketPolicy, Conflict, ReadRepair, TTL_MS_MAX};
+use dynamo_core::{
+    bucket::{BucketPolicy, Conflict, ReadRepair, TTL_MS_MAX},
+    listing::PrefixSet,
+};
 use dynamo_proto::{
     admin::{Bucket, DeleteBucketPolicyResponse, SetBucketResponse, bucket},
     v1,
@@ -137,11 +140,12 @@ pub(crate) async fn ensure(
 async fn has_keys(node: &Arc<Node>, bucket: &str, deadline: Deadline) -> Result<bool, Failure> {
     let listing = list::Listing {
         bucket: bucket.to_owned(),
-        prefix: Bytes::new(),
+        prefixes: PrefixSet::new([Bytes::new()]),
         page_token: Bytes::new(),
         page_size: 1,
         limit: 1,
         with_contexts: false,
+        connection: None,
     };
     let pages = list::stream(
         Arc::clone(node),
