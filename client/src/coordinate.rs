@@ -263,7 +263,7 @@ impl<'a> Read<'a> {
         match outcome.result {
             GetResult::Found(state) => Ok(self.found(&state, counts, tally)),
             GetResult::Absent(state) => Ok(Err(Error::NotFound {
-                context: state.map_or_else(Context::none, |state| self.context(&state)),
+                context: state.map_or_else(Context::none, |state| self.absent_context(&state)),
             })),
             GetResult::Unavailable {
                 needed,
@@ -293,9 +293,9 @@ impl<'a> Read<'a> {
         } else {
             state.live(self.wall_ms)
         };
-        let context = self.context(state);
         if live.is_empty() {
             // A delete was the last write.
+            let context = self.absent_context(state);
             return Err(Error::NotFound { context });
         }
         let quorum = self.quorum;
@@ -305,7 +305,7 @@ impl<'a> Read<'a> {
                 .filter_map(|(_, sibling)| value(sibling))
                 .collect(),
             typed: None,
-            context,
+            context: self.context(state),
             deleted_concurrently: !last_write_wins && state.has_tombstone(),
             info: Info {
                 ring_epoch: self.routes.placement.ring().epoch(),
@@ -332,6 +332,13 @@ impl<'a> Read<'a> {
         let seen = state.context_seen();
         let cluster = self.routes.placement.ring().cluster_id();
         Context::from_bytes(version::Context { seen }.encode(cluster, self.hash))
+    }
+
+    /// Returns the context of a read that found no value.
+    fn absent_context(&self, state: &KeyState) -> Context {
+        let seen = state.context_seen();
+        let cluster = self.routes.placement.ring().cluster_id();
+        Context::from_bytes(version::Context { seen }.encode_absent(cluster, self.hash))
     }
 }
 

@@ -343,7 +343,7 @@ async fn absent_keys_deletes_and_expired_values_are_not_found() {
         };
         let seen = state.context_seen();
         let expected = version::Context { seen };
-        let expected = expected.encode(ClusterId([7; 16]), KeyHash::of("default", key.as_bytes()));
+        let expected = expected.encode_absent(ClusterId([7; 16]), KeyHash::of("default", key.as_bytes()));
         assert_eq!(context.as_bytes(), &expected, "{key}");
     }
     let living = sibling(1, Content::Value("v".into()), Some(u64::MAX));

@@ -28,6 +28,9 @@ pub struct ConditionalWrite<'a> {
     pub conflict: Conflict,
     /// All that may be there; empty: no value.
     pub context: &'a Seen,
+    /// The context comes from a read that found no value, or from a delete; see
+    /// [`Context::encode_absent`](crate::version::Context::encode_absent).
+    pub expects_absent: bool,
     /// What a retry repeats.
     pub op_id: Option<OpId>,
     /// The plain value that is to be written. None: an operation on a value of the bucket's data type.
@@ -81,13 +84,18 @@ pub fn stamp(conflict: Conflict, before: Stamp) -> Stamp {
     }
 }
 
-/// Judges by what the primaries hold that were looked at, merged.
+/// Decides a conditional write from `found`, the merged record of the primaries that were read.
 ///
-/// A deletion that the context does not cover refuses the write, too, unless the context is empty: a client
-/// that replaces what it has seen must not bring back what was deleted since.
+/// An empty context requires that the key has no live value. Any other context must cover every sibling,
+/// tombstones included. A client that read a value is also refused once that value has expired or its
+/// tombstone has been garbage-collected, so a conditional write never revives a key.
 pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u64) -> ConditionVerdict {
-    let Some(found) = found else {
-        return ConditionVerdict::Write(asked.context.clone());
+    let Some(found) = found.filter(|found| !found.siblings().is_empty()) else {
+        return if asked.context.is_empty() || asked.expects_absent {
+            ConditionVerdict::Write(asked.context.clone())
+        } else {
+            ConditionVerdict::Refuse
+        };
     };
     if let Some(dot) = earlier_attempt(asked, found, wall_ms) {
         return ConditionVerdict::Repeats(dot);
@@ -96,6 +104,9 @@ pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u6
     let may_replace = match &shown {
         None if asked.context.is_empty() => true,
         Some(_) if asked.context.is_empty() => false,
+        // The value has expired. Older nodes and clients do not mark contexts as absent, so a record that
+        // shows nothing at any time falls through: a context that covers its tombstones saw no value.
+        None if !asked.expects_absent && reading::show(asked.conflict, found, 0).is_some() => false,
         // What a get cannot show, its context cannot cover: values of a data type that the bucket had before.
         shown => {
             let is_shown = |dot: &Dot| shown.as_ref().is_none_or(|shown| shown.context.contains(dot));

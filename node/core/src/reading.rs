@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::bucket::Conflict;
-use crate::crdt::{DataType, Value, ValueView};
+use crate::crdt::{self, DataType, Value, ValueView};
 use crate::version::{Dot, KeyState, Seen, Sibling};
 
 /// What a reader gets of a record that has a live value.
@@ -66,11 +66,12 @@ pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Visibl
         let own = conflict.data_type().filter(|own| typed.contains_key(own));
         own.or_else(|| typed.keys().next().copied())
     };
-    let shown = chosen.and_then(|chosen| typed.remove(&chosen));
+    let mut shown = chosen.and_then(|chosen| typed.remove(&chosen));
     if plain.is_empty() && shown.is_none() {
         return None;
     }
-    if let Some(shown) = &shown {
+    if let Some(shown) = &mut shown {
+        crdt::apply_deletes(&mut shown.value, state);
         context.union(shown.value.seen());
     }
     if conflict != Conflict::Lww {

@@ -10,12 +10,14 @@ use bytes::Bytes;
 use crate::crdt::plain_op_id;
 use crate::types::{Incarnation, OpId};
 use crate::version::{
-    Actor, COUNTER_MAX, Content, Dot, KeyState, Seen, Sibling, Stamp, open_frame, put_actor, read_actor,
-    seal_frame,
+    Actor, COUNTER_MAX, Content, Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Sibling, Stamp, open_frame,
+    put_actor, read_actor, seal_frame,
 };
 use crate::wire::{DecodeError, Reader, put_varint};
 
 const ENTRY_FORMAT_VERSION: u8 = 1;
+/// The number of siblings at which a delete in a last-write-wins bucket replaces earlier stale deletes.
+const STALE_TOMBSTONES_MAX: usize = 16;
 
 /// Gives the epochs of one incarnation, each once.
 ///
@@ -252,6 +254,44 @@ fn passing(stored: &KeyState, mut stamp: Stamp) -> Stamp {
     stamp
 }
 
+/// Plans a delete with a client's context in a last-write-wins bucket. Returns the overwritten dots that
+/// the delete supersedes in addition to `context`, and the tombstone's stamp. Write the tombstone with
+/// [`coordinate`]. `stored` may be out of date.
+///
+/// The tombstone must lose against every write made after the values that the client read, on any replica
+/// and in any merge order. So it is stamped before those values, by enough to allow for clock skew and for
+/// the [backdating](crate::conditional::stamp) of conditional writes. It still wins against a much older
+/// write that arrives late, which the deleted value had overwritten.
+pub fn plan_lww_delete(stored: Option<&KeyState>, context: &Seen, wall_ms: u64) -> (Seen, Stamp) {
+    let Some(stored) = stored else {
+        return (Seen::new(), Stamp(0));
+    };
+    let (deleted, unseen): (Vec<_>, Vec<_>) = stored
+        .siblings()
+        .iter()
+        .partition(|(dot, _)| context.contains(dot));
+    let newest = deleted
+        .iter()
+        .map(|(dot, sibling)| (sibling.stamp, **dot))
+        .filter(|(stamp, _)| stamp.is_plausible(wall_ms))
+        .max();
+    // A tombstone with the lowest stamp hides nothing, so it can be replaced when stale deletes pile up.
+    let is_crowded = unseen.len() >= STALE_TOMBSTONES_MAX;
+    let (lost, kept): (Vec<_>, Vec<_>) = unseen.into_iter().partition(|(dot, sibling)| {
+        Some((sibling.stamp, **dot)) < newest
+            || (is_crowded && sibling.is_tombstone() && sibling.stamp == Stamp(0))
+    });
+    let mut overwritten = Seen::new();
+    if !lost.is_empty() {
+        // Superseding a sibling also supersedes its history, which only the whole clock is sure to contain.
+        let kept: Seen = kept.into_iter().map(|(dot, _)| *dot).collect();
+        overwritten = stored.seen().without(&kept).without(context);
+    }
+    let newest_ms = newest.map_or(0, |(stamp, _)| stamp.ms());
+    let stamp = Stamp::from_ms(newest_ms.saturating_sub(2 * STAMP_AHEAD_MS_MAX + 1));
+    (overwritten, stamp)
+}
+
 /// Merges what another node sent into the record: the one replica operation. Never refused.
 pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> MergedRecord {
     let mut state = stored.unwrap_or_default();
@@ -260,6 +300,11 @@ pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> MergedRecord {
 }
 
 impl Update {
+    /// Returns true if the update writes a tombstone.
+    pub fn is_delete(&self) -> bool {
+        self.content.is_tombstone(self.expires_at_ms)
+    }
+
     /// True if it is a retry of the write that made `sibling`; see [`Sibling::same_operation`].
     fn repeats(&self, sibling: &Sibling) -> bool {
         self.op_id.is_some() && self.op_id == sibling.op_id && self.content == sibling.content

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{
-    types::MemberId,
-    version::{Content, KeyState},
-};
+use dynamo_core::{types::MemberId, version::KeyState};
 use dynamo_proto::admin::{ActorCounter, ReplicaState, SiblingInfo};
 
 use crate::{
@@ -76,7 +73,7 @@ pub(crate) fn replica_state(member_id: String, state: Option<&KeyState>) -> Repl
         incarnation_id: dot.actor.incarnation,
         epoch: dot.actor.epoch,
         counter: dot.counter,
-        tombstone: sibling.content == Content::Tombstone,
+        tombstone: sibling.is_tombstone(),
         value_bytes: sibling.value().map_or(0, |value| value.len() as u64),
         written_at_ms: sibling.stamp.ms(),
     });

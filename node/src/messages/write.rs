@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
-    crdt::{DataType, OperationError, TypedOperation},
+    crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     types::{ClusterId, OpId},
-    version::{Content, KeyState, Seen, Stamp},
+    version::{Content, Context, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS},
 };
 use dynamo_proto::{peer, v1};
 use tonic::Status;
@@ -26,6 +26,9 @@ pub(crate) struct Command {
     pub(crate) change: WriteEffect,
     /// None: the client sent no context.
     pub(crate) context: Option<Seen>,
+    /// The context comes from a read that found no value, or from a delete.
+    pub(crate) expects_absent: bool,
+    pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
     /// Milliseconds since 1970.
     pub(crate) expires_at_ms: Option<u64>,
@@ -34,6 +37,16 @@ pub(crate) struct Command {
     pub(crate) bucket_version: u64,
     /// The reply tells the value of a data type after the write.
     pub(crate) returns_value: bool,
+}
+
+/// The distinctions between writes that matter to the coordinator before and after the write itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteKind {
+    /// A put or an update.
+    Value,
+    Delete,
+    /// A delete without `force` in a last-write-wins bucket, which must keep newer writes.
+    ObservedLwwDelete,
 }
 
 /// What a write does to the record.
@@ -225,6 +238,8 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     let overrides = overrides(put.w, put.pw, put.dw, put.zones);
     Ok(Command {
         context: context(&put.context, rules.cluster, &key)?,
+        expects_absent: Context::is_absent(&put.context, rules.cluster, key.hash()),
+        kind: WriteKind::Value,
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
         expires_at_ms,
@@ -245,11 +260,22 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         ));
     }
     let overrides = overrides(delete.w, delete.pw, delete.dw, delete.zones);
+    let seen = convert::context(&delete.context, rules.cluster, key.hash())?;
+    let ((content, seen), expires_at_ms) = match policy.conflict.data_type() {
+        Some(data_type) => (crdt::tombstone(data_type, &seen), Some(TOMBSTONE_EXPIRY_MS)),
+        None => ((Content::Tombstone, seen), None),
+    };
     Ok(Command {
-        context: context(&delete.context, rules.cluster, &key)?,
-        change: change(policy, Content::Tombstone),
+        context: Some(seen),
+        expects_absent: false,
+        kind: if policy.conflict == Conflict::Lww && !delete.force {
+            WriteKind::ObservedLwwDelete
+        } else {
+            WriteKind::Delete
+        },
+        change: change(policy, content),
         op_id: convert::op_id(&delete.op_id)?,
-        expires_at_ms: None,
+        expires_at_ms,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -296,6 +322,8 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.cluster, &key)?,
+        expects_absent: Context::is_absent(&update.context, rules.cluster, key.hash()),
+        kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
         expires_at_ms: match update.expires_at_ms {
             0 => policy.expires_at_ms(clock::wall_ms()),

@@ -102,9 +102,9 @@ pub(crate) fn who_failed(failed: &[FailedReplica]) -> String {
     format!(" ({})", each.join(", "))
 }
 
-/// The context that a client gets.
-fn context_bytes(in_use: &RingsInUse, hash: KeyHash, seen: Seen) -> Bytes {
-    Context { seen }.encode(in_use.cluster_id(), hash)
+/// Encodes the context of a read that found no value.
+fn absent_context(in_use: &RingsInUse, hash: KeyHash, seen: Seen) -> Bytes {
+    Context { seen }.encode_absent(in_use.cluster_id(), hash)
 }
 
 /// Which node coordinated a request and how, for its client.

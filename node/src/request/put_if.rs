@@ -209,6 +209,7 @@ async fn coordinate(
     let asked = ConditionalWrite {
         conflict: policy.conflict,
         context: command.context.as_ref().unwrap_or(&nothing),
+        expects_absent: command.expects_absent,
         op_id: command.op_id,
         value: match &command.change {
             WriteEffect::Siblings(Content::Value(value)) | WriteEffect::Lww(Content::Value(value)) => {

@@ -16,7 +16,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::{
-    Deadline, context_bytes,
+    Deadline, absent_context,
     get::{self, Query, ReadFanout},
     info, who_failed,
 };
@@ -315,7 +315,7 @@ fn not_found(
 ) -> Failure {
     let hash = key.hash();
     let context = state.map_or_else(Bytes::new, |state| {
-        context_bytes(in_use, hash, state.context_seen())
+        absent_context(in_use, hash, state.context_seen())
     });
     let mut failure = Failure::new(
         Reason::KeyNotFound,

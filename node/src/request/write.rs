@@ -5,18 +5,21 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{
     coordinator::FailureKind,
+    replica,
     types::{KeyHash, MemberId},
+    version::{Content, Context, Seen},
 };
 use dynamo_proto::{peer, v1};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Deadline, context_bytes, info, put, put_if, read};
+use super::{Deadline, info, put, put_if, read};
 use crate::{
+    clock,
     failure::{self, Failure, Reason, relay},
     messages::{
         data_types,
-        write::{ClientWrite, Command, NamedWrite, WriteReply, WriteRules},
+        write::{ClientWrite, Command, NamedWrite, WriteEffect, WriteKind, WriteReply, WriteRules},
     },
     node::{Node, RingsInUse},
     policies,
@@ -168,24 +171,47 @@ async fn validate(
 pub(super) async fn coordinate(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
-    command: Command,
+    mut command: Command,
     named: Option<Box<NamedWrite>>,
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
-    let returns_value = command.returns_value;
+    let (returns_value, kind) = (command.returns_value, command.kind);
+    let overwritten = if kind == WriteKind::ObservedLwwDelete {
+        Box::pin(prepare_lww_delete(node, &mut command)).await
+    } else {
+        Seen::new()
+    };
     let written = put::coordinate(node, in_use, command, named, deadline).await?;
+    let context = if kind == WriteKind::Value {
+        let seen = written.context;
+        Context { seen }.encode(in_use.cluster_id(), key.hash())
+    } else {
+        let seen = written.context.without(&overwritten);
+        Context { seen }.encode_absent(in_use.cluster_id(), key.hash())
+    };
     let typed = match written.value {
         Some(value) => Some(data_types::typed_value(value)),
         None if returns_value => read::value(node, &key, bucket_version, deadline).await,
         None => None,
     };
     Ok(WriteReply {
-        context: context_bytes(in_use, key.hash(), written.context),
+        context,
         outcome: Some(written.outcome),
         info: Some(info(&written.served, bucket_version)),
         typed,
     })
+}
+
+/// Applies [`replica::plan_lww_delete`] to `command`. Returns the dots added to the client's context.
+async fn prepare_lww_delete(node: &Arc<Node>, command: &mut Command) -> Seen {
+    // The plan is safe without the local record. If the record is unreadable, the write reports the error.
+    let stored = node.records.load(&command.key).await.ok().flatten();
+    let context = command.context.get_or_insert_default();
+    let (overwritten, stamp) = replica::plan_lww_delete(stored.as_ref(), context, clock::wall_ms());
+    context.union(&overwritten);
+    command.change = WriteEffect::Stamped(Content::Tombstone, stamp);
+    overwritten
 }
 
 /// What became of a write that was passed on and may be passed on again.

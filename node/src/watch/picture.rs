@@ -115,7 +115,7 @@ impl DisplayRules {
         let Some(shown) = shown else {
             let seen = state.context_seen();
             return v1::GetResponse {
-                context: Context { seen }.encode(self.cluster, hash),
+                context: Context { seen }.encode_absent(self.cluster, hash),
                 ..v1::GetResponse::default()
             };
         };

@@ -143,6 +143,156 @@ async fn a_value_is_replaced_only_as_it_was_seen_and_a_deletion_in_between_wins(
     }
 }
 
+fn deletion(bucket: &str, key: &str, context: &Bytes) -> v1::DeleteRequest {
+    v1::DeleteRequest {
+        bucket: bucket.into(),
+        key: key.to_owned().into(),
+        context: context.clone(),
+        ..v1::DeleteRequest::default()
+    }
+}
+
+async fn until_collected(cluster: &Cluster, bucket: &str, key: &str) {
+    until("the record is garbage-collected", || async {
+        cluster.digests(bucket, key).await == BTreeSet::from([None])
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditional_write_does_not_revive_an_expired_or_collected_key() {
+    let cluster = Cluster::start(Shape::quick(3, 0)).await;
+    set(&cluster, "lww", Conflict::Lww).await;
+    for bucket in ["", "lww"] {
+        for node in 0..3 {
+            cluster.pause(node, "reap", true).await;
+        }
+        let mut contexts = Vec::new();
+        for key in ["expired", "collected"] {
+            let expiring = v1::PutRequest {
+                ttl_ms: 1,
+                ..named(bucket, key, "session", &Bytes::new())
+            };
+            let of_value = cluster.accepted(0, expiring).await.context;
+            until("the value expires", || async {
+                read(&cluster, bucket, key).await.versions.is_empty()
+            })
+            .await;
+            let of_nothing = read(&cluster, bucket, key).await.context;
+            assert!(!of_nothing.is_empty());
+            contexts.push((key, of_value, of_nothing));
+        }
+        for (key, of_value, of_nothing) in contexts {
+            if key == "collected" {
+                for node in 0..3 {
+                    cluster.pause(node, "reap", false).await;
+                }
+                until_collected(&cluster, bucket, key).await;
+            }
+            let touch = named(bucket, key, "touch", &of_value);
+            assert!(
+                there(put_if(&cluster, 1, touch).await.unwrap())
+                    .versions
+                    .is_empty()
+            );
+            written(
+                put_if(&cluster, 2, named(bucket, key, "new", &of_nothing))
+                    .await
+                    .unwrap(),
+            );
+            assert_eq!(values(&read(&cluster, bucket, key).await), ["new"]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d3_lww_delete_with_a_context_keeps_newer_writes_and_a_forced_delete_does_not() {
+    let cluster = Cluster::start(Shape::quick(4, 0)).await;
+    set(&cluster, "lww", Conflict::Lww).await;
+    for node in 0..4 {
+        let key = &format!("lease {node}");
+        let first = cluster
+            .accepted(0, named("lww", key, "first", &Bytes::new()))
+            .await;
+        let second = named("lww", key, "second", &first.context);
+        if node % 2 == 0 {
+            cluster.accepted(1, second).await;
+        } else {
+            written(put_if(&cluster, 1, second).await.unwrap());
+        }
+        cluster
+            .kv(node)
+            .delete(deletion("lww", key, &first.context))
+            .await
+            .unwrap();
+        let found = read(&cluster, "lww", key).await;
+        assert_eq!(values(&found), ["second"]);
+
+        cluster
+            .kv(node)
+            .delete(deletion("lww", key, &found.context))
+            .await
+            .unwrap();
+        assert!(read(&cluster, "lww", key).await.versions.is_empty());
+
+        // A forced delete that has read `third` wins against a renewal that it has not seen.
+        cluster
+            .accepted(0, named("lww", key, "third", &Bytes::new()))
+            .await;
+        let context = read(&cluster, "lww", key).await.context;
+        written(
+            put_if(&cluster, 1, named("lww", key, "renewed", &context))
+                .await
+                .unwrap(),
+        );
+        let logout = v1::DeleteRequest {
+            force: true,
+            ..deletion("lww", key, &context)
+        };
+        cluster.kv(node).delete(logout).await.unwrap();
+        assert!(read(&cluster, "lww", key).await.versions.is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d3_counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
+    let cluster = Cluster::start(Shape::quick(4, 0)).await;
+    set(&cluster, "quota", Conflict::Counter).await;
+    for node in 0..4 {
+        let key = &format!("user {node}");
+        let add = async |at: usize, amount| {
+            let request = v1::UpdateRequest {
+                bucket: "quota".into(),
+                key: key.clone().into(),
+                operation: Some(Operation::Increment(amount)),
+                ..v1::UpdateRequest::default()
+            };
+            cluster.kv(at).update(request).await.unwrap();
+        };
+        add(0, 1_000).await;
+        let context = read(&cluster, "quota", key).await.context;
+        add(node, 1).await;
+        cluster
+            .kv(3 - node)
+            .delete(deletion("quota", key, &context))
+            .await
+            .unwrap();
+        let found = read(&cluster, "quota", key).await;
+        assert_eq!(found.typed.unwrap().value, Some(Value::Counter(1)));
+        assert!(found.deleted_concurrently);
+
+        cluster
+            .kv(node)
+            .delete(deletion("quota", key, &found.context))
+            .await
+            .unwrap();
+        assert_eq!(read(&cluster, "quota", key).await.typed, None);
+    }
+    for node in 0..4 {
+        until_collected(&cluster, "quota", &format!("user {node}")).await;
+    }
+}
+
 /// As a restore of old values beside clients that write new ones, whichever comes first, and at whichever node.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_clients_put_while_old_values_are_brought_back_is_never_lost() {

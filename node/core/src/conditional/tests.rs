@@ -4,7 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::coordinator::Candidate;
-use crate::replica::{EpochEntry, Minter, SiblingCaps, Update, coordinate, coordinate_lww, merge};
+use crate::replica::{
+    EpochEntry, Minter, SiblingCaps, Update, coordinate, coordinate_lww, merge, plan_lww_delete,
+};
 use crate::types::{Incarnation, Zone};
 use crate::version::Content;
 
@@ -67,6 +69,7 @@ fn asked(context: &Seen) -> ConditionalWrite<'_> {
     ConditionalWrite {
         conflict: Conflict::Siblings,
         context,
+        expects_absent: false,
         op_id: None,
         value: None,
     }
@@ -106,6 +109,113 @@ fn a_write_needs_that_nothing_else_is_there() {
         verdict,
         ConditionVerdict::Write(node.state.as_ref().unwrap().context_seen())
     );
+}
+
+#[test]
+fn conditional_write_never_revives_an_expired_or_collected_value() {
+    for conflict in [Conflict::Siblings, Conflict::Lww] {
+        let is_allowed = |context: &Seen, expects_absent, found: Option<&KeyState>, now_ms| {
+            let write = ConditionalWrite {
+                conflict,
+                expects_absent,
+                ..asked(context)
+            };
+            matches!(judge(&write, found, now_ms), ConditionVerdict::Write(_))
+        };
+        let mut node = Node::new(1);
+        let mut session = update("session", &Seen::new());
+        session.expires_at_ms = Some(NOW_MS + 10);
+        let (_, expiring) = node.write(session, false);
+        let read = expiring.context_seen();
+        assert!(is_allowed(&read, false, Some(&expiring), NOW_MS + 9));
+        assert!(!is_allowed(&read, false, Some(&expiring), NOW_MS + 10), "expired");
+        assert!(!is_allowed(&read, false, None, NOW_MS), "collected");
+        assert!(
+            is_allowed(&read, true, Some(&expiring), NOW_MS + 10),
+            "read after the expiry"
+        );
+        assert!(
+            is_allowed(&read, true, None, NOW_MS),
+            "read before the collection"
+        );
+
+        let (_, deleted) = node.write(deletion(&read), false);
+        assert!(!is_allowed(&read, true, Some(&deleted), NOW_MS), "written since");
+        let unmarked = deleted.context_seen();
+        assert!(
+            is_allowed(&unmarked, false, Some(&deleted), NOW_MS),
+            "read at an older node"
+        );
+    }
+}
+
+fn lww_delete(node: &mut Node, context: &Seen, now_ms: u64) -> KeyState {
+    let (mut covered, stamp) = plan_lww_delete(node.state.as_ref(), context, now_ms);
+    covered.union(context);
+    let delete = Update {
+        stamp,
+        ..deletion(&covered)
+    };
+    node.write(delete, false).1
+}
+
+fn lww_put(node: &mut Node, value: &'static str, now_ms: u64) -> KeyState {
+    let mut put = update(value, &Seen::new());
+    put.stamp = Stamp::from_ms(now_ms);
+    node.write(put, true).1
+}
+
+fn lww_value(deltas: &[&KeyState]) -> Option<Bytes> {
+    let merged = deltas
+        .iter()
+        .fold(None, |merged, delta| Some(merge(merged, delta).state))?;
+    merged.lww_winner(NOW_MS)?.1.value().cloned()
+}
+
+#[test]
+fn d3_lww_delete_keeps_newer_puts_and_conditional_puts_whatever_its_coordinator_holds() {
+    for (is_conditional, held) in [false, true]
+        .into_iter()
+        .flat_map(|kind| [(kind, 0), (kind, 1), (kind, 2)])
+    {
+        let (mut writer, mut deleter) = (Node::new(1), Node::new(2));
+        // The first value comes from a clock that is as far ahead as nodes tolerate.
+        let first = lww_put(&mut Node::new(3), "first", NOW_MS + STAMP_AHEAD_MS_MAX);
+        let read = first.context_seen();
+        writer.take_in(&first);
+        let newer = if is_conditional {
+            let mut put = update("newer", &read);
+            put.stamp = stamp(Conflict::Lww, put.stamp);
+            writer.write(put, false).1
+        } else {
+            lww_put(&mut writer, "newer", NOW_MS)
+        };
+        for delta in &[&first, &newer][..held] {
+            deleter.take_in(delta);
+        }
+        let deleted = lww_delete(&mut deleter, &read, NOW_MS + 60_000);
+        assert_eq!(lww_value(&[&first, &deleted]), None);
+        assert_eq!(lww_value(&[&first, &deleted, &newer]).unwrap(), "newer");
+        assert_eq!(lww_value(&[&newer, &first, &deleted]).unwrap(), "newer");
+        for _ in 0..200 {
+            lww_delete(&mut deleter, &read, NOW_MS + 60_000);
+        }
+        assert!(
+            deleter.state.unwrap().siblings().len() <= 16,
+            "stale deletes pile up"
+        );
+    }
+}
+
+#[test]
+fn d3_lww_delete_does_not_uncover_an_overwritten_value() {
+    let late_hint = lww_put(&mut Node::new(1), "late hint", NOW_MS - 60_000);
+    let overwritten = lww_put(&mut Node::new(2), "overwritten", NOW_MS - 1);
+    let mut node = Node::new(3);
+    let last = lww_put(&mut node, "last", NOW_MS);
+    node.take_in(&overwritten);
+    let deleted = lww_delete(&mut node, last.seen(), NOW_MS);
+    assert_eq!(lww_value(&[&late_hint, &overwritten, &last, &deleted]), None);
 }
 
 #[test]

@@ -1,116 +1,124 @@
-//! A counter: the sum of the totals of all coordinators. Each coordinator changes only its own total.
+//! A counter: the sum of the increments of all coordinators. Each coordinator folds only its own increments.
 
 use super::store::{DotIndex, DotMap, DotStore};
 use crate::version::{Actor, Dot, Seen};
 use crate::wire::{DecodeError, Reader};
 
-/// Per actor one total, under the dot of the write that last changed it; and apart from the totals the increments
-/// whose op ids are remembered, each under its own dot, so that one that was counted twice can be taken out again.
+/// Recent increments, each under the dot of its write, and totals of older increments under
+/// [fold dots](super::fold). An increment that is stored individually can be removed by a delete, or as the
+/// duplicate of a retry.
 ///
-/// Only the node that an actor belongs to changes the actor's total, and only in a record that holds the actor's last
-/// write: so of two totals of an actor the one with the larger dot is the later one, and contains the other.
+/// A total replaces the marks that went into it and is stored under a new dot, so merging counts nothing twice.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Counter {
+    /// Older releases, and writes that are not stored individually, put totals under the dot of the write.
     totals: DotMap<i64>,
-    remembered: DotMap<i64>,
+    increments: DotMap<i64>,
 }
 
-/// An increment that would leave the range of a coordinator's total.
+/// An increment that would take the counter out of the range of `i64`.
 #[derive(Debug)]
 pub(super) struct Overflow;
 
 impl Counter {
-    /// Adds `amount` under the write `dot`; `remember`: the write has an op id.
+    /// Adds `amount` under the write `dot`, either individually or as part of the actor's total.
     ///
     /// # Errors
-    /// If the amounts of this actor could leave the range of 64 bits; nothing has changed then.
-    pub(super) fn add(&mut self, dot: Dot, amount: i64, remember: bool) -> Result<(), Overflow> {
-        let magnitudes = own(&self.totals, dot.actor)
-            .chain(own(&self.remembered, dot.actor))
-            .map(|(_, amount)| u128::from(amount.unsigned_abs()))
-            .sum::<u128>();
-        if magnitudes + u128::from(amount.unsigned_abs()) > i64::MAX as u128 {
+    /// If the sum would leave the range of `i64`, or move further outside it. The counter is unchanged then.
+    pub(super) fn add(&mut self, dot: Dot, amount: i64, individually: bool) -> Result<(), Overflow> {
+        let before = self.sum();
+        let after = before + i128::from(amount);
+        if i64::try_from(after).is_err() && after.abs() > before.abs() {
             return Err(Overflow);
         }
-        if remember {
-            let before = self.remembered.get(&dot).copied().unwrap_or(0);
-            self.remembered.insert(dot, before.saturating_add(amount));
+        if individually {
+            let same_write = self.increments.get(&dot).copied().unwrap_or(0);
+            self.increments
+                .insert(dot, same_write.checked_add(amount).ok_or(Overflow)?);
         } else {
-            self.add_to_total(dot, amount);
+            let totals: Vec<(Dot, i64)> = own(&self.totals, dot.actor).collect();
+            let sum = totals
+                .iter()
+                .try_fold(amount, |sum, (_, total)| sum.checked_add(*total));
+            let sum = sum.ok_or(Overflow)?;
+            for (replaced, _) in totals {
+                self.totals.remove(&replaced);
+            }
+            self.totals.insert(dot, sum);
         }
         Ok(())
     }
 
-    /// Moves what the actor of the write `dot` added under dots that are not remembered any more into its total.
-    pub(super) fn forget(&mut self, dot: Dot, is_remembered: impl Fn(&Dot) -> bool) {
-        let forgotten: Vec<(Dot, i64)> = own(&self.remembered, dot.actor)
-            .filter(|(known, _)| !is_remembered(known))
+    /// Replaces the marks of `actor` up to the counter of `fold_dot`, and the actor's earlier folds, with one
+    /// total under `fold_dot`. Skips pinned marks, and marks that would make the total overflow.
+    pub(super) fn fold(&mut self, actor: Actor, fold_dot: Dot, is_pinned: impl Fn(&Dot) -> bool) {
+        let mut candidates: Vec<(Dot, i64)> = own(&self.totals, fold_dot.actor)
+            .chain(own(&self.totals, actor))
+            .chain(own(&self.increments, actor))
+            .filter(|(dot, _)| dot.counter <= fold_dot.counter && !is_pinned(dot))
             .collect();
-        if !forgotten.is_empty() {
-            let mut sum = 0_i64;
-            for (known, amount) in forgotten {
-                self.remembered.remove(&known);
-                sum = sum.saturating_add(amount);
-            }
-            self.add_to_total(dot, sum);
+        // Newest first: a full total is then left behind once, and a new total grows beside it.
+        candidates.reverse();
+        let mut total = 0_i64;
+        candidates.retain(|(_, amount)| total.checked_add(*amount).inspect(|sum| total = *sum).is_some());
+        if candidates.len() < 2 {
+            return;
         }
+        for (dot, _) in candidates {
+            self.totals.remove(&dot);
+            self.increments.remove(&dot);
+        }
+        self.totals.insert(fold_dot, total);
     }
 
     /// Takes out increments that were counted under another dot as well.
     pub(super) fn take_out(&mut self, repeated: &[Dot]) {
         for dot in repeated {
-            self.remembered.remove(dot);
+            self.increments.remove(dot);
         }
     }
 
     /// The sum; beyond 64 bits it stays at the end of the range.
     pub(super) fn value(&self) -> i64 {
-        let amounts = self.totals.iter().chain(self.remembered.iter());
-        let sum = amounts.map(|(_, amount)| i128::from(*amount)).sum::<i128>();
-        sum.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
+        self.sum().clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
     }
 
     pub(super) fn read(reader: &mut Reader, places: &DotIndex) -> Result<Self, DecodeError> {
         Ok(Self {
             totals: DotMap::read(reader, places)?,
-            remembered: DotMap::read(reader, places)?,
+            increments: DotMap::read(reader, places)?,
         })
     }
 
-    fn add_to_total(&mut self, dot: Dot, amount: i64) {
-        let totals: Vec<(Dot, i64)> = own(&self.totals, dot.actor).collect();
-        let mut sum = amount;
-        for (old, total) in totals {
-            self.totals.remove(&old);
-            sum = sum.saturating_add(total);
-        }
-        self.totals.insert(dot, sum);
+    fn sum(&self) -> i128 {
+        let amounts = self.totals.iter().chain(self.increments.iter());
+        amounts.map(|(_, amount)| i128::from(*amount)).sum()
     }
 }
 
 impl DotStore for Counter {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
         self.totals.join(seen, &other.totals, other_seen);
-        self.remembered.join(seen, &other.remembered, other_seen);
+        self.increments.join(seen, &other.increments, other_seen);
     }
 
     fn drop_covered(&mut self, claims: &Seen) {
         self.totals.drop_covered(claims);
-        self.remembered.drop_covered(claims);
+        self.increments.drop_covered(claims);
     }
 
     fn is_empty(&self) -> bool {
-        self.totals.is_empty() && self.remembered.is_empty()
+        self.totals.is_empty() && self.increments.is_empty()
     }
 
     fn add_dots(&self, dots: &mut Seen) {
         self.totals.add_dots(dots);
-        self.remembered.add_dots(dots);
+        self.increments.add_dots(dots);
     }
 
     fn put(&self, out: &mut Vec<u8>, places: &DotIndex) {
         self.totals.put(out, places);
-        self.remembered.put(out, places);
+        self.increments.put(out, places);
     }
 }
 

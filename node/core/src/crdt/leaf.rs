@@ -25,8 +25,8 @@ pub(super) enum Leaf {
 pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The write has an op id.
-    pub(super) remember: bool,
+    /// Increments are stored under the write's own dot rather than added to the actor's total.
+    pub(super) stores_individually: bool,
     /// What the client has seen: all that a removal removes.
     pub(super) context: &'a Seen,
 }
@@ -54,7 +54,7 @@ impl Leaf {
     pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &LeafWriter) -> Result<(), Overflow> {
         match (self, operation) {
             (Self::Counter(counter), LeafOperation::Increment(amount)) => {
-                counter.add(writer.dot, *amount, writer.remember)?;
+                counter.add(writer.dot, *amount, writer.stores_individually)?;
             }
             (Self::Set(elements), LeafOperation::Add(added)) => {
                 for element in added {

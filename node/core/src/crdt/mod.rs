@@ -48,11 +48,16 @@
 //! * Sets, flags and registers need nothing of this. A retry at a coordinator that has not heard of the first
 //!   attempt is one more concurrent add or assignment.
 //!
+//! # Deletes
+//! A delete writes a [`tombstone`] that carries its context. A concurrent update survives, but the effects of
+//! all writes that the deleter had seen are removed from the surviving value. The same holds for the removal
+//! of a map's field.
+//!
+//! Counters have one limit. If an actor makes more than [`FOLD_WINDOW`] writes between the deleter's read
+//! and the arrival of the delete, its total mixes deleted and concurrent increments. That total is kept whole,
+//! so that no unseen increment is lost.
+//!
 //! # What else to know
-//! * A delete is a tombstone with a context, as in other buckets. An update that is concurrent with it keeps
-//!   the value, and with it everything that the updating node held.
-//! * If an increment is concurrent with the removal of its field, the field comes back with the increment and
-//!   with what the same coordinator had added before. The parts of other coordinators stay removed.
 //! * An expired value counts as deleted: the next write begins with an empty value.
 //! * Values are not truncated with the record's clock, and each life of a node adds an actor to the counters
 //!   that it changes. A reader's context holds what the value has seen as well as what the record has seen,
@@ -62,16 +67,19 @@
 //!   that its context covers, so one write can change the kind of a key.
 
 mod counter;
+mod fold;
 mod leaf;
 mod operation;
 mod store;
 mod value;
 mod write;
 
+pub use fold::{FOLD_WINDOW, without_folds};
 pub use operation::{
     DataType, ELEMENT_BYTES_MAX, FIELD_BYTES_MAX, Field, FieldOperation, LeafOperation, LeafType,
     OPERATION_PARTS_MAX, OperationError, TypedOperation,
 };
 pub(crate) use value::plain_op_id;
 pub use value::{OP_IDS_MAX, Value, ValueView};
-pub use write::{TypedRefused, TypedUpdate, coordinate, reply_context, resolve};
+pub(crate) use write::apply_deletes;
+pub use write::{TypedRefused, TypedUpdate, coordinate, reply_context, resolve, tombstone};

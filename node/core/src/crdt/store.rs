@@ -186,6 +186,10 @@ impl<K: DotMapKey, S: DotStore> KeyedStores<K, S> {
         self.0.iter()
     }
 
+    pub(super) fn get(&self, key: &K) -> Option<&S> {
+        self.0.get(key)
+    }
+
     /// Changes the store of a key, which is `empty` if there is none. An empty one is dropped afterwards.
     pub(super) fn change<R>(&mut self, key: &K, empty: S, change: impl FnOnce(&mut S) -> R) -> R {
         let store = self.0.entry(key.clone()).or_insert(empty);

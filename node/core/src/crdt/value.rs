@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::counter::{Counter, Overflow};
+use super::fold::{covered_folds, fold_dot, pending_folds, without_folds};
 use super::leaf::{Leaf, LeafWriter};
-use super::operation::{DataType, Field, FieldOperation, LeafOperation, TypedOperation};
+use super::operation::{DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation};
 use super::store::{DotIndex, DotMap, DotMapKey, DotStore, KeyedStores};
 use crate::types::{OpId, digest_u64};
 use crate::version::{Actor, Content, Dot, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame};
@@ -28,7 +29,7 @@ const TARGET_ELEMENT: u8 = 2;
 /// ```text
 ///   value    = frame of: type (1 byte) ‖ seen ‖ op ids: marks ‖ contents ‖ claims
 ///   marks    = number ‖ (place of the actor in seen ‖ counter ‖ mark)*               ascending
-///   counter  = totals: marks ‖ remembered: marks        set = number ‖ (element ‖ marks)*
+///   counter  = totals: marks ‖ increments: marks        set = number ‖ (element ‖ marks)*
 ///   flag     = marks        register = marks            map = number ‖ (field ‖ contents)*
 ///   claims   = number ‖ (target ‖ seen)*                what is removed, should it still come
 /// ```
@@ -93,6 +94,29 @@ impl Value {
     pub fn of(sibling: &Sibling) -> Option<Self> {
         let value = sibling.value().filter(|_| sibling.op_id.is_none())?;
         Self::decode(value.clone()).ok()
+    }
+
+    /// Returns the empty value that has seen `context`. Merging it into another value removes the effects of
+    /// the writes in `context` and keeps all others.
+    pub(super) fn deletion(data_type: DataType, context: &Seen) -> Self {
+        let mut deletion = Self::new(data_type);
+        deletion.know(context);
+        deletion.seen.union(context);
+        deletion
+    }
+
+    /// Returns the [deletion](Self::deletion) that a tombstone carries, if any.
+    pub(super) fn of_tombstone(sibling: &Sibling) -> Option<Self> {
+        let payload = sibling.content.bytes().filter(|_| sibling.is_tombstone())?;
+        Self::decode(payload.clone()).ok()
+    }
+
+    /// Returns [`seen`](Self::seen) of a sibling's value without decoding the contents.
+    pub(super) fn seen_of(sibling: &Sibling) -> Option<Seen> {
+        let value = sibling.value().filter(|_| sibling.op_id.is_none())?;
+        let mut reader = Reader::new(open_frame(value.clone(), FORMAT_VERSION).ok()?);
+        reader.byte().ok()?;
+        read_seen(&mut reader).ok()
     }
 
     pub fn data_type(&self) -> DataType {
@@ -234,9 +258,14 @@ impl Value {
         claimed.max().unwrap_or(0).max(self.seen.counter_max(actor))
     }
 
-    /// Takes note that all of `seen` is known: what it names and is not here was deleted.
+    /// Records the writes in `seen` as known. Those that this value had not seen were deleted or have expired,
+    /// and so have the totals that consist of them.
     pub(super) fn know(&mut self, seen: &Seen) {
-        self.seen.union(seen);
+        let removed = without_folds(seen).without(&self.seen);
+        if self.can_hold_counters() {
+            self.seen.union(&covered_folds(&removed));
+        }
+        self.seen.union(&removed);
         self.fulfil_claims();
     }
 
@@ -259,9 +288,33 @@ impl Value {
         }
         if let Some(op_id) = op_id {
             self.op_ids.insert(writer.dot, op_id);
-            self.forget_oldest(writer.dot);
+            self.forget_oldest_op_ids();
         }
+        self.fold_counters(writer.dot);
         Ok(())
+    }
+
+    fn can_hold_counters(&self) -> bool {
+        matches!(
+            self.data_type(),
+            DataType::Map | DataType::Leaf(LeafType::Counter)
+        )
+    }
+
+    /// Folds the increments of the writing actor that have left the window, unless their op ids are still
+    /// remembered.
+    fn fold_counters(&mut self, write: Dot) {
+        let Some(fold_dot) = fold_dot(write).filter(|_| self.can_hold_counters()) else {
+            return;
+        };
+        // A fold dot that is already known was covered by a delete, which left nothing to fold under it.
+        if self.seen.insert(fold_dot) {
+            let op_ids = &self.op_ids;
+            self.contents.change_counters(|counter| {
+                counter.fold(write.actor, fold_dot, |dot| op_ids.get(dot).is_some());
+            });
+            self.fulfil_claims();
+        }
     }
 
     fn apply_part(
@@ -279,10 +332,20 @@ impl Value {
                 self.apply_leaf(Some(&field), operation, writer, unknown)
             }
             FieldOperation::Remove(field) => {
+                let mut claimed = unknown.clone();
                 if let ValueContents::Map(fields) = &mut self.contents {
+                    if field.leaf_type == LeafType::Counter {
+                        // A concurrent write may fold the removed increments into a total under a new dot.
+                        let mut increments = unknown.clone();
+                        if let Some(counter) = fields.get(field) {
+                            counter.add_dots(&mut increments);
+                        }
+                        claimed.union(&pending_folds(writer.context, &increments, &self.seen));
+                        fields.drop_covered_of(field, &covered_folds(writer.context));
+                    }
                     fields.drop_covered_of(field, writer.context);
                 }
-                self.claim(Some(field), None, unknown);
+                self.claim(Some(field), None, &claimed);
                 Ok(())
             }
         }
@@ -341,9 +404,8 @@ impl Value {
         });
     }
 
-    /// Forgets the oldest op ids of each actor that has too many. What the writer's own actor added under them moves
-    /// into its total; what other actors added stays under its dots until they do the same.
-    fn forget_oldest(&mut self, dot: Dot) {
+    /// Forgets the oldest op ids of each actor that has too many.
+    fn forget_oldest_op_ids(&mut self) {
         let mut by_actor: BTreeMap<Actor, Vec<Dot>> = BTreeMap::new();
         for (dot, _) in self.op_ids.iter() {
             by_actor.entry(dot.actor).or_default().push(*dot);
@@ -354,9 +416,6 @@ impl Value {
                 self.op_ids.remove(oldest);
             }
         }
-        let op_ids = &self.op_ids;
-        self.contents
-            .change_counters(|counter| counter.forget(dot, |known| op_ids.get(known).is_some()));
     }
 }
 

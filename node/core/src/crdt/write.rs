@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::fold::without_folds;
 use super::leaf::LeafWriter;
 use super::operation::{DataType, OperationError, TypedOperation};
 use super::value::Value;
@@ -11,6 +12,10 @@ use crate::version::{Content, Dot, KeyState, Seen, Sibling, Stamp};
 
 /// Bytes by which a removal may lengthen a value that is too long already.
 const REMOVAL_BYTES: usize = 1 << 10;
+
+/// The most fields that a map update without an op id may change and still have its increments stored
+/// individually. A full window of wider updates could exceed the limit on the value's size.
+const INDIVIDUAL_FIELDS_MAX: usize = 16;
 
 /// A client's operation, as the coordinator carries it out.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,10 +111,12 @@ pub fn coordinate(
         known.max(context.counter_max(actor))
     });
     let dot = last_dot(&entry);
+    let is_wide =
+        matches!(&update.operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX);
     let writer = LeafWriter {
         dot,
         stamp: update.stamp,
-        remember: update.op_id.is_some(),
+        stores_individually: update.op_id.is_some() || !is_wide,
         context: &context,
     };
     value
@@ -146,6 +153,18 @@ pub fn coordinate(
     })
 }
 
+/// Returns the content and the causal context of the tombstone that deletes what `context` has seen of a
+/// value of `data_type`. Write the tombstone with [`replica::coordinate`](crate::replica::coordinate) and the
+/// expiry [`TOMBSTONE_EXPIRY_MS`](crate::version::TOMBSTONE_EXPIRY_MS).
+///
+/// The sibling of a concurrent update contains the whole earlier value, and a merged record does not show
+/// which dots a delete had seen. So the tombstone carries them, as an empty value that readers and later
+/// updates merge into the surviving siblings.
+pub fn tombstone(data_type: DataType, context: &Seen) -> (Content, Seen) {
+    let deletion = Value::deletion(data_type, context);
+    (Content::Value(deletion.encode()), without_folds(context))
+}
+
 /// The context of a typed write's reply: what the request covered, and the new write if that covers all that the write
 /// was built upon. Else the client reads before it can remove: the new sibling holds things that the client has not
 /// seen, and a context that names it would remove them with it.
@@ -154,13 +173,17 @@ pub fn reply_context(request: &Seen, dot: Dot, delta: &KeyState) -> Seen {
     let mut seen = request.clone();
     seen.insert(dot);
     if seen.descends(delta.seen()) {
+        // Includes the value's fold dots, as the context of a get does.
+        if let Some(value_seen) = delta.siblings().get(&dot).and_then(Value::seen_of) {
+            seen.union(&value_seen);
+        }
         seen
     } else {
         request.clone()
     }
 }
 
-/// The merged value of all siblings of this type that are live at `wall_ms`.
+/// Returns the merged value of the siblings of this type that are live at `wall_ms`, with deletes applied.
 pub fn resolve(data_type: DataType, state: &KeyState, wall_ms: u64) -> Value {
     sort(data_type, state, wall_ms).0
 }
@@ -174,7 +197,17 @@ fn sort(data_type: DataType, state: &KeyState, wall_ms: u64) -> (Value, Vec<(Dot
             other => others.push((*dot, other.map_or_else(Seen::new, |value| value.held()))),
         }
     }
+    apply_deletes(&mut merged, state);
     (merged, others)
+}
+
+/// Removes from `value` the writes that the record's [tombstones](tombstone) have deleted.
+pub(crate) fn apply_deletes(value: &mut Value, state: &KeyState) {
+    for deletion in state.siblings().values().filter_map(Value::of_tombstone) {
+        if deletion.data_type() == value.data_type() {
+            value.merge(&deletion);
+        }
+    }
 }
 
 /// Bytes of all values in a record.

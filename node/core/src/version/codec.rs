@@ -44,7 +44,7 @@ impl KeyState {
         let values = self
             .siblings()
             .values()
-            .filter_map(Sibling::value)
+            .filter_map(|sibling| sibling.content.bytes())
             .map(Bytes::len)
             .sum::<usize>();
         let mut out = Vec::with_capacity(
@@ -183,7 +183,7 @@ fn put_siblings(out: &mut Vec<u8>, state: &KeyState) {
         if let Some(op_id) = &sibling.op_id {
             out.extend_from_slice(op_id);
         }
-        if let Some(value) = sibling.value() {
+        if let Some(value) = sibling.content.bytes() {
             put_bytes(out, value);
         }
     }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::codec::{FRAME_BYTES, open_frame, put_seen, read_seen, seal_frame};
-use super::dot::Dot;
+use super::dot::{Actor, Dot};
 use super::seen::Seen;
 use crate::types::{ClusterId, KeyHash};
 use crate::wire::{DecodeError, Reader};
@@ -14,6 +14,17 @@ pub const CONTEXT_BYTES_MAX: usize = 64 << 10;
 
 const FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = FRAME_BYTES + 16 + 8;
+
+/// Marks an encoded context whose holder saw no value. Without the mark, a read before a value's expiry and
+/// a read after it would return the same context. A reserved dot, which older releases accept like any other,
+/// keeps the encoding compatible.
+const ABSENT: Dot = Dot {
+    actor: Actor {
+        incarnation: u64::from_be_bytes(*b"notfound"),
+        epoch: 0,
+    },
+    counter: 1,
+};
 
 /// What a client has seen of one key in one cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -57,11 +68,38 @@ impl Context {
     /// May exceed [`CONTEXT_BYTES_MAX`] after thousands of puts by several clients of which none ever reads: such a
     /// context is refused when it comes back, with the advice to read.
     pub fn encode(&self, cluster: ClusterId, key: KeyHash) -> Bytes {
+        // A node of an older release stores the mark in the record, from where it must not reach readers.
+        if self.seen.contains(&ABSENT) {
+            return Self::unmarked(&self.seen).encode(cluster, key);
+        }
+        Self::seal(&self.seen, cluster, key)
+    }
+
+    /// Encodes the context of a read that found no value, or of a delete. A conditional write with this
+    /// context may create the key; with any other non-empty context it needs a live value.
+    pub fn encode_absent(&self, cluster: ClusterId, key: KeyHash) -> Bytes {
+        let mut seen = self.seen.clone();
+        seen.insert(ABSENT);
+        Self::seal(&seen, cluster, key)
+    }
+
+    /// Returns true if `bytes` came from [`encode_absent`](Self::encode_absent) for this cluster and key.
+    pub fn is_absent(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> bool {
+        Self::open(bytes, cluster, key).is_ok_and(|seen| seen.contains(&ABSENT))
+    }
+
+    fn unmarked(seen: &Seen) -> Self {
+        Self {
+            seen: seen.without(&Seen::from_iter([ABSENT])),
+        }
+    }
+
+    fn seal(seen: &Seen, cluster: ClusterId, key: KeyHash) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + 16);
         seal_frame(&mut out, FORMAT_VERSION, |out| {
             out.extend_from_slice(&cluster.0);
             out.extend_from_slice(&key.0.to_be_bytes());
-            put_seen(out, &self.seen);
+            put_seen(out, seen);
         });
         out.into()
     }
@@ -71,6 +109,15 @@ impl Context {
     /// # Errors
     /// If a single bit differs from what was given out, or if it was given out for another key or cluster.
     pub fn decode(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> Result<Self, ContextError> {
+        let seen = Self::open(bytes, cluster, key)?;
+        Ok(if seen.contains(&ABSENT) {
+            Self::unmarked(&seen)
+        } else {
+            Self { seen }
+        })
+    }
+
+    fn open(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> Result<Seen, ContextError> {
         if bytes.len() > CONTEXT_BYTES_MAX {
             return Err(ContextError::TooLong(bytes.len()));
         }
@@ -84,6 +131,6 @@ impl Context {
         }
         let seen = read_seen(&mut reader)?;
         reader.finish()?;
-        Ok(Self { seen })
+        Ok(seen)
     }
 }

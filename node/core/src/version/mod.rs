@@ -28,6 +28,6 @@ pub use context::{CONTEXT_BYTES_MAX, Context, ContextError};
 pub use dot::{Actor, COUNTER_MAX, Dot};
 pub use hlc::{Hlc, STAMP_AHEAD_MS_MAX, Stamp};
 pub use seen::{CounterRange, Seen, SeenEntry};
-pub use sibling::{Content, Sibling};
+pub use sibling::{Content, Sibling, TOMBSTONE_EXPIRY_MS};
 pub use state::KeyState;
 pub use truncate::truncated;

@@ -67,6 +67,17 @@ impl Seen {
         )
     }
 
+    /// Adds `last` and all earlier dots of its actor. Adds nothing if the counter is out of range.
+    pub(crate) fn insert_up_to(&mut self, last: Dot) {
+        if (1..=COUNTER_MAX).contains(&last.counter) {
+            let run = CounterRange {
+                first: 1,
+                last: last.counter,
+            };
+            add_run(self.actors.entry(last.actor).or_default(), run);
+        }
+    }
+
     /// Adds all dots of `other`. True if the set has grown.
     pub fn union(&mut self, other: &Self) -> bool {
         let mut grown = false;
@@ -107,7 +118,7 @@ impl Seen {
     }
 
     /// The set without all dots of some actors.
-    pub(super) fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
+    pub(crate) fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
         let kept = self.actors.iter().filter(|(actor, _)| !dropped.contains(actor));
         Self {
             actors: kept.map(|(actor, runs)| (*actor, runs.clone())).collect(),

@@ -5,6 +5,12 @@ use bytes::Bytes;
 use super::hlc::Stamp;
 use crate::types::OpId;
 
+/// The expiry that turns a sibling with bytes into a tombstone. The bytes record which writes were deleted;
+/// see [`crdt::tombstone`](crate::crdt::tombstone). Releases that predate such tombstones read the sibling as
+/// an expired value, which they also hide and garbage-collect. No client can write this expiry: in requests,
+/// 0 means "none".
+pub const TOMBSTONE_EXPIRY_MS: u64 = 0;
+
 /// What a write wrote, beside the dot that names it.
 ///
 /// The order of siblings means nothing to users; it breaks the tie between two different values under one dot, which
@@ -30,19 +36,36 @@ pub enum Content {
     Value(Bytes),
 }
 
-impl Sibling {
-    /// The value; `None` for a tombstone.
-    pub fn value(&self) -> Option<&Bytes> {
-        match &self.content {
-            Content::Value(value) => Some(value),
-            Content::Tombstone => None,
+impl Content {
+    /// Returns the stored bytes, whether they are a value or the payload of a tombstone.
+    pub(crate) fn bytes(&self) -> Option<&Bytes> {
+        match self {
+            Self::Value(bytes) => Some(bytes),
+            Self::Tombstone => None,
         }
     }
 
-    /// True from the expiry on: the value counts as deleted, on every node alike, though nothing is written then.
+    /// Returns true if this content, written with the given expiry, is a tombstone.
+    pub(crate) fn is_tombstone(&self, expires_at_ms: Option<u64>) -> bool {
+        *self == Self::Tombstone || expires_at_ms == Some(TOMBSTONE_EXPIRY_MS)
+    }
+}
+
+impl Sibling {
+    /// Returns true if a delete wrote this sibling.
+    pub fn is_tombstone(&self) -> bool {
+        self.content.is_tombstone(self.expires_at_ms)
+    }
+
+    /// Returns the value, or `None` for a tombstone.
+    pub fn value(&self) -> Option<&Bytes> {
+        self.content.bytes().filter(|_| !self.is_tombstone())
+    }
+
+    /// Returns true if the sibling is a value whose expiry has passed. Expiry writes nothing: every node
+    /// treats the value as deleted from that time on.
     pub fn is_expired(&self, wall_ms: u64) -> bool {
-        self.expires_at_ms
-            .is_some_and(|expires_at_ms| expires_at_ms <= wall_ms)
+        !self.is_tombstone() && self.expires_at_ms.is_some_and(|expiry_ms| expiry_ms <= wall_ms)
     }
 
     /// True if a reader at `wall_ms` sees a value: neither a tombstone nor expired.

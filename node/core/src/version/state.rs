@@ -128,9 +128,7 @@ impl KeyState {
     /// True if a sibling is a tombstone. Beside a live value: the key was deleted concurrently. An expired value is
     /// none: nobody deleted it.
     pub fn has_tombstone(&self) -> bool {
-        self.siblings
-            .values()
-            .any(|sibling| sibling.content == Content::Tombstone)
+        self.siblings.values().any(Sibling::is_tombstone)
     }
 
     /// What a reader of this state has seen: the context of a get, which covers every live sibling.
@@ -143,7 +141,7 @@ impl KeyState {
     pub fn without_values(&self) -> Self {
         let mut hollow = self.clone();
         for sibling in hollow.siblings.values_mut() {
-            if sibling.value().is_some() {
+            if sibling.content.bytes().is_some() {
                 sibling.content = Content::Value(Bytes::new());
             }
         }

@@ -20,7 +20,7 @@ const TYPES: [DataType; 5] = [
 #[derive(Debug, Clone)]
 struct Written {
     node: usize,
-    /// Picks the operation.
+    /// Picks the operation, or a delete.
     choice: u8,
     /// The context is what this node shows, which may not be the one that writes.
     context_of: usize,
@@ -75,13 +75,17 @@ fn values(data_type: DataType, writes: &[Written]) -> Vec<Value> {
             stamp: Stamp(stamp as u64),
             ..update(operation(data_type, written.choice))
         };
-        let done = nodes[written.node].update(request).unwrap();
+        let delta = if written.choice.is_multiple_of(7) {
+            nodes[written.node].delete(&state.context_seen())
+        } else {
+            nodes[written.node].update(request).unwrap().delta
+        };
         for (_, other) in nodes
             .iter_mut()
             .enumerate()
             .filter(|(node, _)| written.reaches & (1 << node) != 0)
         {
-            other.merge(&done.delta);
+            other.merge(&delta);
         }
     }
     nodes

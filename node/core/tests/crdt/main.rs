@@ -3,6 +3,7 @@
 // Clippy knows test functions, not their helpers in a crate of tests.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod deletes;
 mod histories;
 mod kinds;
 mod laws;

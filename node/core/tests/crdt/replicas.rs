@@ -6,9 +6,9 @@ use dynamo_core::crdt::{
     TypedUpdate, ValueView,
 };
 use dynamo_core::reading;
-use dynamo_core::replica::{CoordinatedWrite, EpochEntry, Minter};
+use dynamo_core::replica::{self, CoordinatedWrite, EpochEntry, Minter, SiblingCaps, Update};
 use dynamo_core::types::{Incarnation, OpId};
-use dynamo_core::version::{KeyState, Seen, Stamp};
+use dynamo_core::version::{KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS};
 
 pub(crate) const COUNTER: DataType = DataType::Leaf(LeafType::Counter);
 pub(crate) const SET: DataType = DataType::Leaf(LeafType::Set);
@@ -73,6 +73,22 @@ impl Replica {
             ..update(operation)
         })
         .unwrap()
+    }
+
+    /// Coordinates and stores a delete, and returns its delta.
+    pub(crate) fn delete(&mut self, context: &Seen) -> KeyState {
+        let (content, context) = crdt::tombstone(self.data_type, context);
+        let delete = Update {
+            content,
+            context,
+            op_id: None,
+            stamp: Stamp(1),
+            expires_at_ms: Some(TOMBSTONE_EXPIRY_MS),
+        };
+        let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
+        let done = replica::coordinate(record, entry, &mut self.minter, delete, SiblingCaps::NONE).unwrap();
+        (self.record, self.entry) = (Some(done.state), done.entry);
+        done.delta
     }
 
     pub(crate) fn merge(&mut self, state: &KeyState) {

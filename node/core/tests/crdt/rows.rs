@@ -386,11 +386,10 @@ fn what_breaks_a_limit_changes_nothing() {
     node.write(increment(i64::MAX - 1), None);
     let before = node.state();
     assert_eq!(node.update(update(increment(2))), Err(TypedRefused::Overflow));
-    assert_eq!(
-        node.update(update(increment(i64::MIN))),
-        Err(TypedRefused::Overflow)
-    );
     assert_eq!(node.state(), before);
+    let mut node = Replica::new(COUNTER, 1);
+    node.write(increment(i64::MIN), None);
+    assert_eq!(node.update(update(increment(-1))), Err(TypedRefused::Overflow));
 
     let mut node = Replica::new(SET, 1);
     let tight = |operation, context| TypedUpdate {

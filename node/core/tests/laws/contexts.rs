@@ -27,6 +27,15 @@ proptest! {
         }
     }
 
+    #[test]
+    fn absent_mark_round_trips_and_adds_no_dot(seen in wide_seen()) {
+        let context = Context { seen };
+        let marked = context.encode_absent(CLUSTER, KEY);
+        prop_assert!(Context::is_absent(&marked, CLUSTER, KEY));
+        prop_assert!(!Context::is_absent(&context.encode(CLUSTER, KEY), CLUSTER, KEY));
+        prop_assert_eq!(Context::decode(&marked, CLUSTER, KEY), Ok(context));
+    }
+
     /// D2: any bit flip, truncation or addition.
     #[test]
     fn a_context_that_was_touched_is_refused(seen in seen(), extra: u8) {

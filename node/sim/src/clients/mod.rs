@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use dynamo_core::bucket::Conflict;
+use dynamo_core::crdt::without_folds;
 use dynamo_core::version::{Context, Seen};
 use dynamo_proto::v1::replicas::{Amount, Level};
 use dynamo_proto::v1::request::Request;
@@ -237,7 +238,7 @@ impl SimulatedClient {
         (status == WriteStatus::Acked).then(|| self.last = before.map(|before| (number, before)))
     }
 
-    /// Enters a write into the ledger. Where the last one wins, also gives the names that all primaries hold now.
+    /// Enters a write into the ledger. In an `lww` bucket, also returns the dots that must not hide the write.
     fn begin_write(&mut self, kind: OperationKind, past: Seen) -> (u32, Option<Seen>) {
         let (key, oracle) = (self.key, &mut self.world.oracle());
         let number = oracle.ledger.writes.len() as u32;
@@ -256,8 +257,12 @@ impl SimulatedClient {
             has_op_id: self.rng.per_mille(800),
             expires: kind == OperationKind::Expiring,
         });
-        let held_by_all = || oracle.ledger.keys[key].synced_by_all(&oracle.primaries(key));
-        (number, (conflict == Conflict::Lww).then(held_by_all))
+        let must_lose = || match kind {
+            // A delete with a context keeps the writes that its client has not seen.
+            OperationKind::Delete => oracle.ledger.write(number).past.clone(),
+            _ => oracle.ledger.keys[key].synced_by_all(&oracle.primaries(key)),
+        };
+        (number, (conflict == Conflict::Lww).then(must_lose))
     }
 
     fn request(&mut self, number: u32, attempt: u32, context: &Bytes) -> Request {
@@ -331,7 +336,7 @@ impl SimulatedClient {
 
     fn seen_in(&self, context: &Bytes) -> Seen {
         let hash = self.world.oracle().keys.get(self.key).place.hash();
-        Context::decode(context, CLUSTER, hash).unwrap_or_default().seen
+        without_folds(&Context::decode(context, CLUSTER, hash).unwrap_or_default().seen)
     }
 
     /// I15, second half: with a minority broken, who asks the others is served.

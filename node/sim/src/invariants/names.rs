@@ -15,8 +15,8 @@ pub fn given(oracle: &mut Oracle, node: NodeIx, key: KeyIx, intent: &Intent, wri
     let dot = write.dot;
     let number = match intent {
         Intent::Siblings(update) | Intent::Lww { update, .. } => match &update.content {
-            Content::Value(value) => number_in(value),
-            Content::Tombstone => update.op_id.and_then(|op_id| number_in(&op_id)),
+            Content::Value(value) if !update.is_delete() => number_in(value),
+            _ => update.op_id.and_then(|op_id| number_in(&op_id)),
         },
         Intent::Typed { update, .. } => update.op_id.and_then(|op_id| number_in(&op_id)),
     };

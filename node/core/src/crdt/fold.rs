@@ -1,0 +1,74 @@
+//! Fold dots: the dots under which a counter stores the sum of an actor's older increments.
+//!
+//! A delete removes the marks whose dots its context covers. If an actor stored its running total under the
+//! dot of its latest write, one concurrent increment would carry the whole total past the delete. So recent
+//! increments stay under their own dots, and older ones are folded into a total under a *fold dot*:
+//!
+//! ```text
+//!   (A, 700)  (A, 701) … (A, 955)    the latest FOLD_WINDOW writes of actor A
+//!   (A', 699)                        the sum of increments of A with counters up to 699
+//! ```
+//!
+//! A context that covers `(A, 1..=k)` has seen everything that can ever be stored under `(A', 1..=k)`, so a
+//! delete removes those dots too, including the ones that A has not used yet. To the merge, and to older
+//! releases, `A'` is an ordinary actor.
+
+use crate::version::{Actor, Dot, Seen};
+
+/// The number of an actor's latest writes whose increments are stored individually. A delete is exact if no
+/// actor makes more writes than this after the deleter's read and before receiving the delete.
+pub const FOLD_WINDOW: u64 = 256;
+
+/// Set in the epoch of a fold actor. Real epochs count up from 1 and never reach this bit.
+const FOLD_BIT: u64 = 1 << 63;
+
+/// Returns the actor of `actor`'s fold dots. The incarnation differs as well, because clock truncation
+/// treats an actor as retired once a higher epoch of the same incarnation appears.
+fn fold_actor(actor: Actor) -> Actor {
+    Actor {
+        incarnation: !actor.incarnation,
+        epoch: actor.epoch | FOLD_BIT,
+    }
+}
+
+fn is_fold_actor(actor: Actor) -> bool {
+    actor.epoch & FOLD_BIT != 0
+}
+
+/// Returns the fold dot that belongs to `write`, or `None` during the actor's first [`FOLD_WINDOW`] writes.
+pub(super) fn fold_dot(write: Dot) -> Option<Dot> {
+    (write.counter > FOLD_WINDOW).then(|| Dot {
+        actor: fold_actor(write.actor),
+        counter: write.counter - FOLD_WINDOW,
+    })
+}
+
+/// Returns the fold dots, used or not, whose totals can only consist of writes in `context`.
+pub(super) fn covered_folds(context: &Seen) -> Seen {
+    covered_folds_of(context, |_| true)
+}
+
+/// Returns the part of [`covered_folds`] that is not in `seen` and may yet receive one of `increments`.
+pub(super) fn pending_folds(context: &Seen, increments: &Seen, seen: &Seen) -> Seen {
+    let is_unfolded = |actor| increments.counter_max(actor) > seen.counter_max(fold_actor(actor));
+    covered_folds_of(context, is_unfolded).without(seen)
+}
+
+fn covered_folds_of(context: &Seen, is_wanted: impl Fn(Actor) -> bool) -> Seen {
+    let mut folds = Seen::new();
+    for entry in context.entries() {
+        if !is_fold_actor(entry.actor) && is_wanted(entry.actor) {
+            folds.insert_up_to(Dot {
+                actor: fold_actor(entry.actor),
+                counter: entry.counter,
+            });
+        }
+    }
+    folds
+}
+
+/// Returns the dots of `seen` that identify writes, leaving out fold dots.
+#[must_use]
+pub fn without_folds(seen: &Seen) -> Seen {
+    seen.without_actors(&seen.actors().filter(|actor| is_fold_actor(*actor)).collect())
+}
