@@ -16,6 +16,7 @@ use super::{convert, data_types};
 use crate::{
     clock,
     failure::{Failure, Reason},
+    limit::Limit,
     storage::DataKey,
 };
 
@@ -311,7 +312,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
     let operation = data_types::operation(update)?;
     operation.check(data_type).map_err(|error| match error {
         OperationError::WrongType(_) => wrong_kind(policy, key.bucket(), update),
-        error => Failure::invalid(error.to_string()),
+        error => Failure::invalid(error.to_string()).at_limit(Limit::UpdateSize),
     })?;
     if operation.removes() && update.context.is_empty() {
         return Err(Failure::new(

@@ -12,7 +12,7 @@ use dynamo_core::{
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::{clock, messages::write::WriteReply, storage::DataKey};
+use crate::{clock, limit::Limit, messages::write::WriteReply, storage::DataKey};
 
 /// Writes that are remembered, so that a retry is told of its success also when somebody else has replaced the value since.
 const REMEMBERED_MAX: usize = 4096;
@@ -98,6 +98,7 @@ impl ConditionalWrites {
             && let Some(oldest) = remembered.order.pop_front()
         {
             remembered.written.remove(&oldest);
+            Limit::ConditionalResults.record();
         }
     }
 

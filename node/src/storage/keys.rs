@@ -23,7 +23,7 @@ use dynamo_core::types::{KeyHash, MemberId};
 
 use super::KeyRange;
 
-/// Bytes of a bucket's name at most; admission holds names to less.
+/// Maximum length of a bucket name in a storage key. Unreachable: requests are limited to 63 bytes.
 pub const BUCKET_BYTES_MAX: usize = u8::MAX as usize;
 
 const HASH_BYTES: usize = 8;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The largest counter of a dot. Decoders refuse larger ones, so that counting never overflows, whatever a client
-/// sends.
+/// sends. A coordinator that reaches it continues as a new actor.
 pub const COUNTER_MAX: u64 = (1 << 48) - 1;
 
 /// The source of dots: one epoch of one record on one node.

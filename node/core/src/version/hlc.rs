@@ -4,6 +4,7 @@
 pub const STAMP_AHEAD_MS_MAX: u64 = 5_000;
 
 const LOGICAL_BITS: u32 = 16;
+/// The latest time that a stamp can hold. Unreachable: it lies after the year 10000.
 const MS_MAX: u64 = u64::MAX >> LOGICAL_BITS;
 
 /// A moment: milliseconds since 1970 in the upper 48 bits, a logical count in the lower 16.
