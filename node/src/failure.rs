@@ -281,7 +281,7 @@ impl From<&TypedRefused> for Reason {
 impl From<WriteError> for Failure {
     fn from(error: WriteError) -> Self {
         let reason = match &error {
-            WriteError::Overloaded => Reason::Overloaded,
+            WriteError::Overloaded | WriteError::KeyBusy => Reason::Overloaded,
             WriteError::DiskFull { .. } => Reason::DiskFull,
             WriteError::BudgetSpent => Reason::HintDeclined,
             WriteError::Refused(_) => Reason::TooManySiblings,

@@ -42,6 +42,7 @@ limits! {
     StalledUpload = "stalled_upload",
     StalledListing = "stalled_listing",
     RequestsInFlight = "requests_in_flight",
+    HotKey = "hot_key",
     WriteQueue = "write_queue",
     PeerQueue = "peer_queue",
     DiskSpace = "disk_space",

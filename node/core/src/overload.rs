@@ -11,6 +11,8 @@
 
 /// Never fewer at a time: a slow disk commits them together.
 const LEAST: u64 = 64;
+/// A key with more requests in flight than this is hot.
+pub const HOT_KEY_REQUESTS: u64 = 16;
 /// The interval at which the bound is adjusted.
 const SLOT_MS: u64 = 100;
 
@@ -83,6 +85,12 @@ impl Overload {
         } else if self.slot.in_flight_max >= self.bound {
             self.bound = (self.bound + self.bound / 32 + 1).min(self.most);
         }
+    }
+
+    /// Returns true if an admitted request for a [hot](HOT_KEY_REQUESTS) key may proceed. A quarter of the bound is
+    /// reserved for other keys, so that one slow key cannot lock them out.
+    pub fn admits_hot_key(&self) -> bool {
+        self.in_flight <= self.bound - self.bound / 4
     }
 
     /// Requests in flight.

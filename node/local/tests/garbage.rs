@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_client::{Context, WriteOptions};
+use dynamo_client::{Context, Outcome, WriteOptions};
 use dynamo_local::LocalRing;
 use support::{client, folder, settings, told_by};
 use tokio::task::JoinSet;
@@ -91,7 +91,11 @@ async fn d55_disk_use_levels_off_when_expiring_keys_are_written_at_full_speed() 
             );
             for number in 0_u64.. {
                 let put = client.put_with(format!("{writer}-{number}"), value.clone(), &context, &options);
-                written.fetch_add(put.await.is_ok().into(), Relaxed);
+                // A write that timed out has usually been applied.
+                let is_refused = put
+                    .await
+                    .is_err_and(|error| error.outcome() == Outcome::NotApplied);
+                written.fetch_add((!is_refused).into(), Relaxed);
             }
         });
     }

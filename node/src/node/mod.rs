@@ -69,7 +69,7 @@ pub(crate) use in_use::{RingsInUse, ServedBy};
 pub(crate) use operations::OperationGuard;
 pub(crate) use records::{RecordDigest, Records, TRANSFER_BYTES_MAX};
 pub(crate) use replica::ReadIfChanged;
-pub(crate) use room::Permit;
+pub(crate) use room::{KeyPermit, Permit};
 pub(crate) use status::step_name;
 pub(crate) use trust::NodeTrust;
 
@@ -173,6 +173,19 @@ impl Node {
             Limit::RequestsInFlight.record();
             let message = format!("{bound} requests are in flight here; try another node, or later");
             Failure::new(Reason::Overloaded, message).not_applied()
+        })
+    }
+
+    /// Counts an admitted request against its key until the permit is dropped.
+    ///
+    /// # Errors
+    /// RESOURCE_EXHAUSTED if the key is hot and the node is close to its limit of requests in flight.
+    pub(crate) fn admit_key(&self, bucket: &str, key: &[u8]) -> Result<KeyPermit<'_>, Failure> {
+        self.room.take_key(bucket, key).ok_or_else(|| {
+            self.metrics.shed();
+            Limit::HotKey.record();
+            let message = "too many requests for this key are in flight on a busy node; retry later";
+            Failure::new(Reason::Overloaded, message)
         })
     }
 

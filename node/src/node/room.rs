@@ -1,8 +1,14 @@
 //! How many requests of clients a node serves at a time.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
-use dynamo_core::overload::Overload;
+use dynamo_core::{
+    entropy::record_hash,
+    overload::{HOT_KEY_REQUESTS, Overload},
+};
 use parking_lot::Mutex;
 
 use crate::{clock, config::Config};
@@ -10,8 +16,18 @@ use crate::{clock, config::Config};
 /// Requests should take this part of what one call to a peer may take, in the mean: those above it are then still in time.
 const PATIENCE_PARTS: u64 = 4;
 
+/// Number of per-key counters. A key that shares one with a hot key is treated as hot.
+const KEY_COUNTERS: usize = 4096;
+
 /// Room for requests. It shrinks while they take too long.
-pub(crate) struct RequestLimiter(Arc<Mutex<Overload>>);
+pub(crate) struct RequestLimiter {
+    overload: Arc<Mutex<Overload>>,
+    /// Requests in flight, by hash of the key.
+    by_key: Box<[AtomicU64]>,
+}
+
+/// Counts one request against its key until it is dropped.
+pub(crate) struct KeyPermit<'a>(&'a AtomicU64);
 
 /// Room for one request, held while it is served; it goes back when this value goes.
 pub(crate) struct Permit {
@@ -27,24 +43,34 @@ impl RequestLimiter {
             config.limits.peer_timeout_ms / PATIENCE_PARTS,
             clock::monotonic_ms(),
         );
-        Self(Arc::new(Mutex::new(overload)))
+        Self {
+            overload: Arc::new(Mutex::new(overload)),
+            by_key: (0..KEY_COUNTERS).map(|_| AtomicU64::new(0)).collect(),
+        }
     }
 
     /// Room for one request; or how many there are if all of it is taken.
     pub(super) fn take(&self) -> Result<Permit, u64> {
-        let mut room = self.0.lock();
+        let mut room = self.overload.lock();
         if !room.begin() {
             return Err(room.bound());
         }
         Ok(Permit {
-            room: Arc::clone(&self.0),
+            room: Arc::clone(&self.overload),
             began_ms: Some(clock::monotonic_ms()),
         })
     }
 
+    /// Counts an admitted request against its key. Returns `None` if the key is hot and the node is nearly full.
+    pub(super) fn take_key(&self, bucket: &str, key: &[u8]) -> Option<KeyPermit<'_>> {
+        let counter = &self.by_key[record_hash(bucket.as_bytes(), key) as usize % KEY_COUNTERS];
+        let (in_flight, permit) = (counter.fetch_add(1, Relaxed) + 1, KeyPermit(counter));
+        (in_flight <= HOT_KEY_REQUESTS || self.overload.lock().admits_hot_key()).then_some(permit)
+    }
+
     /// Requests in flight, and how many there may be.
     pub(super) fn taken(&self) -> (u64, u64) {
-        let room = self.0.lock();
+        let room = self.overload.lock();
         (room.in_flight(), room.bound())
     }
 }
@@ -62,5 +88,29 @@ impl Drop for Permit {
         let now_ms = clock::monotonic_ms();
         let took_ms = self.began_ms.map(|began_ms| now_ms.saturating_sub(began_ms));
         self.room.lock().end(took_ms, now_ms);
+    }
+}
+
+impl Drop for KeyPermit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hot_key_leaves_a_quarter_of_the_limit_to_other_keys() {
+        let mut config = Config::default();
+        config.limits.requests_in_flight_max = 64;
+        let limiter = RequestLimiter::new(&config);
+        let admit = |key: &str| Some((limiter.take().ok()?, limiter.take_key("bucket", key.as_bytes())?));
+        let hot: Vec<_> = (0..100).filter_map(|_| admit("hot")).collect();
+        let others: Vec<_> = (0..100).filter_map(|key| admit(&key.to_string())).collect();
+        assert_eq!((hot.len(), others.len()), (48, 16));
+        drop(hot);
+        assert!(admit("hot").is_some());
     }
 }

@@ -19,6 +19,8 @@ pub(crate) mod read;
 
 pub(crate) mod replica;
 
+mod isolation;
+
 pub(crate) mod key_locks;
 
 pub(crate) mod write;

@@ -18,7 +18,7 @@ use dynamo_core::{
 use dynamo_proto::v1;
 use futures::future::BoxFuture;
 
-use super::{Deadline, UNKNOWN_ADDRESS, task_set::SmallTaskSet, who_failed};
+use super::{Deadline, UNKNOWN_ADDRESS, isolation, task_set::SmallTaskSet, who_failed};
 use crate::{
     clock,
     config::DurabilityMode,
@@ -30,6 +30,7 @@ use crate::{
     storage::{
         DataKey,
         hints::HintError,
+        records,
         writer::{Intent, WriteError},
     },
 };
@@ -294,10 +295,16 @@ impl RunningPut {
         let shown = self.command.shown().filter(is_whole);
         let covered = self.command.context.clone().unwrap_or_default();
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
-        let node = Arc::clone(&self.node);
+        // The other half is for computing and replicating the write.
+        let (node, wait) = (Arc::clone(&self.node), self.deadline.remaining() / 2);
         self.running.push(Box::pin(async move {
             let prepared = match &hint_for {
-                None => node.records.writer.coordinate(&key, intent, sync).await,
+                None => {
+                    node.records
+                        .writer
+                        .coordinate_within(&key, intent, sync, wait)
+                        .await
+                }
                 Some(owner) => {
                     let kept = node.records.hints.coordinate(owner, &key, intent, sync).await;
                     kept.map_err(HintError::into_write)
@@ -316,7 +323,7 @@ impl RunningPut {
                 Context::of_reply(&covered, prepared.dot).seen
             };
             let delta = prepared.delta.encode();
-            let value = shown.map(|data_type| value_in(data_type, &prepared.delta));
+            let value = value_in(&node, &key, shown, &prepared.delta).await;
             let doubtful = (hint_for.is_none() && node.trust.is_doubtful()).then(|| prepared.delta.clone());
             let committed = Box::pin(async move {
                 let committed = match (prepared.committed().await, doubtful) {
@@ -355,7 +362,7 @@ impl RunningPut {
             }
             Arrival::Prepared {
                 context,
-                value: shown.map(|data_type| value_in(data_type, &delta)),
+                value: value_in(&node, &key, shown, &delta).await,
                 delta: delta.encode(),
                 committed: Box::pin(async move { local_done(&key, ack) }),
             }
@@ -389,9 +396,16 @@ async fn peer_done(
     }
 }
 
-/// A write to a value of a data type holds all that it was built upon.
-fn value_in(data_type: DataType, delta: &KeyState) -> ValueView {
-    crdt::resolve(data_type, delta, clock::wall_ms()).view()
+/// Returns the value that a typed write has produced, if the reply shows one. The delta holds the whole value.
+async fn value_in(
+    node: &Node,
+    key: &DataKey,
+    shown: Option<DataType>,
+    delta: &KeyState,
+) -> Option<ValueView> {
+    let (data_type, cost, delta) = (shown?, records::value_bytes(delta), delta.clone());
+    let view = move || crdt::resolve(data_type, &delta, clock::wall_ms()).view();
+    isolation::decode(node, key, cost, view).await.ok()
 }
 
 impl Command {
@@ -455,6 +469,7 @@ fn local_done(key: &DataKey, result: Result<Ack, WriteError>) -> Arrival {
             Reason::Overloaded,
             "this node's queue of writes is full; try another node".to_owned(),
         ),
+        WriteError::KeyBusy => refused(Reason::Overloaded, error.to_string()),
         WriteError::DiskFull { .. } | WriteError::BudgetSpent => refused(Reason::DiskFull, error.to_string()),
         error => {
             tracing::warn!(key_hash = %key.hash(), %error, "the local write failed");

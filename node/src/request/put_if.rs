@@ -1,7 +1,7 @@
 //! Writes that succeed only if nothing else is there. The first primary of the key that can be reached coordinates them, one
 //! after the other; any other node forwards them to it. `dynamo_core::conditional` has the rules.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use dynamo_core::{
     bucket::BucketPolicy,
@@ -11,13 +11,14 @@ use dynamo_core::{
     types::digest_u64,
     version::{Content, Context, KeyState, Seen, Stamp},
 };
-use dynamo_proto::peer;
+use dynamo_proto::{peer, v1};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{
     Deadline,
     get::{self, Query, ReadFanout},
+    isolation,
     key_locks::ConditionalWrites,
     read,
     write::{self, Forwarded, forward},
@@ -71,6 +72,7 @@ pub(super) async fn coordinate_forwarded(
     let node = Arc::clone(node);
     let is_update = matches!(write, ClientWrite::Update(_));
     let decided = to_its_end(permit, async move {
+        let _key_permit = write::admit_key(&node, &write)?;
         let checked = CheckedWrite::new(&node, write, deadline).await?;
         Ok(Box::pin(coordinate(&node, checked, deadline)).await?)
     });
@@ -127,6 +129,7 @@ impl CheckedWrite {
 }
 
 async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Result<ConditionalReply, Status> {
+    let _key_permit = write::admit_key(node, &write)?;
     let checked = CheckedWrite::new(node, write, deadline).await?;
     let in_use = node.coordinating().map_err(Failure::not_applied)?;
     let hash = checked.command.key.hash();
@@ -179,9 +182,7 @@ async fn coordinate(
     checked: CheckedWrite,
     deadline: Deadline,
 ) -> Result<ConditionalReply, Failure> {
-    let CheckedWrite {
-        policy, mut command, ..
-    } = checked;
+    let CheckedWrite { policy, command, .. } = checked;
     let turns = &node.turns;
     let key = command.key.clone();
     let turn = tokio::select! {
@@ -205,6 +206,36 @@ async fn coordinate(
     let looked = look_up(node, &in_use, &key, &policy, look, deadline);
     let (found, served) = looked.await.map_err(Failure::not_applied)?;
 
+    let cost = isolation::decode_cost(&policy, found.as_ref());
+    let (owner, rings) = (Arc::clone(node), Arc::clone(&in_use));
+    let decide = move || decide(&owner, &rings, &policy, command, (found, served), stamp);
+    let decision = isolation::decode(node, &key, cost, decide).await.flatten();
+    let (mut command, named) = match decision.map_err(Failure::not_applied)? {
+        ControlFlow::Break(there) => return Ok(ConditionalReply::There(there)),
+        ControlFlow::Continue(write) => write,
+    };
+    command.quorum = write;
+    // A process that stood still may have been replaced as the first primary, and what it has seen is long past.
+    if deadline.remaining() < WRITE_MIN {
+        return Err(too_late(&key));
+    }
+    let written = write::coordinate(node, &in_use, command, named.map(Box::new), deadline).await?;
+    if let Some(name) = name {
+        turns.remember(name, &written);
+    }
+    drop(turn);
+    Ok(ConditionalReply::Written(written))
+}
+
+/// Evaluates the condition. Breaks with the value that is in the way, or continues with the write to coordinate.
+fn decide(
+    node: &Node,
+    in_use: &RingsInUse,
+    policy: &BucketPolicy,
+    mut command: Command,
+    (found, served): (Option<KeyState>, ServedBy),
+    stamp: Stamp,
+) -> Result<ControlFlow<v1::GetResponse, (Command, Option<NamedWrite>)>, Failure> {
     let nothing = Seen::new();
     let asked = ConditionalWrite {
         conflict: policy.conflict,
@@ -221,9 +252,7 @@ async fn coordinate(
     let verdict = conditional::judge(&asked, found.as_ref(), clock::wall_ms());
     let named = match verdict {
         ConditionVerdict::Refuse => {
-            return read::there(&in_use, &key, &policy, found, served)
-                .map(ConditionalReply::There)
-                .map_err(Failure::not_applied);
+            return read::there(in_use, &command.key, policy, found, served).map(ControlFlow::Break);
         }
         // Some primary may still lack it.
         ConditionVerdict::Repeats(dot) => {
@@ -236,20 +265,10 @@ async fn coordinate(
         }
         ConditionVerdict::Write(covers) => {
             command.context = Some(covers);
-            prepare(node, turns, &mut command, found.as_ref(), stamp).map_err(Failure::not_applied)?
+            prepare(node, &node.turns, &mut command, found.as_ref(), stamp)?
         }
     };
-    command.quorum = write;
-    // A process that stood still may have been replaced as the first primary, and what it has seen is long past.
-    if deadline.remaining() < WRITE_MIN {
-        return Err(too_late(&key));
-    }
-    let written = write::coordinate(node, &in_use, command, named.map(Box::new), deadline).await?;
-    if let Some(name) = name {
-        turns.remember(name, &written);
-    }
-    drop(turn);
-    Ok(ConditionalReply::Written(written))
+    Ok(ControlFlow::Continue((command, named)))
 }
 
 fn too_late(key: &DataKey) -> Failure {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{
     Deadline, absent_context,
     get::{self, Query, ReadFanout},
-    info, who_failed,
+    info, isolation, who_failed,
 };
 use crate::{
     clock,
@@ -43,6 +43,7 @@ pub(crate) async fn serve(
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
     let started = Instant::now();
+    let _key_permit = node.admit_key(&request.bucket, &request.key)?;
     let absent_ok = request.absent_ok;
     let result = read(node, request, ContextScope::Shown, deadline).await;
     let word = match &result {
@@ -178,7 +179,21 @@ async fn read(
     };
     let (outcome, served) = get::coordinate(node, &in_use, query, deadline).await?;
     let room = fit::room(request.reply_bytes_max);
-    answer(&in_use, &key, &policy, (covers, room), (outcome, served))
+    let state = match &outcome.result {
+        GetResult::Found(state) => Some(state),
+        _ => None,
+    };
+    let (cost, queue) = (isolation::decode_cost(&policy, state), key.clone());
+    let answer = move || answer(&in_use, &key, &policy, (covers, room), (outcome, served));
+    let answer = isolation::decode(node, &queue, cost, answer);
+    tokio::select! {
+        biased;
+        answer = answer => answer?,
+        () = deadline.reached() => {
+            let message = format!("the get of the key with hash {} timed out waiting for other reads of its large value", queue.hash());
+            Err(Failure::new(Reason::ReadTimedOut, message))
+        }
+    }
 }
 
 fn answer(

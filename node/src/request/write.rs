@@ -21,7 +21,7 @@ use crate::{
         data_types,
         write::{ClientWrite, Command, NamedWrite, WriteEffect, WriteKind, WriteReply, WriteRules},
     },
-    node::{Node, RingsInUse},
+    node::{KeyPermit, Node, RingsInUse},
     policies,
     telemetry::{metrics::ClientOperation, traces},
 };
@@ -38,6 +38,7 @@ pub(crate) async fn serve(
     let started = Instant::now();
     let operation = operation(&write);
     let is_named = !write.op_id().is_empty();
+    let _key_permit = admit_key(node, &write)?;
     let mut result = route(node, write, deadline).await;
     if let (Err(status), false) = (&mut result, is_named) {
         failure::not_again(status);
@@ -84,6 +85,7 @@ pub(crate) async fn coordinate_forwarded(
         }
         None => return Err(Failure::invalid("a coordinate request must hold a write").into()),
     };
+    let _key_permit = admit_key(node, &write)?;
     let command = validate(node, &in_use, &write, deadline).await;
     let command = command.map_err(Failure::not_applied)?;
     let candidates = node.put_candidates(&in_use, &command.key);
@@ -140,6 +142,16 @@ async fn route(node: &Arc<Node>, mut write: ClientWrite, deadline: Deadline) -> 
     let hash = command.key.hash();
     let message = format!("no node that may coordinate the key with hash {hash} can be reached; try again");
     Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
+}
+
+/// Counts a write against its key; see [`Node::admit_key`].
+pub(super) fn admit_key<'a>(node: &'a Node, write: &ClientWrite) -> Result<KeyPermit<'a>, Failure> {
+    let (bucket, key) = match write {
+        ClientWrite::Put(put) => (&put.bucket, &put.key),
+        ClientWrite::Delete(delete) => (&delete.bucket, &delete.key),
+        ClientWrite::Update(update) => (&update.bucket, &update.key),
+    };
+    node.admit_key(bucket, key).map_err(Failure::not_applied)
 }
 
 pub(super) fn operation(write: &ClientWrite) -> ClientOperation {

@@ -126,7 +126,7 @@ async fn answer_keys(node: &Node, round: Round, step: ReapStep, requested: Vec<R
                 }
             }
             Err(error) => {
-                tracing::warn!(key_hash = %key.hash(), %error, "failed to read a record for garbage collection")
+                tracing::warn!(key_hash = %key.hash(), %error, "failed to read a record for garbage collection");
             }
         }
     }

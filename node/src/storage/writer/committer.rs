@@ -8,7 +8,6 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_core::{
-    crdt,
     replica::{self, CoordinatedWrite},
     version::{Content, Dot, KeyState, Sibling},
 };
@@ -17,8 +16,9 @@ use super::{
     Committed, Durability, WriteError, WriterOptions, WriterShared,
     follow::{Follower, PreviousRecord},
     group::{Epoch, Group, ReadyGroup, Record},
+    heavy::{KEY_SHARE_BYTES, OFFLOAD_BYTES, UpdateSnapshot, UpdateStage},
     mint::Mint,
-    operation::{Announced, Intent, Preparation, WriterOperation},
+    operation::{Announced, Coordination, Intent, Preparation, WriterOperation},
     reclaim::Reclaim,
     room::{DiskSpace, SpaceNeed},
 };
@@ -313,15 +313,16 @@ impl Committer {
             WriterOperation::Coordinate {
                 place,
                 intent,
+                stage,
                 sync,
                 prepared,
             } => {
                 let need = |committer: &Self, group: &mut Group| committer.need_of(&place, &intent, group);
                 let preparation = self
                     .admit(bytes, group, need)
-                    .and_then(|()| self.coordinate(&place, intent, group));
+                    .and_then(|()| self.coordinate(&place, intent, stage, group));
                 let sync = sync || matches!(self.options.durability, Durability::OneOfN(_));
-                group.sync |= sync && preparation.is_ok();
+                group.sync |= sync && matches!(preparation, Ok(Coordination::Applied(..)));
                 // A request that is gone no longer listens; its write goes on.
                 let _ = prepared.send(preparation);
             }
@@ -456,32 +457,59 @@ impl Committer {
         })
     }
 
-    fn coordinate(&self, place: &RecordLocation, intent: Intent, group: &mut Group) -> Preparation {
+    fn coordinate(
+        &self,
+        place: &RecordLocation,
+        intent: Intent,
+        stage: UpdateStage,
+        group: &mut Group,
+    ) -> Preparation {
         let record = self.record(place, group)?;
         read_epoch(place, record, |space| self.store.get(space, place.as_bytes()))
             .map_err(|error| self.read_failed(error))?;
         let (state, entry) = (record.state.as_ref(), record.epoch.entry());
-        let caps = self.options.caps;
+        let computed = match (stage, &intent) {
+            (UpdateStage::Computed(mut computed), _) => {
+                let incarnation = self.mint.with(|minter| minter.incarnation());
+                if entry != computed.entry_before.as_ref() || incarnation != Some(computed.incarnation) {
+                    return Ok(Coordination::Queue(intent, OFFLOAD_BYTES));
+                }
+                // Peers' writes may have been merged since the snapshot.
+                computed.write.state = replica::merge(state.cloned(), &computed.write.state).state;
+                Some(computed.write)
+            }
+            (stage, Intent::Typed { .. }) => {
+                let bytes = state.map_or(0, records::value_bytes);
+                let is_large = bytes >= OFFLOAD_BYTES;
+                if matches!(stage, UpdateStage::New)
+                    && (is_large || record.decoded_bytes + bytes > KEY_SHARE_BYTES)
+                {
+                    return Ok(Coordination::Queue(intent, bytes));
+                }
+                if is_large {
+                    let snapshot = UpdateSnapshot {
+                        state: state.cloned(),
+                        entry: entry.copied(),
+                        minter: self.mint.reserve().ok_or(WriteError::Stopped)?,
+                    };
+                    return Ok(Coordination::Compute(intent, Box::new(snapshot)));
+                }
+                record.decoded_bytes += bytes;
+                None
+            }
+            _ => None,
+        };
         let observed = self
             .store
             .simulation()
             .map(|simulation| (simulation, intent.clone()));
-        let coordinated = self
-            .mint
-            .with(|minter| match intent {
-                Intent::Siblings(update) => {
-                    replica::coordinate(state, entry, minter, update, caps).map_err(WriteError::Refused)
-                }
-                Intent::Lww { update, wall_ms } => {
-                    replica::coordinate_lww(state, entry, minter, update, wall_ms)
-                        .map_err(WriteError::Refused)
-                }
-                Intent::Typed { data_type, update } => {
-                    crdt::coordinate(data_type, state, entry, minter, update)
-                        .map_err(WriteError::TypedRefused)
-                }
-            })
-            .ok_or(WriteError::Stopped)??;
+        let coordinated = match computed {
+            Some(write) => write,
+            None => self
+                .mint
+                .with(|minter| intent.apply(state, entry, minter, self.options.caps))
+                .ok_or(WriteError::Stopped)??,
+        };
         if let Some((simulation, intent)) = observed {
             simulation.named(place, &intent, &coordinated);
         }
@@ -501,7 +529,10 @@ impl Committer {
             None => self.count_unchanged(),
         }
         self.arrived(place, record.state.as_ref());
-        Ok((Announced { dot, delta, replayed }, group.add_waiter()))
+        Ok(Coordination::Applied(
+            Announced { dot, delta, replayed },
+            group.add_waiter(),
+        ))
     }
 
     fn merge(&self, place: &RecordLocation, delta: &KeyState, group: &mut Group) -> Result<(), WriteError> {

@@ -13,6 +13,11 @@ pub enum WriteError {
         QUEUE_BYTES_MAX >> 20
     )]
     Overloaded,
+    /// The update waited too long for earlier updates of the same key. Nothing was written.
+    #[error(
+        "timed out waiting for earlier updates of the same key; send fewer concurrent updates, or split the value across keys"
+    )]
+    KeyBusy,
     /// The disk is nearly full: nothing was done. Ends by itself once there is room again.
     #[error(
         "the disk has {free_bytes} bytes left and writes need {free_bytes_min}; give it more room, delete data, or \

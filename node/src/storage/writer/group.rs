@@ -49,6 +49,8 @@ pub(super) struct Record {
     pub(super) state: Option<KeyState>,
     pub(super) changed: bool,
     pub(super) epoch: Epoch,
+    /// Bytes that this group's updates of a data type have decoded for the record.
+    pub(super) decoded_bytes: usize,
     stored_mark: Option<Bytes>,
     pub(super) mark: Option<Bytes>,
 }
@@ -82,6 +84,7 @@ impl Record {
             state,
             changed: false,
             epoch: Epoch::NotRead,
+            decoded_bytes: 0,
             stored_mark: mark.clone(),
             mark,
         }

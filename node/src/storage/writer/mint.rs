@@ -27,6 +27,14 @@ impl Mint {
         self.minter.lock().as_mut().map(give)
     }
 
+    /// Reserves one epoch, and returns a minter that starts at it.
+    pub(super) fn reserve(&self) -> Option<Minter> {
+        self.with(|minter| {
+            let next = Minter::new(minter.incarnation(), minter.next_epoch() + 1);
+            std::mem::replace(minter, next)
+        })
+    }
+
     /// Goes on with the epochs of another life.
     pub(super) fn renew(&self, minter: Minter) {
         self.with(|current| *current = minter);

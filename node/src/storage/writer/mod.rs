@@ -11,8 +11,9 @@
 //! A dot that left and was then lost is never given again, because the next life of the data is another
 //! incarnation.
 //!
-//! Writes of one key take effect in the order of their submission, and those of one group see each other. A
-//! write is acknowledged only after its batch is written. It is acknowledged as durable only after a sync
+//! Writes of one key take effect in the order of their submission, and those of one group see each other. The
+//! exception is an expensive update of a data type, which later writes may overtake (`heavy.rs`). A write is
+//! acknowledged only after its batch is written. It is acknowledged as durable only after a sync
 //! that began later than that.
 //!
 //! An error of a write or a sync ends the writer for good: see rule 6 of [`Store`]. An error while *reading*
@@ -39,7 +40,7 @@ use tokio::{
 };
 
 use super::{Batch, Space, Store, StoreError, keys::RecordLocation};
-use crate::durable::Renewal;
+use crate::{durable::Renewal, limit::Limit};
 
 mod committer;
 
@@ -48,6 +49,8 @@ mod error;
 mod follow;
 
 mod group;
+
+mod heavy;
 
 mod mint;
 
@@ -70,9 +73,13 @@ pub use room::free_bytes_min;
 pub(crate) use room::has_room;
 
 use committer::Committer;
-use operation::{Announced, CommitReceiver, PendingReply, WriterOperation};
+use heavy::{HeavyWork, UpdateStage};
+use operation::{Announced, CommitReceiver, Coordination, PendingReply, Preparation, WriterOperation};
 use queue::WriterQueue;
 use serve::{CommitterSlot, InlineWriter, WriterTask};
+
+/// How long an update waits in its key's queue, unless the caller names a time.
+const KEY_WAIT: Duration = Duration::from_secs(1);
 
 /// When a write counts as accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -215,6 +222,7 @@ impl Writer {
             mint,
             ended: Mutex::new(Some(ended)),
             executor,
+            heavy: HeavyWork::new(blocks),
         });
         Ok((Self { handle }, FailureSignal { failed }))
     }
@@ -232,23 +240,73 @@ impl Writer {
         intent: impl Into<Intent>,
         sync: bool,
     ) -> Result<Prepared, WriteError> {
+        self.coordinate_within(place, intent, sync, KEY_WAIT).await
+    }
+
+    /// Like [`Writer::coordinate`]. An expensive update waits at most `wait` for earlier updates of its key.
+    ///
+    /// # Errors
+    /// [`WriteError::KeyBusy`] after that time; otherwise as [`Writer::coordinate`].
+    pub async fn coordinate_within(
+        &self,
+        place: impl Into<RecordLocation>,
+        intent: impl Into<Intent>,
+        sync: bool,
+        wait: Duration,
+    ) -> Result<Prepared, WriteError> {
+        let (place, mut intent, mut stage) = (place.into(), intent.into(), UpdateStage::New);
+        let (mut permit, mut deadline) = (None, None);
+        loop {
+            (intent, stage) = match self.submit_write(place.clone(), intent, stage, sync).await? {
+                Coordination::Applied(Announced { dot, delta, replayed }, committed) => {
+                    let answer = self.answer(committed);
+                    return Ok(Prepared {
+                        dot,
+                        delta,
+                        replayed,
+                        answer,
+                    });
+                }
+                Coordination::Queue(intent, bytes) => {
+                    drop(permit.take());
+                    let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + wait);
+                    let queued =
+                        tokio::time::timeout_at(deadline, self.heavy().wait_in_queue(place.hash(), bytes));
+                    permit = queued.await.map_err(|_| {
+                        Limit::HotKey.record();
+                        WriteError::KeyBusy
+                    })?;
+                    (intent, UpdateStage::Queued)
+                }
+                Coordination::Compute(intent, snapshot) => {
+                    let stage = self.heavy().compute(intent.clone(), *snapshot).await?;
+                    (intent, stage)
+                }
+            };
+        }
+    }
+
+    /// Returns the queues and threads for work on large values.
+    pub(crate) fn heavy(&self) -> &HeavyWork {
+        &self.handle.heavy
+    }
+
+    async fn submit_write(
+        &self,
+        place: RecordLocation,
+        intent: Intent,
+        stage: UpdateStage,
+        sync: bool,
+    ) -> Preparation {
         let (prepared, answer) = oneshot::channel();
         self.push(WriterOperation::Coordinate {
-            place: place.into(),
-            intent: intent.into(),
+            place,
+            intent,
+            stage,
             sync,
             prepared,
         })?;
-        let (announced, committed) = answer
-            .await
-            .map_err(|_| self.handle.shared.queue.why_closed())??;
-        let Announced { dot, delta, replayed } = announced;
-        Ok(Prepared {
-            dot,
-            delta,
-            replayed,
-            answer: self.answer(committed),
-        })
+        answer.await.map_err(|_| self.handle.shared.queue.why_closed())?
     }
 
     /// Merges what another node sent. Never refused for its content. Answers truthfully about durability also if it
@@ -489,6 +547,7 @@ struct WriterInner {
     mint: Mint,
     ended: Mutex<Option<oneshot::Receiver<()>>>,
     executor: Executor,
+    heavy: HeavyWork,
 }
 
 /// Where operations are carried out; see `serve.rs`.

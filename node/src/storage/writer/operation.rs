@@ -4,13 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    crdt::{DataType, TypedUpdate},
-    replica::{Minter, Update},
+    crdt::{self, DataType, TypedUpdate},
+    replica::{self, CoordinatedWrite, EpochEntry, Minter, SiblingCaps, Update},
     version::{Content, Dot, KeyState},
 };
 use tokio::sync::oneshot;
 
-use super::{Committed, WriteError, WriterShared};
+use super::{
+    Committed, WriteError, WriterShared,
+    heavy::{UpdateSnapshot, UpdateStage},
+};
 use crate::storage::{Batch, Store, keys::RecordLocation, records::value_bytes};
 
 /// The record that a [`Swap`] is meant for.
@@ -62,6 +65,27 @@ impl From<Update> for Intent {
 }
 
 impl Intent {
+    /// Computes the write for a record in `state`, by the core's rule for this kind of bucket.
+    pub(super) fn apply(
+        self,
+        state: Option<&KeyState>,
+        entry: Option<&EpochEntry>,
+        minter: &mut Minter,
+        caps: SiblingCaps,
+    ) -> Result<CoordinatedWrite, WriteError> {
+        match self {
+            Self::Siblings(update) => {
+                replica::coordinate(state, entry, minter, update, caps).map_err(WriteError::Refused)
+            }
+            Self::Lww { update, wall_ms } => {
+                replica::coordinate_lww(state, entry, minter, update, wall_ms).map_err(WriteError::Refused)
+            }
+            Self::Typed { data_type, update } => {
+                crdt::coordinate(data_type, state, entry, minter, update).map_err(WriteError::TypedRefused)
+            }
+        }
+    }
+
     /// What it takes in the queue.
     fn bytes(&self) -> usize {
         match self {
@@ -78,6 +102,7 @@ pub(super) enum WriterOperation {
     Coordinate {
         place: RecordLocation,
         intent: Intent,
+        stage: UpdateStage,
         sync: bool,
         prepared: oneshot::Sender<Preparation>,
     },
@@ -111,9 +136,18 @@ pub(super) type Inspection = Box<dyn FnOnce(&dyn Store) + Send>;
 
 pub(super) type CommitSender = oneshot::Sender<Result<Committed, WriteError>>;
 pub(super) type CommitReceiver = oneshot::Receiver<Result<Committed, WriteError>>;
-pub(super) type Preparation = Result<(Announced, CommitReceiver), WriteError>;
+pub(super) type Preparation = Result<Coordination, WriteError>;
 /// Whether each swap was applied, and the commit to wait for if any was.
 pub(super) type Swapped = (Vec<Result<bool, WriteError>>, Option<CommitReceiver>);
+
+/// The writer's response to a client's write; `heavy.rs` explains the last two.
+pub(super) enum Coordination {
+    Applied(Announced, CommitReceiver),
+    /// Not applied: wait in the queue of the key, whose values have this many bytes.
+    Queue(Intent, usize),
+    /// Not applied: compute the update from this snapshot.
+    Compute(Intent, Box<UpdateSnapshot>),
+}
 
 pub(super) struct Announced {
     pub(super) dot: Dot,
@@ -128,6 +162,11 @@ impl WriterOperation {
     /// What it takes in the queue.
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
+            Self::Coordinate {
+                place,
+                stage: UpdateStage::Computed(computed),
+                ..
+            } => place.as_bytes().len() + value_bytes(&computed.write.state),
             Self::Coordinate { place, intent, .. } => place.as_bytes().len() + intent.bytes(),
             Self::Merge { place, delta, .. } => place.as_bytes().len() + value_bytes(delta),
             Self::Swap { swaps, .. } => {

@@ -31,6 +31,8 @@ mod bounds;
 
 mod full;
 
+mod heavy;
+
 mod lives;
 
 mod modes;

@@ -1,0 +1,32 @@
+//! Decodes large values away from the request threads, so that one large key does not slow the others.
+
+use dynamo_core::{bucket::BucketPolicy, version::KeyState};
+
+use crate::{
+    failure::{Failure, Reason},
+    node::Node,
+    storage::{DataKey, records},
+};
+
+/// Returns the bytes that reading a record has to decode: none in a bucket of plain values.
+pub(super) fn decode_cost(policy: &BucketPolicy, state: Option<&KeyState>) -> usize {
+    let typed = state.filter(|_| policy.conflict.data_type().is_some());
+    typed.map_or(0, records::value_bytes)
+}
+
+/// Runs `work`, which decodes values of the given [cost](decode_cost), on another thread if they are large.
+///
+/// # Errors
+/// If that thread failed.
+pub(super) async fn decode<T: Send + 'static>(
+    node: &Node,
+    key: &DataKey,
+    cost: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let result = node.records.writer.heavy().decode(key.hash(), cost, work).await;
+    result.ok_or_else(|| {
+        let message = format!("failed to decode the value of the key with hash {}", key.hash());
+        Failure::new(Reason::Storage, message)
+    })
+}

@@ -1,0 +1,142 @@
+//! Keeps expensive work on one key from delaying other keys.
+//!
+//! An update of a data type decodes and re-encodes the whole value, which takes about 0.1 s for the largest
+//! set. The writer runs such an update itself only while it is cheap:
+//!
+//! | the record's values | what happens |
+//! |---|---|
+//! | small, within the key's share of this group | the writer applies the update |
+//! | small, but the key has used its share | the caller waits in the key's queue and submits again |
+//! | [`OFFLOAD_BYTES`] or more | the caller waits in the key's queue, gets a snapshot from the writer, computes the new value on another thread, and submits the result |
+//!
+//! A computed write is valid as long as this node has not coordinated another write of the key since the
+//! snapshot. Merges from peers do not invalidate it: the write is simply concurrent with them.
+
+use std::{num::NonZero, sync::Arc};
+
+use dynamo_core::{
+    replica::{CoordinatedWrite, EpochEntry, Minter, SiblingCaps},
+    types::{Incarnation, KeyHash},
+    version::KeyState,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::{Intent, WriteError};
+use crate::storage::aside;
+
+/// Values of this size and more are not decoded on the writer or on a request thread.
+pub(super) const OFFLOAD_BYTES: usize = 64 << 10;
+/// Bytes of one key's values that the writer decodes per group.
+pub(super) const KEY_SHARE_BYTES: usize = 256 << 10;
+/// Number of queues. Keys share one by hash, which matters only if both are expensive at the same time.
+const QUEUES: usize = 512;
+
+/// The per-key queues, and the limit on threads that work on large values.
+pub(crate) struct HeavyWork {
+    /// The queues of writes, followed by those of reads.
+    queues: Box<[Semaphore]>,
+    threads: Arc<Semaphore>,
+    /// False for in-memory and simulated stores, whose users must not depend on other threads.
+    uses_threads: bool,
+}
+
+/// How far an update of a data type has come.
+pub(super) enum UpdateStage {
+    New,
+    /// The caller holds its place in the key's queue.
+    Queued,
+    Computed(Box<ComputedUpdate>),
+}
+
+/// The inputs for computing an update outside the writer.
+pub(super) struct UpdateSnapshot {
+    pub(super) state: Option<KeyState>,
+    pub(super) entry: Option<EpochEntry>,
+    /// Starts at an epoch that is reserved for this update.
+    pub(super) minter: Minter,
+}
+
+/// The result of an update that was computed outside the writer.
+pub(super) struct ComputedUpdate {
+    pub(super) entry_before: Option<EpochEntry>,
+    pub(super) incarnation: Incarnation,
+    pub(super) write: CoordinatedWrite,
+}
+
+impl HeavyWork {
+    pub(super) fn new(uses_threads: bool) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let threads = if uses_threads { cores.div_ceil(2) } else { 1 };
+        Self {
+            queues: (0..2 * QUEUES).map(|_| Semaphore::new(KEY_SHARE_BYTES)).collect(),
+            threads: Arc::new(Semaphore::new(threads)),
+            uses_threads,
+        }
+    }
+
+    /// Runs `decode`, which reads a key's values of `bytes` bytes. Small values are decoded in place, large ones
+    /// on another thread and one at a time per key. Returns `None` if that thread failed.
+    pub(crate) async fn decode<T: Send + 'static>(
+        &self,
+        hash: KeyHash,
+        bytes: usize,
+        decode: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        if bytes < OFFLOAD_BYTES {
+            return Some(decode());
+        }
+        let queue = &self.queues[QUEUES + hash.0 as usize % QUEUES];
+        let _permit = queue.acquire_many(KEY_SHARE_BYTES as u32).await.ok()?;
+        self.offload(decode).await
+    }
+
+    /// Waits in the write queue of a key whose values have `bytes` bytes.
+    pub(super) async fn wait_in_queue(&self, hash: KeyHash, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let weight = if bytes < OFFLOAD_BYTES {
+            bytes
+        } else {
+            KEY_SHARE_BYTES
+        };
+        self.queues[hash.0 as usize % QUEUES]
+            .acquire_many(weight as u32)
+            .await
+            .ok()
+    }
+
+    /// Computes an update on another thread, and returns the stage with which to submit it again.
+    pub(super) async fn compute(
+        &self,
+        intent: Intent,
+        snapshot: UpdateSnapshot,
+    ) -> Result<UpdateStage, WriteError> {
+        let compute = move || {
+            let UpdateSnapshot {
+                state,
+                entry,
+                mut minter,
+            } = snapshot;
+            let reserved = minter.next_epoch();
+            let write = intent.apply(state.as_ref(), entry.as_ref(), &mut minter, SiblingCaps::NONE)?;
+            // Only a forged context names the reserved epoch. The following epochs are not ours to use.
+            if minter.next_epoch() > reserved + 1 {
+                return Ok(UpdateStage::New);
+            }
+            Ok(UpdateStage::Computed(Box::new(ComputedUpdate {
+                entry_before: entry,
+                incarnation: minter.incarnation(),
+                write,
+            })))
+        };
+        self.offload(compute).await.ok_or(WriteError::Stopped)?
+    }
+
+    async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        // The permit moves to the thread, which keeps running if the request is cancelled.
+        let permit = Arc::clone(&self.threads).acquire_owned().await.ok()?;
+        let work = move || {
+            let _permit = permit;
+            work()
+        };
+        aside(self.uses_threads, work).await.ok()
+    }
+}
