@@ -18,6 +18,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use backup::Restore;
+pub use cors::Cors;
 pub use pods::{
     ClientService, HostAntiAffinity, ImagePullPolicy, Placement, ResourceAmounts, Resources, ServiceType,
     TaintEffect, Toleration, TolerationOperator,
@@ -33,6 +34,7 @@ pub use ui::{Ui, UiMode};
 pub mod backup;
 pub mod bucket;
 pub mod conditions;
+mod cors;
 pub mod defaults;
 pub mod definition;
 mod pods;
@@ -235,6 +237,10 @@ pub struct DynamoClusterSpec {
     /// The page that every node serves to browsers, at / of port 9700. Default: it shows no values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ui: Option<Ui>,
+    /// Cross-origin resource sharing (CORS) for the HTTP API on port 7700. Default: nodes reject requests
+    /// from pages of other origins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cors: Option<Cors>,
     /// TLS, certificates, and who may do what. Default: as it was before. The nodes of a new cluster speak no
     /// TLS, and everyone who reaches them may do everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]

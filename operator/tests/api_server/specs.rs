@@ -83,6 +83,7 @@ async fn k29_bad_specs_are_refused_with_messages_that_help() {
         (json!({"approvedPlan": "12"}), &["spec.approvedPlan", "16 hexadecimal digits"]),
         (json!({"replication": {"zonePolicy": "Maybe"}}), &["spec.replication.zonePolicy", "\"BestEffort\", \"Require\""]),
         (json!({"storage": {"lostAfterSeconds": 1}}), &["spec.storage.lostAfterSeconds", "greater than or equal to 10"]),
+        (json!({"cors": {"allowedOrigins": ["https://app.example.net/"]}}), &["spec.cors.allowedOrigins[0]", "should match"]),
         (json!({"logLevel": "loud"}), &["spec.logLevel", "\"trace\", \"debug\", \"info\""]),
         (json!({"paused": "later"}), &["spec.paused", "boolean"]),
         (json!({"podAnnotations": {"a": "x".repeat(1025)}}), &["spec.podAnnotations.a", "1024"]),

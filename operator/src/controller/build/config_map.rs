@@ -64,6 +64,9 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         };
         config["ui"] = json!({"mode": mode, "hosts": ui.hosts});
     }
+    if let Some(cors) = spec.cors.as_ref().filter(|cors| !cors.allowed_origins.is_empty()) {
+        config["cors"] = json!({"allowedOrigins": cors.allowed_origins});
+    }
     serde_yaml::to_string(&config)
 }
 

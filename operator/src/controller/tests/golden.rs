@@ -232,3 +232,16 @@ fn a_change_of_configuration_changes_the_template_and_a_change_of_nothing_does_n
         "a growing volume restarts nobody"
     );
 }
+
+#[test]
+fn cors_origins_reach_the_node_configuration_only_if_there_are_any() {
+    let config = |spec: Value| -> Value {
+        let data = World::founded(spec).desired().config_map.data.unwrap();
+        serde_yaml::from_str(&data["dynamo.yaml"]).unwrap()
+    };
+    let cors = json!({"allowedOrigins": ["https://app.example.net"]});
+    assert_eq!(config(json!({"cors": cors}))["cors"], cors);
+    for unset in [json!({}), json!({"cors": {"allowedOrigins": []}})] {
+        assert_eq!(config(unset).get("cors"), None);
+    }
+}
