@@ -177,11 +177,23 @@ pub(super) fn in_the_way(current: &v1::GetResponse) -> HttpResponse {
 
 pub(super) fn describe(answer: &mut HttpResponse, found: &v1::GetResponse) {
     name_context(answer, &found.context, values(found) > 0);
+    report_fallbacks(answer, found.info.as_ref());
     if let Some(at_ms) = expires_at_ms(found) {
         set(answer, "dynamo-expires", &at_ms.to_string());
     }
     if found.deleted_concurrently {
         set(answer, "dynamo-deleted-concurrently", "true");
+    }
+}
+
+/// Marks a response that relied on a sloppy quorum.
+pub(super) fn report_fallbacks(response: &mut HttpResponse, info: Option<&v1::ResponseInfo>) {
+    if let Some(info) = info.filter(|info| info.fallbacks_counted > 0) {
+        set(
+            response,
+            "dynamo-fallbacks-counted",
+            &info.fallbacks_counted.to_string(),
+        );
     }
 }
 

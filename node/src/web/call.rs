@@ -7,6 +7,7 @@ use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
     bucket::Conflict,
+    coordinator::GetResult,
     types::{ClusterId, KeyHash},
     version::{Context, Seen},
 };
@@ -40,7 +41,11 @@ use crate::{
     messages::{convert, write::ClientWrite},
     net::ConnectionInfo,
     node::Node,
-    request::{Deadline, read},
+    request::{
+        Deadline,
+        get::{self, Query, ReadFanout},
+        read,
+    },
     security::Requester,
 };
 
@@ -111,7 +116,7 @@ impl<'a> Call<'a> {
         let request = v1::GetRequest {
             r: self.parsed.replicas("r")?,
             pr: self.parsed.replicas("pr")?,
-            ..self.get_request(key)
+            ..self.get_request(key.clone())
         };
         let as_json = self.parsed.flag("json")?;
         self.parsed.finish()?;
@@ -125,13 +130,38 @@ impl<'a> Call<'a> {
             if if_match.is_some_and(|tags| !self.matches(&tags, &found)) {
                 return Ok(answer::precondition_failed(&found, as_json));
             }
-            if if_none_match.is_some_and(|tags| self.matches(&tags, &found)) {
+            if if_none_match.is_some_and(|tags| self.matches(&tags, &found))
+                && matches!(self.has_expired_sibling(&key).await, Ok(false))
+            {
                 let mut response = answer::empty(StatusCode::NOT_MODIFIED);
                 answer::describe(&mut response, &found);
                 return Ok(response);
             }
         }
         Ok(answer::found(&found, as_json))
+    }
+
+    /// Returns true if the key's record contains a sibling that has expired. Such an expiry changes the
+    /// response to a GET but not its tag. A `GetResponse` does not show it, so this reads the record.
+    async fn has_expired_sibling(&self, key: &[u8]) -> Result<bool, Failure> {
+        let _permit = self.node.admit()?;
+        let (in_use, policy) = (self.node.reading()?, self.node.bucket(&self.parsed.bucket));
+        let query = Query {
+            key: convert::record_key(&self.parsed.bucket, key)?,
+            quorum: in_use.quorum_of(&policy)?,
+            read_repair: policy.read_repair,
+            ask: ReadFanout::Enough,
+        };
+        let deadline = Deadline::within(None, self.node.config.limits.request_timeout_ms);
+        let (outcome, _) = get::coordinate(self.node, &in_use, query, deadline).await?;
+        let GetResult::Found(state) = outcome.result else {
+            return Ok(true);
+        };
+        let now_ms = clock::wall_ms();
+        Ok(state
+            .siblings()
+            .values()
+            .any(|sibling| sibling.is_expired(now_ms)))
     }
 
     async fn list(mut self) -> Result<HttpResponse, HttpError> {
@@ -287,7 +317,9 @@ impl<'a> Call<'a> {
                 if removes && answer::values(&there) == 0 {
                     return Ok(answer::empty(StatusCode::NO_CONTENT));
                 }
-                self.send(write, there.context).await
+                let mut response = self.send(write, there.context).await?;
+                answer::report_fallbacks(&mut response, there.info.as_ref());
+                Ok(response)
             }
             (Some(context), None, None) => self.send(write, context).await,
             (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
@@ -356,14 +388,20 @@ impl<'a> Call<'a> {
         let response = match write {
             ClientWrite::Put(put) => {
                 let reply = self.kv.put(self.request(v1::PutRequest { context, ..put })).await;
-                reply.map(|reply| self.written(&request_context, &reply.get_ref().context))
+                reply.map(|reply| {
+                    let reply = reply.get_ref();
+                    self.written(&request_context, &reply.context, reply.info.as_ref())
+                })
             }
             ClientWrite::Delete(delete) => {
                 let reply = self
                     .kv
                     .delete(self.request(v1::DeleteRequest { context, ..delete }))
                     .await;
-                reply.map(|reply| self.written(&request_context, &reply.get_ref().context))
+                reply.map(|reply| {
+                    let reply = reply.get_ref();
+                    self.written(&request_context, &reply.context, reply.info.as_ref())
+                })
             }
             ClientWrite::Update(update) => {
                 let reply = self
@@ -386,7 +424,9 @@ impl<'a> Call<'a> {
                     .into_inner()
                     .result
                     .map(|result| match result {
-                        put_if_response::Result::Written(put) => self.written(&request_context, &put.context),
+                        put_if_response::Result::Written(put) => {
+                            self.written(&request_context, &put.context, put.info.as_ref())
+                        }
                         put_if_response::Result::There(there) => answer::in_the_way(&there),
                     })
             }
@@ -416,7 +456,12 @@ impl<'a> Call<'a> {
     /// The context of a reply is the request's context plus the new version. It grows with every write if
     /// clients take turns and never read. An oversized context is therefore reduced to the new version, which
     /// already supersedes the rest.
-    fn written(&self, request_context: &Bytes, reply_context: &Bytes) -> HttpResponse {
+    fn written(
+        &self,
+        request_context: &Bytes,
+        reply_context: &Bytes,
+        info: Option<&v1::ResponseInfo>,
+    ) -> HttpResponse {
         let mut context = reply_context.clone();
         if context.len() > REPLY_CONTEXT_BYTES_MAX
             && let Some(seen) = self.added_versions(request_context, reply_context)
@@ -426,6 +471,7 @@ impl<'a> Call<'a> {
         }
         let mut response = answer::empty(StatusCode::NO_CONTENT);
         answer::name_context(&mut response, &context, self.head.method != Method::DELETE);
+        answer::report_fallbacks(&mut response, info);
         response
     }
 
@@ -438,6 +484,7 @@ impl<'a> Call<'a> {
         let mut response = value.map_or_else(|| answer::empty(StatusCode::NO_CONTENT), answer::typed);
         let is_etag = self.added_versions(request_context, &reply.context).is_some();
         answer::name_context(&mut response, &reply.context, is_etag);
+        answer::report_fallbacks(&mut response, reply.info.as_ref());
         response
     }
 

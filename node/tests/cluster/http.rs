@@ -395,3 +395,28 @@ async fn d15_a_watch_is_a_stream_of_server_sent_events() {
     cluster.stop_node(0).await;
     assert_eq!(next().await, json!(["end", null, null, "NOT_READY"]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d32_sloppy_quorum_is_reported_in_a_header() {
+    let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
+    let (primaries, _) = cluster.placed("k").await;
+    let at = cluster.node(primaries[0]).client;
+    let fallbacks = async |request: &str| {
+        let response = ask(at, request, "").await;
+        assert!(response.status < 400, "{response:?}");
+        response.header("dynamo-fallbacks-counted").parse::<u32>().ok()
+    };
+    assert_eq!(fallbacks("PUT /v1/default/k?w=all").await, None);
+    assert_eq!(fallbacks("GET /v1/default/k").await, None);
+    for &primary in &primaries[1..] {
+        cluster.stop_node(primary).await;
+        cluster.sees_down(primaries[0], primary).await;
+    }
+    for request in [
+        "GET /v1/default/k",
+        "PUT /v1/default/k",
+        "PUT /v1/default/k?blind",
+    ] {
+        assert!(fallbacks(request).await > Some(0), "{request}");
+    }
+}
