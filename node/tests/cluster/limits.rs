@@ -4,6 +4,8 @@ use bytes::Bytes;
 use dynamo_proto::v1;
 use tonic::Code;
 
+mod page;
+
 use crate::harness::{Cluster, Shape, count, get, put, until, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,4 +210,56 @@ async fn a_batch_answers_as_many_keys_as_the_client_takes() {
         assert!(answered > 0, "asking again never ends");
         left.drain(..answered);
     }
+}
+
+/// Tests share the process-wide counters, so this test can check only that they grow.
+#[tokio::test(flavor = "multi_thread")]
+async fn d16_refusals_are_counted_under_the_label_of_their_limit() {
+    let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
+    let reached = async |label: &str| {
+        let label = format!("limit=\"{label}\"");
+        cluster.metric(0, "dynamo_limit_reached_total", &label).await
+    };
+    let valid = put("key", "value", &Bytes::new());
+    let changed = |change: fn(&mut v1::PutRequest)| {
+        let mut request = valid.clone();
+        change(&mut request);
+        request
+    };
+    for (label, request) in [
+        ("key_bytes", changed(|put| put.key = vec![b'k'; 4097].into())),
+        ("bucket_name_bytes", changed(|put| put.bucket = "b".repeat(64))),
+        (
+            "value_bytes",
+            changed(|put| put.value = vec![0; (1 << 20) + 1].into()),
+        ),
+        (
+            "context_bytes",
+            changed(|put| put.context = vec![0; (64 << 10) + 1].into()),
+        ),
+    ] {
+        let before = reached(label).await;
+        let status = cluster.kv(0).put(request).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument, "{label}");
+        assert!(reached(label).await > before, "{label}");
+    }
+
+    let policy = v1::EnsureBucketRequest {
+        bucket: "visits".into(),
+        conflict: v1::ensure_bucket_request::Conflict::Counter.into(),
+        ttl_ms: 0,
+    };
+    cluster.kv(0).ensure_bucket(policy).await.unwrap();
+    let before = reached("op_ids").await;
+    for number in 0..300_u128 {
+        let increment = v1::UpdateRequest {
+            bucket: "visits".into(),
+            key: "home".into(),
+            operation: Some(v1::update_request::Operation::Increment(1)),
+            op_id: number.to_be_bytes().to_vec().into(),
+            ..v1::UpdateRequest::default()
+        };
+        cluster.kv(0).update(increment).await.unwrap();
+    }
+    assert!(reached("op_ids").await >= before + 300 - 256);
 }
