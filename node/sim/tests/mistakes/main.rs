@@ -158,4 +158,12 @@ mistakes! {
     ForwardedToLeavers: plans::scaled_down_under_load 1, ["writes are half done"];
     LeaverEndsInSilence: plans::scaled_down_under_load 2, ["writes are half done"];
     UpgradeAsksNobody: plans::two_releases 1, ["I23"];
+
+    ReadCountsFallbackEarly: plans::rolling_outage 0, ["I15"];
+    WriteCountsFallbackEarly: plans::rolling_outage 0, ["I24"];
+    PrimaryNotRechecked: plans::rolling_outage 0, ["I24"];
+    ListingReadsOneReplica: plans::observed_outages 0, ["I25"];
+    ListingCountsSuspect: plans::observed_rebuild 1, ["I25", "I26"];
+    WatchIgnoresGaps: plans::watched_journal_gap 1, ["I26"];
+    WatchShowsLastRead: plans::watched_lagging_replicas 0, ["I26"];
 }

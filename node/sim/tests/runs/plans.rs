@@ -475,3 +475,18 @@ pub(crate) fn watched_journal_gap(seed: u64) -> Job {
     plan.extend((1..6).map(|node| (3800, Fault::Kill(node, 10))));
     job(&knobs, &plan)
 }
+
+/// With W = N a listing reads only one replica of each partition, and one node is rebuilding an empty disk.
+pub(crate) fn observed_rebuild(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        r: 1,
+        w: 3,
+        observers: true,
+        mix: DELETES,
+        keys: 40,
+        safety_ms: 5000,
+        ..strict(seed)
+    };
+    job(&knobs, &[(1500, Fault::EmptyDisk(0, 50))])
+}

@@ -51,3 +51,11 @@ fn d15_watches_neither_go_back_nor_miss_changes_after_a_journal_gap() {
         }
     }
 }
+
+#[test]
+fn d14_listing_does_not_count_a_replica_that_is_being_rebuilt() {
+    for job in (1..=explored(20, 1)).map(plans::observed_rebuild) {
+        let stats = holds(&job.knobs, &job.plan).stats;
+        assert!(stats.recovered == 1 && stats.listings > 1, "{stats:?}");
+    }
+}

@@ -94,6 +94,7 @@ fn a_get_finds_at_r_and_merges_what_came() {
     let found = |acks, state| {
         Some(GetOutcome {
             acks,
+            fallbacks_counted: 0,
             result: GetResult::Found(state),
         })
     };
@@ -122,6 +123,7 @@ fn absent_takes_enough_primaries_to_be_sure() {
     let absent = |acks, state| {
         Some(GetOutcome {
             acks,
+            fallbacks_counted: 0,
             result: GetResult::Absent(state),
         })
     };

@@ -254,7 +254,7 @@ impl Store {
                         }
                         done.push(index);
                     }
-                    GetEffect::Read { .. } | GetEffect::LeftOut { .. } => {}
+                    GetEffect::Read { .. } | GetEffect::Recheck { .. } | GetEffect::LeftOut { .. } => {}
                 }
             }
             if let Some(index) = done.pop() {
