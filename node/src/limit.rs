@@ -32,6 +32,7 @@ limits! {
     EntityTags = "entity_tags",
     RequestTimeout = "request_timeout",
     UpdateSize = "update_size",
+    WideMapUpdate = "wide_map_update",
     CounterRange = "counter_range",
     OpIds = "op_ids",
     ConditionalResults = "conditional_results",

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
-    crdt::{self, DataType, OperationError, TypedOperation},
+    crdt::{self, DataType, INDIVIDUAL_FIELDS_MAX, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     types::{ClusterId, OpId},
     version::{Content, Context, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS},
@@ -314,6 +314,11 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
         OperationError::WrongType(_) => wrong_kind(policy, key.bucket(), update),
         error => Failure::invalid(error.to_string()).at_limit(Limit::UpdateSize),
     })?;
+    if update.op_id.is_empty()
+        && matches!(&operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX)
+    {
+        Limit::WideMapUpdate.record();
+    }
     if operation.removes() && update.context.is_empty() {
         return Err(Failure::new(
             Reason::ContextRequired,

@@ -38,6 +38,7 @@ use tokio::time::Instant;
 
 use crate::{
     config::REQUEST_TIMEOUT_MS_MAX,
+    limit::Limit,
     messages::convert,
     node::{RingsInUse, ServedBy},
 };
@@ -60,6 +61,9 @@ impl Deadline {
     /// the default where a client names none; never more than the longest that is allowed.
     pub(crate) fn within(asked: Option<Duration>, default_ms: u64) -> Self {
         let longest = Duration::from_millis(REQUEST_TIMEOUT_MS_MAX);
+        if asked.is_some_and(|asked| asked > longest) {
+            Limit::RequestTimeout.record();
+        }
         let waits = asked.unwrap_or(Duration::from_millis(default_ms)).min(longest);
         Self(Instant::now() + waits.saturating_sub((waits / 10).min(ANSWER_MARGIN)))
     }

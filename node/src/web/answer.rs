@@ -95,9 +95,8 @@ impl From<Status> for HttpError {
             ("VALUE_TOO_LARGE" | "WATCH_TOO_LARGE", _) => StatusCode::PAYLOAD_TOO_LARGE,
             ("DISK_FULL", _) => StatusCode::INSUFFICIENT_STORAGE,
             ("TLS_REQUIRED", _) | (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,
-            ("WRONG_KIND" | "TOO_MANY_SIBLINGS" | "OTHER_POLICY", _) | (_, Code::Aborted) => {
-                StatusCode::CONFLICT
-            }
+            ("WRONG_KIND" | "TOO_MANY_SIBLINGS" | "OTHER_POLICY" | "BUCKET_NOT_EMPTY", _)
+            | (_, Code::Aborted) => StatusCode::CONFLICT,
             (_, Code::InvalidArgument) => StatusCode::BAD_REQUEST,
             (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
             (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,

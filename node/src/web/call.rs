@@ -31,8 +31,9 @@ use super::{
     watch,
 };
 use crate::{
+    admin::buckets,
     clock,
-    config::PAGE_KEYS_MAX,
+    config::{PAGE_KEYS_MAX, REQUEST_TIMEOUT_MS_MAX},
     failure::Failure,
     grpc::{
         inflow::ByteBudget,
@@ -91,6 +92,8 @@ impl<'a> Call<'a> {
             (_, Some(key)) if reads => self.get(key).await,
             (_, None) if reads => self.list().await,
             (&Method::PUT, None) => self.ensure_bucket().await,
+            // The flag keeps a DELETE with an accidentally empty key from deleting the policy.
+            (&Method::DELETE, None) if self.parsed.flag("policy")? => self.delete_policy().await,
             (&Method::POST | &Method::DELETE, None) => {
                 Err(Failure::invalid("the path must be /v1/BUCKET/KEY").into())
             }
@@ -246,6 +249,16 @@ impl<'a> Call<'a> {
         };
         self.parsed.finish()?;
         self.kv.ensure_bucket(self.request(request)).await?;
+        Ok(answer::empty(StatusCode::NO_CONTENT))
+    }
+
+    async fn delete_policy(mut self) -> Result<HttpResponse, HttpError> {
+        let force = self.parsed.flag("force")?;
+        self.parsed.finish()?;
+        self.authorize(Right::Admin)?;
+        self.node.serving()?;
+        let deadline = Deadline::within(None, REQUEST_TIMEOUT_MS_MAX);
+        buckets::delete_policy(self.node, &self.parsed.bucket, force, deadline).await?;
         Ok(answer::empty(StatusCode::NO_CONTENT))
     }
 

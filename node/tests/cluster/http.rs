@@ -241,6 +241,28 @@ async fn values_are_replaced_or_stay_side_by_side_under_any_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn k27_policy_of_a_bucket_with_keys_is_neither_created_nor_deleted_without_force() {
+    let (_cluster, at) = alone().await;
+    for (request, body, status) in [
+        ("PUT /v1/orders/1", "paid", 204),
+        ("PUT /v1/orders?conflict=counter", "", 409),
+        ("PUT /v1/orders?conflict=siblings", "", 204),
+        ("PUT /v1/visits?conflict=counter", "", 204),
+        ("DELETE /v1/visits", "", 400),
+        ("DELETE /v1/visits?policy", "", 204),
+        ("DELETE /v1/visits?policy", "", 204),
+        ("PUT /v1/visits?conflict=set", "", 204),
+        ("POST /v1/visits/home?add=a", "", 200),
+        ("DELETE /v1/visits?policy", "", 409),
+        ("DELETE /v1/visits?policy&force", "", 204),
+        ("GET /v1/visits/home", "", 200),
+        ("PUT /v1/visits/plain", "text", 204),
+    ] {
+        assert_eq!(ask(at, request, body).await.status, status, "{request}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn carts_counters_and_flags_merge_by_themselves() {
     let (_cluster, at) = alone().await;
     let wrong = ask(at, "POST /v1/counter/home?add=1", "").await;

@@ -15,7 +15,7 @@ const REMOVAL_BYTES: usize = 1 << 10;
 
 /// The most fields that a map update without an op id may change and still have its increments stored
 /// individually. A full window of wider updates could exceed the limit on the value's size.
-const INDIVIDUAL_FIELDS_MAX: usize = 16;
+pub const INDIVIDUAL_FIELDS_MAX: usize = 16;
 
 /// A client's operation, as the coordinator carries it out.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -43,6 +43,7 @@ async fn d69_http_knows_callers_by_token_and_by_certificate() {
         "PUT /v1/carts/alice",
         "DELETE /v1/carts/alice",
         "PUT /v1/carts?conflict=lww",
+        "DELETE /v1/carts?policy",
     ] {
         assert_eq!(ask(&nobody, line, "").await.why(), (401, "NO_IDENTITY"), "{line}");
     }
