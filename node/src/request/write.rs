@@ -223,6 +223,8 @@ async fn prepare_lww_delete(node: &Arc<Node>, command: &mut Command) -> Seen {
     let (overwritten, stamp) = replica::plan_lww_delete(stored.as_ref(), context, clock::wall_ms());
     context.union(&overwritten);
     command.change = WriteEffect::Stamped(Content::Tombstone, stamp);
+    // Garbage collection needs the real time of the delete, which the backdated stamp does not show.
+    command.expires_at_ms = Some(clock::wall_ms());
     overwritten
 }
 

@@ -326,3 +326,37 @@ async fn d55_disk_space_of_deleted_values_returns_without_a_restart() {
     }
     until("the files have shrunk", || async { disk_use() < 5_000_000 }).await;
 }
+
+/// A stale delete in an `lww` bucket writes a tombstone with the lowest timestamp.
+#[tokio::test(flavor = "multi_thread")]
+async fn d55_backdated_tombstones_are_collected_while_more_are_written() {
+    let cluster = Cluster::start(Shape::quick(3, 0)).await;
+    let bucket = admin::Bucket {
+        name: "sessions".to_owned(),
+        conflict: admin::bucket::Conflict::Lww.into(),
+        ..admin::Bucket::default()
+    };
+    cluster.set_bucket(bucket).await;
+    let mut deletes = Vec::new();
+    for key in ["first", "repeated"] {
+        let request = v1::PutRequest {
+            bucket: "sessions".to_owned(),
+            ttl_ms: 1,
+            ..to_all(key, "session", &Bytes::new())
+        };
+        deletes.push(v1::DeleteRequest {
+            bucket: "sessions".to_owned(),
+            key: key.into(),
+            context: cluster.accepted(0, request).await.context,
+            ..v1::DeleteRequest::default()
+        });
+    }
+    let removed = || cluster.metrics("dynamo_reaped_total", "");
+    until("both sessions are collected", || async { removed().await == 2 }).await;
+    cluster.kv(0).delete(deletes[0].clone()).await.unwrap();
+    until("the first tombstone is collected", || async {
+        cluster.kv(0).delete(deletes[1].clone()).await.unwrap();
+        cluster.local_in("sessions", 0, "first").await.state.is_none()
+    })
+    .await;
+}

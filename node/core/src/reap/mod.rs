@@ -153,10 +153,16 @@ pub fn is_overdue(state: &KeyState, wall_ms: u64, grace_ms: u64) -> bool {
     state.is_reapable(wall_ms) && wall_ms.saturating_sub(last_write_ms(state)) / 2 >= grace_ms
 }
 
-/// Returns the timestamp of the record's newest version, in Unix milliseconds.
+/// Returns the time at which the record's newest version was written, in Unix milliseconds.
+///
+/// A [backdated tombstone](crate::replica::plan_lww_delete) has that time in its expiry field. Its stamp would
+/// scatter a steady stream of deletes over all cohorts of the [`QuietTable`], and none would become quiet.
 fn last_write_ms(state: &KeyState) -> u64 {
-    let stamps = state.siblings().values().map(|sibling| sibling.stamp.ms());
-    stamps.max().unwrap_or(0)
+    let written_ms = state.siblings().values().map(|sibling| {
+        let deleted_ms = sibling.expires_at_ms.filter(|_| sibling.is_tombstone());
+        sibling.stamp.ms().max(deleted_ms.unwrap_or(0))
+    });
+    written_ms.max().unwrap_or(0)
 }
 
 /// One key of a round.

@@ -20,6 +20,7 @@ pub struct Sibling {
     /// When the coordinator accepted the write, by its clock. Orders nothing in buckets that keep siblings.
     pub stamp: Stamp,
     /// Milliseconds since 1970 from which the value counts as deleted.
+    /// A backdated tombstone stores the time of its delete here.
     pub expires_at_ms: Option<u64>,
     /// What the client repeats when it retries.
     pub op_id: Option<OpId>,
