@@ -306,7 +306,7 @@ impl<'a> Read<'a> {
                 .collect(),
             typed: None,
             context: self.context(state),
-            deleted_concurrently: !last_write_wins && state.has_tombstone(),
+            deleted_concurrently: state.has_tombstone(),
             info: Info {
                 ring_epoch: self.routes.placement.ring().epoch(),
                 coordinator: String::new(),

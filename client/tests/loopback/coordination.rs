@@ -368,6 +368,9 @@ async fn d48_the_rules_of_a_bucket_are_followed_and_changes_noticed() {
     let deleted = merged(&[&older, &sibling(3, Content::Tombstone, None)]);
     hold_everywhere(&cluster, "gone", &deleted);
     assert!(client.get("gone").await.unwrap_err().is_not_found());
+    // A value that wins against a concurrent delete is flagged, as in a node's reply.
+    hold_everywhere(&cluster, "back", &merged(&[&deleted, &write(4, "renewed")]));
+    assert!(client.get("back").await.unwrap().deleted_concurrently);
     // A newer version, by which only nodes may coordinate: this read is handed over, and those after it at once.
     *cluster.state.rules.lock().unwrap() = Some(v1::ReadRules {
         nodes_only: true,
