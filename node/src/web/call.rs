@@ -311,7 +311,7 @@ impl<'a> Call<'a> {
         let only_adds = self.head.method == Method::POST
             && !matches!(&change, Change::Update(Operation::Set(set)) if !set.remove.is_empty());
         let blind = matches!(change, Change::Put(_)) && self.parsed.flag("blind")?;
-        let write = self.write_request(key.clone(), change)?;
+        let mut write = self.write_request(key.clone(), change)?;
         self.parsed.finish()?;
         let tags = |name| etag::list(&self.head.headers, name);
         match (
@@ -329,6 +329,10 @@ impl<'a> Call<'a> {
                 let removes = self.head.method != Method::PUT;
                 if removes && answer::values(&there) == 0 {
                     return Ok(answer::empty(StatusCode::NO_CONTENT));
+                }
+                if let ClientWrite::Delete(delete) = &mut write {
+                    // In an `lww` bucket, this makes a logout win against a concurrent renewal.
+                    delete.force = true;
                 }
                 let mut response = self.send(write, there.context).await?;
                 answer::report_fallbacks(&mut response, there.info.as_ref());

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_history::assert_read;
 use dynamo_proto::{
-    admin::{DeleteSetAsideRequest, RingTarget, SetAsideStore},
+    admin::{Bucket, DeleteSetAsideRequest, RingTarget, SetAsideStore, bucket::Conflict},
     v1,
 };
 use tokio::sync::Mutex;
@@ -122,6 +122,20 @@ async fn d67_on_full_disks_keys_can_be_deleted_and_nothing_else_be_written() {
     for key in ["one", "two", "three"] {
         cluster.accepted(0, put(key, "value", &Bytes::new())).await;
     }
+    let counters = Bucket {
+        name: "counters".to_owned(),
+        conflict: Conflict::Counter.into(),
+        ..Bucket::default()
+    };
+    cluster.set_bucket(counters).await;
+    let increment = v1::UpdateRequest {
+        bucket: "counters".to_owned(),
+        key: "visits".into(),
+        operation: Some(v1::update_request::Operation::Increment(1)),
+        w: count(3),
+        ..v1::UpdateRequest::default()
+    };
+    cluster.kv(0).update(increment).await.unwrap();
     let free = cluster.status(0).await.disk_free_bytes.unwrap();
     LEAST.store(free / 8 * 10, Relaxed);
     for index in 0..3 {
@@ -148,6 +162,11 @@ async fn d67_on_full_disks_keys_can_be_deleted_and_nothing_else_be_written() {
         kv.delete(delete(key)).await.unwrap();
         assert_eq!(cluster.read(index, key).await, None);
     }
+    let reset = v1::DeleteRequest {
+        bucket: "counters".to_owned(),
+        ..delete("visits")
+    };
+    cluster.kv(0).delete(reset).await.unwrap();
     until("deleted keys are removed for good", || async {
         for index in 0..3 {
             if cluster.present(index, "one").await {

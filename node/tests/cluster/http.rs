@@ -442,3 +442,28 @@ async fn d32_sloppy_quorum_is_reported_in_a_header() {
         assert!(fallbacks(request).await > Some(0), "{request}");
     }
 }
+
+/// A backdated tombstone would lose against a concurrent renewal of the session.
+#[tokio::test(flavor = "multi_thread")]
+async fn lww_delete_keeps_newer_writes_with_a_context_and_is_the_last_write_without_one() {
+    let cluster = Cluster::start(Shape::new(3, 0)).await;
+    let at = cluster.node(0).client;
+    assert_eq!(ask(at, "PUT /v1/leases?conflict=lww", "").await.status, 204);
+    let first = ask(at, "PUT /v1/leases/job", "first").await;
+    assert_eq!(ask(at, "PUT /v1/leases/job", "second").await.status, 204);
+    let context = first.header("dynamo-context");
+    let stale = format!("DELETE /v1/leases/job\ndynamo-context: {context}");
+    assert_eq!(ask(at, &stale, "").await.status, 204);
+    assert_eq!(ask(at, "GET /v1/leases/job", "").await.said(), (200, "second"));
+
+    let newest_ms = async || {
+        let state = cluster.local_in("leases", 0, "job").await.state.unwrap();
+        let times = state.siblings.iter().map(|sibling| sibling.written_at_ms);
+        times.max().unwrap()
+    };
+    cluster.equal("leases", "job").await;
+    let written_ms = newest_ms().await;
+    assert_eq!(ask(at, "DELETE /v1/leases/job?w=all", "").await.status, 204);
+    assert_eq!(ask(at, "GET /v1/leases/job", "").await.status, 404);
+    assert!(newest_ms().await >= written_ms);
+}

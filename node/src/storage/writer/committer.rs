@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     replica::{self, CoordinatedWrite},
-    version::{Content, Dot, KeyState, Sibling},
+    version::{Dot, KeyState, Sibling},
 };
 
 use super::{
@@ -418,7 +418,7 @@ impl Committer {
             Intent::Lww { update, .. } => (update, true),
             Intent::Typed { .. } => return Ok(SpaceNeed::Data),
         };
-        if update.content != Content::Tombstone {
+        if !update.is_delete() {
             return Ok(SpaceNeed::Data);
         }
         let state = self.record(place, group)?.state.as_ref();
