@@ -484,7 +484,11 @@ impl<'a> Call<'a> {
             && let Some(seen) = self.added_versions(request_context, reply_context)
             && let Some((cluster, hash)) = self.context_scope()
         {
-            context = Context { seen }.encode(cluster, hash);
+            context = if Context::is_absent(reply_context, cluster, hash) {
+                Context { seen }.encode_absent(cluster, hash)
+            } else {
+                Context { seen }.encode(cluster, hash)
+            };
         }
         let mut response = answer::empty(StatusCode::NO_CONTENT);
         answer::name_context(&mut response, &context, self.head.method != Method::DELETE);

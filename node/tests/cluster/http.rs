@@ -27,9 +27,9 @@ pub(crate) struct Answer {
 
 impl Answer {
     pub(crate) fn header(&self, name: &str) -> &str {
-        let mut lines = self.head.lines();
-        lines
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
+        fields
+            .find_map(|(field, value)| field.eq_ignore_ascii_case(name).then_some(value))
             .unwrap_or_default()
     }
 

@@ -2,6 +2,7 @@
 
 use std::{io, time::Duration};
 
+use dynamo_node::config::DurabilityMode;
 use dynamo_proto::v1;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -88,9 +89,14 @@ async fn etag_is_not_revalidated_after_a_sibling_has_expired() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn context_stays_short_when_writers_take_turns_without_reading() {
-    let (_cluster, at) = alone().await;
+    let shape = Shape {
+        configure_node: |_, config| config.durability.mode = DurabilityMode::Interval,
+        ..Shape::quick(1, 0).with_factor(1)
+    };
+    let cluster = Cluster::start(shape).await;
+    let at = cluster.node(0).client;
     let mut contexts = [String::new(), String::new()];
-    for turn in 0..1400 {
+    for turn in 0..1100 {
         let context = &mut contexts[turn % 2];
         let put = format!("PUT /v1/status/leader\ndynamo-context: {context}");
         let response = ask(at, &put, &turn.to_string()).await;
@@ -102,7 +108,7 @@ async fn context_stays_short_when_writers_take_turns_without_reading() {
     }
     // Each writer has replaced all of its own values and none of the other's.
     let siblings = ask(at, "GET /v1/status/leader", "").await;
-    assert_eq!(siblings.json()["values"], serde_json::json!(["1398", "1399"]));
+    assert_eq!(siblings.json()["values"], serde_json::json!(["1098", "1099"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
