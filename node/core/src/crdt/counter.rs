@@ -11,9 +11,21 @@ use crate::wire::{DecodeError, Reader};
 /// A total replaces the marks that went into it and is stored under a new dot, so merging counts nothing twice.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Counter {
-    /// Older releases, and writes that are not stored individually, put totals under the dot of the write.
+    /// Folded totals, increments without an op id, and the running totals of older releases.
     totals: DotMap<i64>,
+    /// Increments that were written with an op id.
     increments: DotMap<i64>,
+}
+
+/// How a write stores its increments.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IncrementStorage {
+    /// Under the write's own dot, where the duplicate of a retry can be removed.
+    WithOpId,
+    /// Under the write's own dot.
+    Individual,
+    /// Added to the actor's earlier increments without op ids.
+    RunningTotal,
 }
 
 /// An increment that would take the counter out of the range of `i64`.
@@ -21,31 +33,31 @@ pub(super) struct Counter {
 pub(super) struct Overflow;
 
 impl Counter {
-    /// Adds `amount` under the write `dot`, either individually or as part of the actor's total.
+    /// Adds `amount` under the write `dot`.
     ///
     /// # Errors
     /// If the sum would leave the range of `i64`, or move further outside it. The counter is unchanged then.
-    pub(super) fn add(&mut self, dot: Dot, amount: i64, individually: bool) -> Result<(), Overflow> {
+    pub(super) fn add(&mut self, dot: Dot, amount: i64, storage: IncrementStorage) -> Result<(), Overflow> {
         let before = self.sum();
         let after = before + i128::from(amount);
         if i64::try_from(after).is_err() && after.abs() > before.abs() {
             return Err(Overflow);
         }
-        if individually {
-            let same_write = self.increments.get(&dot).copied().unwrap_or(0);
-            self.increments
-                .insert(dot, same_write.checked_add(amount).ok_or(Overflow)?);
-        } else {
-            let totals: Vec<(Dot, i64)> = own(&self.totals, dot.actor).collect();
-            let sum = totals
-                .iter()
-                .try_fold(amount, |sum, (_, total)| sum.checked_add(*total));
-            let sum = sum.ok_or(Overflow)?;
-            for (replaced, _) in totals {
-                self.totals.remove(&replaced);
-            }
-            self.totals.insert(dot, sum);
+        let marks = match storage {
+            IncrementStorage::WithOpId => &mut self.increments,
+            IncrementStorage::Individual | IncrementStorage::RunningTotal => &mut self.totals,
+        };
+        let replaced: Vec<(Dot, i64)> = own(marks, dot.actor)
+            .filter(|(earlier, _)| *earlier == dot || storage == IncrementStorage::RunningTotal)
+            .collect();
+        let sum = replaced
+            .iter()
+            .try_fold(amount, |sum, (_, earlier)| sum.checked_add(*earlier));
+        let sum = sum.ok_or(Overflow)?;
+        for (earlier, _) in replaced {
+            marks.remove(&earlier);
         }
+        marks.insert(dot, sum);
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::counter::{Counter, Overflow};
+use super::counter::{Counter, IncrementStorage, Overflow};
 use super::operation::{LeafOperation, LeafType};
 use super::store::{DotIndex, DotMap, DotStore, KeyedStores, RegisterValue};
 use super::value::ValueView;
@@ -25,8 +25,7 @@ pub(super) enum Leaf {
 pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// Increments are stored under the write's own dot rather than added to the actor's total.
-    pub(super) stores_individually: bool,
+    pub(super) increments: IncrementStorage,
     /// What the client has seen: all that a removal removes.
     pub(super) context: &'a Seen,
 }
@@ -54,7 +53,7 @@ impl Leaf {
     pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &LeafWriter) -> Result<(), Overflow> {
         match (self, operation) {
             (Self::Counter(counter), LeafOperation::Increment(amount)) => {
-                counter.add(writer.dot, *amount, writer.stores_individually)?;
+                counter.add(writer.dot, *amount, writer.increments)?;
             }
             (Self::Set(elements), LeafOperation::Add(added)) => {
                 for element in added {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::counter::IncrementStorage;
 use super::fold::without_folds;
 use super::leaf::LeafWriter;
 use super::operation::{DataType, OperationError, TypedOperation};
@@ -116,7 +117,11 @@ pub fn coordinate(
     let writer = LeafWriter {
         dot,
         stamp: update.stamp,
-        stores_individually: update.op_id.is_some() || !is_wide,
+        increments: match update.op_id {
+            Some(_) => IncrementStorage::WithOpId,
+            None if is_wide => IncrementStorage::RunningTotal,
+            None => IncrementStorage::Individual,
+        },
         context: &context,
     };
     value
