@@ -271,9 +271,9 @@ async fn d14_a_replica_that_lost_its_disk_does_not_count_for_a_listing() {
     cluster.all_valid().await;
     cluster.stop_node(1).await;
     cluster.start_emptied(1).await;
-    cluster.all_valid().await;
-    until("node 1 is suspect", || async {
+    until("node 1 is suspect and reachable", || async {
         cluster.metric(1, "dynamo_partitions_suspect", "").await > 0
+            && cluster.status(0).await.peers_down.is_empty()
     })
     .await;
     let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;

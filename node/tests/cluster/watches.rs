@@ -20,7 +20,7 @@ use dynamo_proto::{
         watch_request::What::{self, Key, Prefix},
     },
 };
-use futures::{FutureExt as _, future::join_all};
+use futures::{FutureExt as _, StreamExt as _, future::join_all, stream};
 use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
@@ -446,6 +446,7 @@ async fn prefix_watches_that_start_together_share_their_scans() {
     const USERS: u64 = 200;
     let shape = Shape {
         partitions: 256,
+        configure: |config| config.limits.peer_timeout_ms = 2000,
         ..Shape::new(3, 0)
     };
     let cluster = &Cluster::start(shape).await;
@@ -454,7 +455,7 @@ async fn prefix_watches_that_start_together_share_their_scans() {
             .accepted(0, put(&format!("user{user}/a"), "x", &NONE))
             .await;
     };
-    join_all((0..USERS).map(write)).await;
+    stream::iter(0..USERS).for_each_concurrent(4, write).await;
     let kv = &cluster.kv(0);
     let open = |prefix: String| async {
         Watch::open(kv.clone(), request(Prefix(prefix.into())))
