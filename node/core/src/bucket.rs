@@ -26,6 +26,10 @@ pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3_600 * 1_000;
 /// Highest policy version. Unreachable: a change adds 1 and a deletion about 100, and each is a synced write.
 pub const BUCKET_VERSION_MAX: u64 = (1 << 48) - 1;
 
+/// The distance between a tombstone's version and the versions before it. A tombstone therefore outranks the
+/// changes made concurrently on nodes that missed the deletion, instead of tying with one of them.
+pub(crate) const TOMBSTONE_VERSION_STEP: u64 = 100;
+
 const FORMAT_VERSION: u8 = 1;
 
 /// What holds for the keys of one bucket. `None`: as the cluster is configured.
@@ -276,12 +280,16 @@ impl Buckets {
         self.tombstones.values().copied().fold(self.floor, u64::max)
     }
 
-    /// Returns the version of a bucket's next policy. A new policy starts above every known deletion, so that no
-    /// purge mistakes it for a deleted policy.
+    /// Returns the version of a bucket's next policy. A new policy starts above every deletion that this node has
+    /// ever known, so that no purge mistakes it for a deleted policy.
     pub fn next_version(&self, name: &str) -> u64 {
-        self.get(name)
-            .map_or_else(|| self.deleted_version(), |policy| policy.version)
-            + 1
+        if let Some(policy) = self.get(name) {
+            return policy.version + 1;
+        }
+        // A policy with such a version may have replaced a tombstone, whose version was at most one higher.
+        let versions = self.iter().map(|policy| policy.version);
+        let replaced = versions.filter(|version| *version >= TOMBSTONE_VERSION_STEP);
+        replaced.fold(self.deleted_version(), |most, version| most.max(version + 1)) + 1
     }
 
     /// All policies, by name.

@@ -14,13 +14,9 @@
 
 use super::policies::{PolicyEntry, PolicyEntryError, is_setting};
 use super::view::View;
-use crate::bucket::{BUCKETS_MAX, BucketPolicy, Buckets, PolicyError};
+use crate::bucket::{BUCKETS_MAX, BucketPolicy, Buckets, PolicyError, TOMBSTONE_VERSION_STEP};
 use crate::formats::POLICY_PURGE;
 use crate::wire::DecodeError;
-
-/// The distance between a tombstone's version and the versions before it. A tombstone therefore outranks the
-/// changes made concurrently on nodes that missed the deletion, instead of tying with one of them.
-const TOMBSTONE_VERSION_STEP: u64 = 100;
 
 /// Returns a tombstone: the default policy, under an entry whose version is one less than the policy's. In every
 /// other entry the two versions are equal.

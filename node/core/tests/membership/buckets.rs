@@ -108,6 +108,22 @@ fn outdated_view_does_not_bring_back_a_purged_policy() {
 }
 
 #[test]
+fn purge_keeps_a_policy_created_after_the_last_tombstone_was_replaced() {
+    let (mut purger, mut other) = (view(0), view(1));
+    purger.finish_upgrade(FORMATS);
+    purger.set_bucket(counter("again"), false).unwrap();
+    purger.delete_bucket("again");
+    exchange(&mut purger, &mut other);
+    for name in ["again", "new"] {
+        other.set_bucket(counter(name), false).unwrap();
+    }
+    purge(&mut purger);
+    exchange(&mut purger, &mut other);
+    assert_eq!(names(&purger), ["again", "new"]);
+    assert_eq!(names(&other), ["again", "new"]);
+}
+
+#[test]
 fn policies_created_concurrently_beyond_the_limit_are_kept_in_a_way_that_older_releases_can_load() {
     let (mut first, mut second) = (full_view(), view(1));
     second.set_bucket(counter("a"), false).unwrap();
