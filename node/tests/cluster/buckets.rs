@@ -314,15 +314,18 @@ async fn d48_the_last_write_wins_on_all_replicas_also_if_it_is_a_delete() {
         assert_read!(values(&found), ["second"]);
     }
     cluster.equal("passwords", "key").await;
-    // It has seen the first one only.
-    let delete = v1::DeleteRequest {
+    let delete = |context| v1::DeleteRequest {
         bucket: "passwords".into(),
         key: "key".into(),
-        context: first.context,
+        context,
         w: count(3),
         ..v1::DeleteRequest::default()
     };
-    cluster.kv(2).delete(delete).await.unwrap();
+    // A delete that has seen only the first write keeps the second.
+    cluster.kv(2).delete(delete(first.context)).await.unwrap();
+    let found = cluster.kv(0).get(of("passwords")).await.unwrap().into_inner();
+    assert_read!(values(&found), ["second"]);
+    cluster.kv(2).delete(delete(found.context)).await.unwrap();
     for index in 0..3 {
         let status = cluster.kv(index).get(of("passwords")).await.unwrap_err();
         assert_eq!(status.code(), Code::NotFound, "the delete was last");
