@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::storage::{
-    host::memory::MemoryStore,
+    memory::MemoryStore,
     writer::{Durability, Expected, Swap, WriterOptions},
 };
 
