@@ -51,7 +51,7 @@ pub(crate) fn banner(ring: &LocalRing, took: Duration) -> String {
     let curl = if ring.credentials().is_some() {
         String::new()
     } else {
-        let url = format!("http://{client}/v1/carts/alice");
+        let url = format!("http://{client}/v1/notes/alice");
         format!("\x20 curl -X PUT -d milk {url}\n\x20 curl {url}\n")
     };
     let note = quorum_note(ring).map_or_else(String::new, |note| format!("\n{note}\n"));
