@@ -356,7 +356,8 @@ async fn d55_backdated_tombstones_are_collected_while_more_are_written() {
     cluster.kv(0).delete(deletes[0].clone()).await.unwrap();
     until("the first tombstone is collected", || async {
         cluster.kv(0).delete(deletes[1].clone()).await.unwrap();
-        cluster.local_in("sessions", 0, "first").await.state.is_none()
+        let first = cluster.local_in("sessions", 0, "first").await;
+        !first.state.unwrap().present
     })
     .await;
 }

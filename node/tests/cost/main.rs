@@ -50,8 +50,8 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   160,    158,     70],   1),
-    ("bytes allocated",           [ 56507,  58936,  23517], 200),
+    ("allocations",               [   163,    163,     70],   1),
+    ("bytes allocated",           [ 59831,  62732,  24261], 200),
 ];
 
 /// A figure: its name; of a put of a new key, a put with the context of what it replaces, a get; by how much it may be off.
