@@ -52,7 +52,15 @@ pub(crate) async fn recheck<T, F: Future<Output = Result<T, ReplicaFailure>>>(
             result => return result,
         }
     }
-    next_probe(node, to).cancelled().await;
+    // The client libraries give an attempt no longer than a probe may take. Waiting for the whole probe would
+    // leave no time to reply with a sloppy quorum.
+    let (probe, peer_timeout) = (next_probe(node, to), node.peers.call_timeout);
+    let wait = (remaining * 2 / 3).max(peer_timeout * 2 / 5);
+    if wait < peer_timeout {
+        let _ = tokio::time::timeout(wait, probe.cancelled()).await;
+    } else {
+        probe.cancelled().await;
+    }
     if !node.peers.reachable(&to.member) {
         return Err(failure);
     }
