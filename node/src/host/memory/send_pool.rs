@@ -275,7 +275,10 @@ mod tests {
         let pool = pool(4 * MIB);
         let data: Bytes = (0..200_000).map(|index| (index % 251) as u8).collect();
         let buffer = pool.buffer(data.clone());
-        let frames = || Vec::from_iter(pool.send(&ConnectionInfo::default(), Arc::clone(&buffer), None));
+        let frames = || {
+            pool.send(&ConnectionInfo::default(), Arc::clone(&buffer), None)
+                .collect::<Vec<_>>()
+        };
         let (first, mut second) = (frames(), frames());
         assert_eq!(first.concat(), data);
         drop((first, buffer));
@@ -289,7 +292,7 @@ mod tests {
     async fn a_full_pool_closes_only_large_stalled_connections() {
         // The clock's origin is process-wide, and another paused test may have set it in the future.
         clock::monotonic_ms();
-        tokio::time::advance(Duration::from_secs(3600)).await;
+        tokio::time::advance(Duration::from_hours(1)).await;
         let pool = pool(8 * MIB);
         let _small = send(&pool, 20_000);
         let _stalled = send(&pool, 3 * MIB);
