@@ -6,13 +6,13 @@ pub struct Requests {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Request {
-    /// Chosen by the client; no two requests under way have the same.
+    /// Chosen by the client, and unique among the requests in progress.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// How long the client waits, as `grpc-timeout` says it for a call; 0: as long as the node is configured to.
+    /// The equivalent of `grpc-timeout`. 0 selects the node's default.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    /// The client's span, as the header of this name has it for a call; empty: the request is not traced.
+    /// The W3C trace context. If empty, the request is not traced.
     #[prost(string, tag = "8")]
     pub traceparent: ::prost::alloc::string::String,
     #[prost(oneof = "request::Request", tags = "3, 4, 5, 6, 7")]
@@ -41,7 +41,7 @@ pub struct Responses {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Response {
-    /// Of the request.
+    /// The id of the request.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(oneof = "response::Response", tags = "2, 3, 4, 5, 6, 7")]
@@ -61,12 +61,12 @@ pub mod response {
         Update(super::UpdateResponse),
         #[prost(message, tag = "6")]
         ReplicaGet(super::ReplicaGetResponse),
-        /// What the call would have failed with.
+        /// The error that the unary call would have returned.
         #[prost(message, tag = "7")]
         Error(super::Error),
     }
 }
-/// How many replicas must answer: one of `count` and `level`; left out, the cluster's configuration holds.
+/// A quorum size, as a number or a level. If unset, the bucket's or the cluster's setting applies.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Replicas {
     #[prost(oneof = "replicas::Amount", tags = "1, 2")]
@@ -133,29 +133,30 @@ pub struct GetRequest {
     /// 1..=4096 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// Replicas that must answer.
+    /// The number of replicas that must respond.
     #[prost(message, optional, tag = "3")]
     pub r: ::core::option::Option<Replicas>,
-    /// Of these, primaries that must answer (default 0).
+    /// How many of them must be primaries (default 0).
     #[prost(message, optional, tag = "4")]
     pub pr: ::core::option::Option<Replicas>,
-    /// The version of the bucket's policy that the client has heard of (ResponseInfo): a node that knows only an older one hears
-    /// of it first, or refuses with UNAVAILABLE, STALE_BUCKET. 0: any.
+    /// The latest version of the bucket's policy that the client has seen (ResponseInfo), or 0 for any. A node
+    /// with an older version fetches the policy first, or fails with UNAVAILABLE, STALE_BUCKET.
     #[prost(uint64, tag = "5")]
     pub bucket_version: u64,
-    /// What the client takes in one message; 0: 4 MiB, as gRPC's libraries do. Siblings without room are left out.
+    /// The largest response that the client accepts. 0 means 4 MiB, the default of the gRPC libraries. Siblings
+    /// that do not fit are omitted (GetResponse.left_out).
     #[prost(uint32, tag = "6")]
     pub reply_bytes_max: u32,
-    /// An absent key is a reply without values, and with its context, instead of NOT_FOUND.
+    /// Report an absent key as a response with a context and no values, instead of NOT_FOUND.
     #[prost(bool, tag = "7")]
     pub absent_ok: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
-    /// The live plain values. More than one: siblings, for the client to resolve (§4.4).
+    /// The live plain values. Several values are siblings, which the client must resolve (§4.4).
     #[prost(message, repeated, tag = "1")]
     pub versions: ::prost::alloc::vec::Vec<Version>,
-    /// Opaque; pass it to the put or delete that supersedes what was read.
+    /// The opaque causal context. Pass it to the put or delete that supersedes these values.
     #[prost(bytes = "bytes", tag = "2")]
     pub context: ::prost::bytes::Bytes,
     /// True if a delete was concurrent with one of the values.
@@ -163,14 +164,15 @@ pub struct GetResponse {
     pub deleted_concurrently: bool,
     #[prost(message, optional, tag = "4")]
     pub info: ::core::option::Option<ResponseInfo>,
-    /// The merged value of a data type, if the key has one. `versions` is empty then, unless the bucket's policy was changed and the
-    /// key holds values of both kinds.
+    /// The merged value, if the key holds a CRDT. `versions` is then empty, unless the bucket's policy has
+    /// changed and the key holds values of both kinds.
     #[prost(message, optional, tag = "5")]
     pub typed: ::core::option::Option<TypedValue>,
-    /// Values that had no room in the reply. The context does not cover them: a put with it leaves them there, for the next get.
+    /// The number of siblings that did not fit into the response. The context does not cover them, so they
+    /// survive a put and appear in the next get.
     #[prost(uint32, tag = "6")]
     pub left_out: u32,
-    /// Milliseconds since 1970 from which `typed` counts as deleted; 0: never.
+    /// When `typed` expires, in Unix milliseconds. 0 means never.
     #[prost(uint64, tag = "7")]
     pub typed_expires_at_ms: u64,
 }
@@ -178,10 +180,10 @@ pub struct GetResponse {
 pub struct Version {
     #[prost(bytes = "bytes", tag = "1")]
     pub value: ::prost::bytes::Bytes,
-    /// When the coordinator accepted it, in milliseconds since 1970 by its clock; for people, orders nothing.
+    /// When the coordinator accepted the write, in Unix milliseconds by its clock. Informational only.
     #[prost(uint64, tag = "2")]
     pub written_at_ms: u64,
-    /// Milliseconds since 1970 from which it counts as deleted; 0: never.
+    /// When the value expires, in Unix milliseconds. 0 means never.
     #[prost(uint64, tag = "3")]
     pub expires_at_ms: u64,
 }
@@ -194,37 +196,42 @@ pub struct PutRequest {
     /// Up to 1 MiB unless configured otherwise.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
-    /// From a get or put of this key; empty: a blind put.
+    /// The context from a get or put of this key. If empty, the put is a blind write.
     #[prost(bytes = "bytes", tag = "4")]
     pub context: ::prost::bytes::Bytes,
-    /// Replicas that must have accepted the write under the cluster's durability mode.
+    /// The number of replicas that must acknowledge the write, under the cluster's durability mode.
     #[prost(message, optional, tag = "5")]
     pub w: ::core::option::Option<Replicas>,
-    /// Of these, primaries (default 0).
+    /// How many of them must be primaries (default 0).
     #[prost(message, optional, tag = "6")]
     pub pw: ::core::option::Option<Replicas>,
-    /// Of these, replicas that have synced the write to disk (default 0).
+    /// How many of them must have synced the write to disk (default 0).
     #[prost(message, optional, tag = "7")]
     pub dw: ::core::option::Option<Replicas>,
-    /// 16 bytes that a retry repeats, so that it counts once; empty: none.
+    /// An optional idempotency key of 16 bytes. Send the same one with every retry.
     #[prost(bytes = "bytes", tag = "8")]
     pub op_id: ::prost::bytes::Bytes,
-    /// Milliseconds after which the value counts as deleted; 0: the bucket's, which may be never.
+    /// The time to live in milliseconds. 0 selects the bucket's TTL, if it has one.
     #[prost(uint64, tag = "9")]
     pub ttl_ms: u64,
-    /// Distinct zones that must have accepted the write (default 0).
+    /// The number of distinct zones that must acknowledge the write (default 0).
     #[prost(message, optional, tag = "10")]
     pub zones: ::core::option::Option<Replicas>,
-    /// Milliseconds since 1970 from which the value counts as deleted, as a get tells it; 0: `ttl_ms` says it.
+    /// An absolute expiry in Unix milliseconds. Unless it is 0, it overrides `ttl_ms`.
     #[prost(uint64, tag = "11")]
     pub expires_at_ms: u64,
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(uint64, tag = "12")]
     pub bucket_version: u64,
+    /// The expiry to use if neither the request nor the bucket sets one, in Unix milliseconds. A read-modify-write
+    /// passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
+    #[prost(uint64, tag = "13")]
+    pub default_expires_at_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
-    /// The request's context and the new version, never more: a version that the client has not seen stays.
+    /// Covers the request's context and the new version only, so a put with it never supersedes a version that
+    /// the client has not seen.
     #[prost(bytes = "bytes", tag = "1")]
     pub context: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
@@ -241,7 +248,8 @@ pub struct DeleteRequest {
     /// Required, unless `force` is set.
     #[prost(bytes = "bytes", tag = "3")]
     pub context: ::prost::bytes::Bytes,
-    /// Reads first and deletes whatever was read.
+    /// Read the key first, and delete all versions found. In an `lww` bucket, such a delete also wins against a
+    /// concurrent conditional write.
     #[prost(bool, tag = "4")]
     pub force: bool,
     #[prost(message, optional, tag = "5")]
@@ -254,7 +262,7 @@ pub struct DeleteRequest {
     pub op_id: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "9")]
     pub zones: ::core::option::Option<Replicas>,
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(uint64, tag = "10")]
     pub bucket_version: u64,
 }
@@ -272,33 +280,33 @@ pub struct DeleteResponse {
 pub struct ResponseInfo {
     #[prost(uint64, tag = "1")]
     pub ring_epoch: u64,
-    /// The member that coordinated.
+    /// The id of the coordinating member.
     #[prost(string, tag = "2")]
     pub coordinator: ::prost::alloc::string::String,
-    /// Forwards between nodes: 0 or 1.
+    /// How often the request was forwarded between nodes: 0 or 1.
     #[prost(uint32, tag = "3")]
     pub hops: u32,
-    /// Nodes that answered in time to count.
+    /// The number of nodes that counted towards the quorum.
     #[prost(uint32, tag = "4")]
     pub acks: u32,
-    /// Of these, nodes that are not among the key's primaries.
+    /// How many of them are fallback nodes (sloppy quorum).
     #[prost(uint32, tag = "5")]
     pub fallbacks_counted: u32,
     /// The quorum in effect.
     #[prost(message, optional, tag = "6")]
     pub quorum: ::core::option::Option<EffectiveQuorum>,
-    /// Of a get: the primary that answered first. The client's next write of the key is best sent there, since that node
-    /// surely holds what was read (§5). Empty if none did.
+    /// For a get, the primary that responded first, if any. That node is known to have the versions that were
+    /// read, so it is the best coordinator for the next write of the key (§5).
     #[prost(string, tag = "7")]
     pub fastest: ::prost::alloc::string::String,
-    /// Of the bucket's policy that it was served by; 0 without one. A client names the highest that it has heard of in its next
-    /// requests, so that no node serves them by an older one.
+    /// The version of the bucket's policy that was applied, or 0 if it has none. Send the highest version seen
+    /// in later requests, so that no node applies an older policy.
     #[prost(uint64, tag = "8")]
     pub bucket_version: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EffectiveQuorum {
-    /// A YAML reader never sees these names.
+    /// N, the bucket's replication factor.
     #[prost(uint32, tag = "1")]
     pub replicas: u32,
     #[prost(uint32, tag = "2")]
@@ -314,24 +322,24 @@ pub struct EffectiveQuorum {
     #[prost(uint32, tag = "7")]
     pub zones: u32,
 }
-/// The truth about a write, also in the status details of one that failed.
+/// The outcome of a write. The status details of a failed write carry it too.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteOutcome {
     #[prost(enumeration = "write_outcome::State", tag = "1")]
     pub state: i32,
-    /// Nodes that accepted it.
+    /// The number of nodes that acknowledged the write.
     #[prost(uint32, tag = "2")]
     pub acks: u32,
-    /// Of these, primaries.
+    /// How many of them are primaries.
     #[prost(uint32, tag = "3")]
     pub primaries: u32,
-    /// Of these, nodes that have synced it to disk.
+    /// How many of them have synced the write to disk.
     #[prost(uint32, tag = "4")]
     pub durable: u32,
-    /// Of these, nodes that are not among the key's primaries and keep it as a hint (§4.6).
+    /// How many of them are fallback nodes, which store the write as a hint (§4.6).
     #[prost(uint32, tag = "5")]
     pub fallbacks_counted: u32,
-    /// Distinct zones of these nodes.
+    /// The number of distinct zones that they are in.
     #[prost(uint32, tag = "6")]
     pub zones: u32,
 }
@@ -351,11 +359,12 @@ pub mod write_outcome {
     #[repr(i32)]
     pub enum State {
         Unspecified = 0,
-        /// The quorum accepted it.
+        /// The quorum acknowledged the write.
         Applied = 1,
-        /// Some nodes may hold it: one read may see it and the next miss it, until it is repaired.
+        /// Some nodes may have stored the write. Until it is repaired, one read may return it and the next may
+        /// not.
         Partial = 2,
-        /// Nothing was sent or stored: safe to repeat.
+        /// Nothing was stored, so a retry is safe.
         NotApplied = 3,
     }
     impl State {
@@ -386,7 +395,7 @@ pub mod write_outcome {
 /// Status detail of NOT_FOUND.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NotFound {
-    /// Empty if the key never existed; else covers the tombstones that were read.
+    /// Covers the tombstones that were read. Empty if the key never existed.
     #[prost(bytes = "bytes", tag = "1")]
     pub context: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
@@ -444,7 +453,7 @@ pub mod put_result {
         Error(super::Error),
     }
 }
-/// An error inside a batch or on a stream: what a single call would have answered.
+/// The error of one request in a batch or on a stream, as the unary call would have returned it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Error {
     /// The gRPC status code.
@@ -452,7 +461,7 @@ pub struct Error {
     pub code: i32,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
-    /// Machine-readable, as in the ErrorInfo of a single call.
+    /// The machine-readable reason, as in a unary call's ErrorInfo.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Set for NOT_FOUND.
@@ -466,19 +475,20 @@ pub struct Error {
 pub struct ListKeysRequest {
     #[prost(string, tag = "1")]
     pub bucket: ::prost::alloc::string::String,
-    /// Only keys that begin so.
+    /// List only keys with this prefix.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
-    /// From an earlier page of the same bucket and prefix; empty: from the start.
+    /// The token from an earlier page with the same bucket and prefix. If empty, the listing starts at the
+    /// beginning.
     #[prost(bytes = "bytes", tag = "3")]
     pub page_token: ::prost::bytes::Bytes,
-    /// Keys per page, 1..=1000; 0: 1000.
+    /// Keys per page, up to 1000. 0 means 1000.
     #[prost(uint32, tag = "4")]
     pub page_size: u32,
-    /// Stop after so many keys; 0: all.
+    /// The maximum number of keys. 0 means no limit.
     #[prost(uint64, tag = "5")]
     pub limit: u64,
-    /// Each key comes with a context of what the listing found there, for a delete that leaves later writes.
+    /// Return each key's context, so that a delete with it keeps later writes.
     #[prost(bool, tag = "6")]
     pub with_contexts: bool,
 }
@@ -489,13 +499,13 @@ pub struct ListKeysResponse {
     /// Continues after the last key of this page; empty on the last page of the whole listing.
     #[prost(bytes = "bytes", tag = "2")]
     pub next_page_token: ::prost::bytes::Bytes,
-    /// One per key, if the request wants them.
+    /// One per key, if `with_contexts` was set.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub contexts: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRingRequest {
-    /// The epoch that the client has; if it is current, the reply leaves the ring out.
+    /// The epoch of the client's ring.
     #[prost(uint64, tag = "1")]
     pub known_epoch: u64,
 }
@@ -503,7 +513,7 @@ pub struct GetRingRequest {
 pub struct GetRingResponse {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// Left out if `known_epoch` is current.
+    /// Omitted if `known_epoch` is current.
     #[prost(message, optional, tag = "2")]
     pub ring: ::core::option::Option<Ring>,
 }
@@ -515,15 +525,17 @@ pub struct Ring {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// First 8 bytes of the SHA-256 of the ring's encoding without its checksum; with `epoch` it orders rings.
+    /// The first 8 bytes of the SHA-256 of the encoded ring, without its checksum. Rings are ordered by epoch,
+    /// then hash.
     #[prost(uint64, tag = "3")]
     pub hash: u64,
-    /// N: replicas of every key.
+    /// N, the replication factor.
     #[prost(uint32, tag = "4")]
     pub factor: u32,
     #[prost(message, repeated, tag = "5")]
     pub members: ::prost::alloc::vec::Vec<RingMember>,
-    /// One per partition, clockwise: an index into `members`. Their number Q is a power of two.
+    /// Each partition's owner in clockwise order, as an index into `members`. The partition count Q is a power
+    /// of two.
     #[prost(uint32, repeated, tag = "6")]
     pub owners: ::prost::alloc::vec::Vec<u32>,
 }
@@ -545,10 +557,11 @@ pub struct UpdateRequest {
     pub bucket: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// From a get or update of this key. Removals take away what it covers, and need it.
+    /// The context from a get or update of this key. A removal requires it, and removes only the writes that it
+    /// covers.
     #[prost(bytes = "bytes", tag = "8")]
     pub context: ::prost::bytes::Bytes,
-    /// 16 bytes that a retry repeats, so that it counts once; empty: the server chooses, and a retry counts again.
+    /// An idempotency key of 16 bytes. Send the same one with every retry. Without it, a retry is applied again.
     #[prost(bytes = "bytes", tag = "9")]
     pub op_id: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "10")]
@@ -559,16 +572,24 @@ pub struct UpdateRequest {
     pub dw: ::core::option::Option<Replicas>,
     #[prost(message, optional, tag = "13")]
     pub zones: ::core::option::Option<Replicas>,
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(uint64, tag = "14")]
     pub bucket_version: u64,
-    /// Milliseconds since 1970 from which the whole value counts as deleted, as a get tells it; 0: as the bucket says, counted from
-    /// this update.
+    /// An absolute expiry of the whole value, in Unix milliseconds; 2^64-1 means never. If none of this field,
+    /// `ttl_ms` and `initial_ttl_ms` is set, the bucket's TTL restarts; in a bucket without a TTL, the value
+    /// keeps its expiry. Set at most one of the three.
     #[prost(uint64, tag = "15")]
     pub expires_at_ms: u64,
-    /// The reply tells the value after the update. Needs `read` as well as `write`.
+    /// Return the value after the update. Needs the `read` right as well as `write`.
     #[prost(bool, tag = "16")]
     pub return_value: bool,
+    /// A time to live in milliseconds that restarts with this update. Nodes of older releases ignore this field.
+    #[prost(uint64, tag = "17")]
+    pub ttl_ms: u64,
+    /// A time to live in milliseconds that applies only if this update creates the value. An existing value keeps
+    /// its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
+    #[prost(uint64, tag = "18")]
+    pub initial_ttl_ms: u64,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]
     pub operation: ::core::option::Option<update_request::Operation>,
 }
@@ -576,16 +597,16 @@ pub struct UpdateRequest {
 pub mod update_request {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Operation {
-        /// Counter: added to it.
+        /// Counter: the amount to add.
         #[prost(sint64, tag = "3")]
         Increment(i64),
-        /// Set.
+        /// Set: the members to add or remove.
         #[prost(message, tag = "4")]
         Set(super::SetUpdate),
-        /// Flag: true enables, false disables; enabling wins over a concurrent disabling.
+        /// Flag: true enables, false disables. An enable wins against a concurrent disable.
         #[prost(bool, tag = "5")]
         Flag(bool),
-        /// Register: the value.
+        /// Register: the new value.
         #[prost(bytes, tag = "6")]
         Register(::prost::bytes::Bytes),
         /// Map: operations on its fields.
@@ -593,7 +614,7 @@ pub mod update_request {
         Map(super::MapUpdate),
     }
 }
-/// Members to add, or members to remove; both at once only in a field of a map.
+/// Members to add or to remove. Only a set in a map can have both in one update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetUpdate {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -606,7 +627,7 @@ pub struct MapUpdate {
     #[prost(message, repeated, tag = "1")]
     pub fields: ::prost::alloc::vec::Vec<FieldUpdate>,
 }
-/// Fields of one name and different types are different fields.
+/// A field is identified by its name and type, so one name can have a field of each type.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FieldUpdate {
     /// 1..=1024 bytes.
@@ -627,7 +648,7 @@ pub mod field_update {
         Flag(bool),
         #[prost(bytes, tag = "5")]
         Register(::prost::bytes::Bytes),
-        /// Takes the fields of this name away, of whatever type, as far as the context covers them.
+        /// Removes all fields with this name, as far as the context covers their writes.
         #[prost(bool, tag = "6")]
         Remove(bool),
     }
@@ -640,7 +661,7 @@ pub struct UpdateResponse {
     pub outcome: ::core::option::Option<WriteOutcome>,
     #[prost(message, optional, tag = "3")]
     pub info: ::core::option::Option<ResponseInfo>,
-    /// If the request wants it: the value after the update, as the coordinator sees it. Left out by older nodes.
+    /// The coordinator's value after the update, if `return_value` was set. Nodes of older releases omit it.
     #[prost(message, optional, tag = "4")]
     pub typed: ::core::option::Option<TypedValue>,
 }
@@ -660,7 +681,8 @@ pub mod put_if_response {
     pub enum Result {
         #[prost(message, tag = "1")]
         Written(super::PutResponse),
-        /// Refused, and nothing was written: this is there. No value: the key was deleted, which the request's context does not cover.
+        /// The condition failed and nothing was written. Contains the current values; if there are none, the value
+        /// that the client read has been deleted or has expired.
         #[prost(message, tag = "2")]
         There(super::GetResponse),
     }
@@ -681,25 +703,25 @@ pub mod update_if_response {
     pub enum Result {
         #[prost(message, tag = "1")]
         Written(super::UpdateResponse),
-        /// As in PutIfResponse.
+        /// See PutIfResponse.
         #[prost(message, tag = "2")]
         There(super::GetResponse),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnsureBucketRequest {
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(string, tag = "1")]
     pub bucket: ::prost::alloc::string::String,
     #[prost(enumeration = "ensure_bucket_request::Conflict", tag = "2")]
     pub conflict: i32,
-    /// Milliseconds after which values without a time to live of their own count as deleted; 0: never.
+    /// The default time to live in milliseconds, or 0 for none.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
 }
 /// Nested message and enum types in `EnsureBucketRequest`.
 pub mod ensure_bucket_request {
-    /// What becomes of concurrent writes, as in dynamo.admin.v1.Bucket.
+    /// How concurrent writes are resolved. See dynamo.admin.v1.Bucket.
     #[derive(
         Clone,
         Copy,
@@ -756,13 +778,18 @@ pub mod ensure_bucket_request {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnsureBucketResponse {}
+pub struct EnsureBucketResponse {
+    /// The bucket's TTL in milliseconds, or 0 for none. It differs from the request's if the bucket already had
+    /// another TTL. Unset by nodes of older releases, which reject such a request with OTHER_POLICY.
+    #[prost(uint64, optional, tag = "1")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(string, tag = "1")]
     pub bucket: ::prost::alloc::string::String,
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(uint32, tag = "4")]
     pub reply_bytes_max: u32,
     #[prost(oneof = "watch_request::What", tags = "2, 3")]
@@ -774,12 +801,12 @@ pub mod watch_request {
     pub enum What {
         #[prost(bytes, tag = "2")]
         Key(::prost::bytes::Bytes),
-        /// May be empty: the whole bucket.
+        /// An empty prefix watches the whole bucket.
         #[prost(bytes, tag = "3")]
         Prefix(::prost::bytes::Bytes),
     }
 }
-/// Clients skip events of a kind that they do not know.
+/// Clients must ignore unknown kinds of event.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchEvent {
     #[prost(oneof = "watch_event::Event", tags = "1, 2, 3")]
@@ -797,27 +824,31 @@ pub mod watch_event {
         Alive(super::Alive),
     }
 }
-/// Everything that was there when the watch began has been told. Sent once.
+/// Marks the end of the initial snapshot. Sent once.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ready {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Changed {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// What a get with `absent_ok` returns. No value: the key was deleted, or has expired.
+    /// The response that a get with `absent_ok` would return. If it has no value, the key was deleted or has
+    /// expired.
     #[prost(message, optional, tag = "2")]
     pub found: ::core::option::Option<GetResponse>,
-    /// Every node gives the same versions the same digest. A client that watches again skips the keys whose digest it has.
+    /// A hash of the versions that is the same on every node. After a reconnect, a client can skip keys whose
+    /// digest has not changed.
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
 }
-/// The first event, and then sent every two seconds. A client that hears nothing for six seconds should watch at another node.
+/// A heartbeat, sent first and then every two seconds. After six seconds without an event, reconnect to
+/// another node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Alive {
-    /// Replicas whose changes the node hears now; for a prefix, of the partition with the fewest.
+    /// The number of replicas that the node receives changes from. For a prefix, the minimum over all
+    /// partitions.
     #[prost(uint32, tag = "1")]
     pub followed: u32,
-    /// N of the bucket.
+    /// N, the bucket's replication factor.
     #[prost(uint32, tag = "2")]
     pub replicas: u32,
 }
@@ -844,13 +875,13 @@ pub mod typed_value {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetValue {
-    /// Ascending.
+    /// In ascending order.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub members: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterValue {
-    /// The one written last.
+    /// The value written last.
     #[prost(bytes = "bytes", tag = "1")]
     pub value: ::prost::bytes::Bytes,
 }
@@ -875,19 +906,19 @@ pub struct ReplicaGetRequest {
     /// The epoch of the ring that the client uses.
     #[prost(uint64, tag = "3")]
     pub ring_epoch: u64,
-    /// Whose answer is wanted; another member refuses with FAILED_PRECONDITION. Empty: whoever listens at the address.
+    /// The intended recipient. Any other member fails with FAILED_PRECONDITION. If empty, any member responds.
     #[prost(string, tag = "4")]
     pub member_id: ::prost::alloc::string::String,
-    /// As in GetRequest.
+    /// See GetRequest.
     #[prost(uint64, tag = "5")]
     pub bucket_version: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaGetResponse {
-    /// An encoded key state; absent: the node holds nothing for the key.
+    /// The encoded key state. Unset if the node has no record of the key.
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub state: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The node does not trust its own store, so that the answer fills no quorum.
+    /// The node's store may have lost writes, so this response must not count towards a quorum.
     #[prost(bool, tag = "2")]
     pub suspect: bool,
     /// The epoch of the ring that the node uses.
@@ -896,42 +927,42 @@ pub struct ReplicaGetResponse {
     /// The node is one of the key's primaries.
     #[prost(bool, tag = "4")]
     pub primary: bool,
-    /// What a client must know of the bucket to coordinate reads. Left out: it must not, and sends gets instead.
+    /// The bucket's read settings. If unset, the client must send Get instead of coordinating the read.
     #[prost(message, optional, tag = "5")]
     pub rules: ::core::option::Option<ReadRules>,
 }
-/// What holds for the reads of a bucket, as one node knows it.
+/// A bucket's read settings, as known to one node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadRules {
-    /// Without a request's own numbers.
+    /// The default quorum.
     #[prost(message, optional, tag = "1")]
     pub quorum: ::core::option::Option<EffectiveQuorum>,
-    /// Of several live versions, the one written last is the value.
+    /// Only the live version with the latest timestamp is returned.
     #[prost(bool, tag = "2")]
     pub last_write_wins: bool,
-    /// A client must not coordinate: the values are of a data type, or a read is to repair replicas before it answers.
+    /// Clients must not coordinate reads, because the bucket holds CRDTs or uses blocking read repair.
     #[prost(bool, tag = "3")]
     pub nodes_only: bool,
-    /// Of the bucket's policy; grows with every change, 0 without one.
+    /// The version of the bucket's policy, or 0 if it has none. Increases with every change.
     #[prost(uint64, tag = "4")]
     pub version: u64,
 }
-/// What a bucket holds; one copy of each key counts.
+/// The size of a bucket, counting one replica of each key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BucketCount {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Keys that a get finds.
+    /// Live keys.
     #[prost(uint64, tag = "2")]
     pub keys: u64,
-    /// Keys that are deleted or have expired, and still take room.
+    /// Deleted or expired keys that have not been garbage-collected yet.
     #[prost(uint64, tag = "3")]
     pub deleted: u64,
-    /// Of all of them, as they are stored but for compression.
+    /// The uncompressed size of all these records.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
 }
-/// A copy of a key that a search found.
+/// A replica of a key, found by a search of all nodes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocatedCopy {
     #[prost(string, tag = "1")]
@@ -965,9 +996,9 @@ pub mod located_copy {
     pub enum Role {
         Unspecified = 0,
         Primary = 1,
-        /// Kept for `hint_for`.
+        /// Stored as a hint for the member `hint_for`.
         Hint = 2,
-        /// Held by a node that is not a primary of the key.
+        /// Stored on a node that is not a primary of the key.
         Stray = 3,
     }
     impl Role {
@@ -1006,10 +1037,12 @@ pub mod key_value_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Single-key reads and writes of opaque values; no schema, no transactions, no isolation (paper: §2.1, §4.1).
+    /// Single-key reads and writes of opaque values, without schema, transactions or isolation (Dynamo paper, §2.1
+    /// and §4.1).
     ///
-    /// A request may name its cluster in the metadata `dynamo-cluster` (the UUID in its usual form, as GetRing tells it): a node
-    /// of another one, whose address a member had before, refuses it with FAILED_PRECONDITION, FOREIGN_CLUSTER.
+    /// A request may carry the cluster's UUID, as returned by GetRing, in the metadata `dynamo-cluster`. A node of
+    /// another cluster, for example one that has reused a member's address, rejects it with FAILED_PRECONDITION,
+    /// FOREIGN_CLUSTER.
     #[derive(Debug, Clone)]
     pub struct KeyValueClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1090,8 +1123,8 @@ pub mod key_value_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// All causally unrelated versions of a key, and one context (§4.1). NOT_FOUND when no value is live; its
-        /// status details carry a NotFound with the context that a following put should pass.
+        /// Returns all concurrent versions of a key and their causal context (§4.1). Fails with NOT_FOUND if no
+        /// value is live; the status details then carry a NotFound with the context for the next put.
         pub async fn get(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequest>,
@@ -1111,7 +1144,7 @@ pub mod key_value_client {
             self.inner.unary(req, path, codec).await
         }
         /// Writes a value that supersedes exactly the versions its context covers. Without a context it supersedes
-        /// nothing: where versions exist, the value becomes a sibling of theirs.
+        /// nothing, and becomes a sibling of any existing versions.
         pub async fn put(
             &mut self,
             request: impl tonic::IntoRequest<super::PutRequest>,
@@ -1151,9 +1184,9 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.v1.KeyValue", "Delete"));
             self.inner.unary(req, path, codec).await
         }
-        /// Many gets; each key has its own status, and one that fails fails alone. At most 100 keys. Where the reply has no room for
-        /// more (GetRequest.reply_bytes_max), the rest gets RESOURCE_EXHAUSTED, REPLY_FULL: ask for those again. The first is always
-        /// answered.
+        /// Reads up to 100 keys. Each key has its own status. If the reply reaches GetRequest.reply_bytes_max, the
+        /// remaining keys fail with RESOURCE_EXHAUSTED, REPLY_FULL and should be requested again. The first key is
+        /// always served.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,
@@ -1178,7 +1211,7 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "BatchGet"));
             self.inner.unary(req, path, codec).await
         }
-        /// Many puts; each key has its own status, never all-or-nothing. At most 100 entries.
+        /// Writes up to 100 keys. Each key has its own status; the batch is not atomic.
         pub async fn batch_put(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchPutRequest>,
@@ -1203,8 +1236,8 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "BatchPut"));
             self.inner.unary(req, path, codec).await
         }
-        /// Every key with a live value, in the order of the ring, that was acknowledged before the call and not
-        /// deleted since; keys written meanwhile may or may not appear. Each page carries a token to go on from.
+        /// Lists, in ring order, every live key whose write was acknowledged before the call. Keys written during
+        /// the listing may or may not appear. Each page carries a continuation token.
         pub async fn list_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeysRequest>,
@@ -1229,7 +1262,7 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "ListKeys"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The ring as this node knows it, for clients that route by themselves (§6.4).
+        /// Returns this node's view of the ring, for clients that route requests themselves (§6.4).
         pub async fn get_ring(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRingRequest>,
@@ -1254,7 +1287,8 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "GetRing"));
             self.inner.unary(req, path, codec).await
         }
-        /// An operation on a value of a data type, in a bucket of that type (§4.4: reconciliation by the data type).
+        /// Applies an operation to a CRDT (counter, set, map, flag or register). The bucket must have that data
+        /// type.
         pub async fn update(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateRequest>,
@@ -1275,7 +1309,7 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.v1.KeyValue", "Update"));
             self.inner.unary(req, path, codec).await
         }
-        /// The copy of a key that this node alone holds, for clients that coordinate reads by themselves (§6.4).
+        /// Returns this node's replica of a key, for clients that coordinate reads themselves (§6.4).
         pub async fn replica_get(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplicaGetRequest>,
@@ -1300,9 +1334,10 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "ReplicaGet"));
             self.inner.unary(req, path, codec).await
         }
-        /// The calls of one key on one long stream, as many in a message as wait to be sent, answered in any order: for clients with many
-        /// of them in flight, at a fraction of a call's cost. A node that stops answers what it has read, and ends the stream. Who
-        /// gives up a request still gets its answer; large values are better sent by Put.
+        /// Multiplexes single-key requests on one stream, at a fraction of the cost of unary calls. A message can
+        /// carry many requests, and responses arrive in any order. When the client closes its side or the node shuts
+        /// down, the node responds to the requests it has received and then ends the stream. A request cannot be
+        /// cancelled. Use Put for large values.
         pub async fn serve(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Requests>,
@@ -1324,11 +1359,14 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.v1.KeyValue", "Serve"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Writes only if nothing else is there: with an empty context no live value, else only what the context covers. Of several at
-        /// once one succeeds at most, while nodes agree on who is up. Never for locks.
+        /// Conditional put. With an empty context, or that of a read that found no value, it succeeds only if the
+        /// key has no live value. With any other context it succeeds only if the value that was read is still live
+        /// and unchanged.
         ///
-        /// The first reachable primary of the key checks and writes in one step. It needs a majority of the primaries. A retry with the
-        /// same op_id is told of the first one's success. A put or delete that arrives meanwhile is never overwritten.
+        /// The key's first reachable primary checks and writes in one step, and needs a majority of the primaries.
+        /// At most one of several concurrent calls succeeds, provided that the nodes agree on which of them are
+        /// reachable; do not use it for locks. A retry with the same op_id normally reports the first attempt's
+        /// success. A concurrent unconditional put or delete is never overwritten.
         pub async fn put_if(
             &mut self,
             request: impl tonic::IntoRequest<super::PutIfRequest>,
@@ -1347,7 +1385,7 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.v1.KeyValue", "PutIf"));
             self.inner.unary(req, path, codec).await
         }
-        /// The same for a value of a data type: an update that is carried out only if nothing else is there.
+        /// Conditional update of a CRDT, with the same conditions as PutIf.
         pub async fn update_if(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateIfRequest>,
@@ -1372,8 +1410,10 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "UpdateIf"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives a bucket its policy if it has none, so that a program can make the bucket that it needs. FAILED_PRECONDITION, OTHER_POLICY,
-        /// if it has another. Needs `admin` for the bucket, unless it has that policy already.
+        /// Creates a bucket's policy if it has none, so that an application can create the buckets it needs. Never
+        /// changes a bucket that has a policy or keys: if its conflict rule differs, the call fails with
+        /// FAILED_PRECONDITION, OTHER_POLICY. A different TTL is not an error; the response reports the TTL in
+        /// effect. Needs the `admin` right for the bucket, unless it already has a policy with this conflict rule.
         pub async fn ensure_bucket(
             &mut self,
             request: impl tonic::IntoRequest<super::EnsureBucketRequest>,
@@ -1398,9 +1438,10 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "EnsureBucket"));
             self.inner.unary(req, path, codec).await
         }
-        /// Follows a key, or all keys with a prefix: a Changed for each key that has a value, then Ready, then a Changed for each change,
-        /// expiry included. Changes that last are told, perhaps twice; of several in quick succession perhaps only the last. The stream ends
-        /// only with an error. After UNAVAILABLE, watch again at any node: a key that is not told again before Ready is gone. Needs `read`.
+        /// Watches a key or a prefix. Sends a Changed for each live key, then Ready, then a Changed for each change
+        /// or expiry. Each key's latest value is delivered at least once; intermediate values may be skipped. The
+        /// stream ends only with an error. After UNAVAILABLE, watch again at any node: a key that is not sent again
+        /// before Ready has been deleted. Needs the `read` right.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -1437,14 +1478,14 @@ pub mod key_value_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeyValueServer.
     #[async_trait]
     pub trait KeyValue: std::marker::Send + std::marker::Sync + 'static {
-        /// All causally unrelated versions of a key, and one context (§4.1). NOT_FOUND when no value is live; its
-        /// status details carry a NotFound with the context that a following put should pass.
+        /// Returns all concurrent versions of a key and their causal context (§4.1). Fails with NOT_FOUND if no
+        /// value is live; the status details then carry a NotFound with the context for the next put.
         async fn get(
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
         /// Writes a value that supersedes exactly the versions its context covers. Without a context it supersedes
-        /// nothing: where versions exist, the value becomes a sibling of theirs.
+        /// nothing, and becomes a sibling of any existing versions.
         async fn put(
             &self,
             request: tonic::Request<super::PutRequest>,
@@ -1454,9 +1495,9 @@ pub mod key_value_server {
             &self,
             request: tonic::Request<super::DeleteRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status>;
-        /// Many gets; each key has its own status, and one that fails fails alone. At most 100 keys. Where the reply has no room for
-        /// more (GetRequest.reply_bytes_max), the rest gets RESOURCE_EXHAUSTED, REPLY_FULL: ask for those again. The first is always
-        /// answered.
+        /// Reads up to 100 keys. Each key has its own status. If the reply reaches GetRequest.reply_bytes_max, the
+        /// remaining keys fail with RESOURCE_EXHAUSTED, REPLY_FULL and should be requested again. The first key is
+        /// always served.
         async fn batch_get(
             &self,
             request: tonic::Request<super::BatchGetRequest>,
@@ -1464,7 +1505,7 @@ pub mod key_value_server {
             tonic::Response<super::BatchGetResponse>,
             tonic::Status,
         >;
-        /// Many puts; each key has its own status, never all-or-nothing. At most 100 entries.
+        /// Writes up to 100 keys. Each key has its own status; the batch is not atomic.
         async fn batch_put(
             &self,
             request: tonic::Request<super::BatchPutRequest>,
@@ -1478,23 +1519,24 @@ pub mod key_value_server {
             >
             + std::marker::Send
             + 'static;
-        /// Every key with a live value, in the order of the ring, that was acknowledged before the call and not
-        /// deleted since; keys written meanwhile may or may not appear. Each page carries a token to go on from.
+        /// Lists, in ring order, every live key whose write was acknowledged before the call. Keys written during
+        /// the listing may or may not appear. Each page carries a continuation token.
         async fn list_keys(
             &self,
             request: tonic::Request<super::ListKeysRequest>,
         ) -> std::result::Result<tonic::Response<Self::ListKeysStream>, tonic::Status>;
-        /// The ring as this node knows it, for clients that route by themselves (§6.4).
+        /// Returns this node's view of the ring, for clients that route requests themselves (§6.4).
         async fn get_ring(
             &self,
             request: tonic::Request<super::GetRingRequest>,
         ) -> std::result::Result<tonic::Response<super::GetRingResponse>, tonic::Status>;
-        /// An operation on a value of a data type, in a bucket of that type (§4.4: reconciliation by the data type).
+        /// Applies an operation to a CRDT (counter, set, map, flag or register). The bucket must have that data
+        /// type.
         async fn update(
             &self,
             request: tonic::Request<super::UpdateRequest>,
         ) -> std::result::Result<tonic::Response<super::UpdateResponse>, tonic::Status>;
-        /// The copy of a key that this node alone holds, for clients that coordinate reads by themselves (§6.4).
+        /// Returns this node's replica of a key, for clients that coordinate reads themselves (§6.4).
         async fn replica_get(
             &self,
             request: tonic::Request<super::ReplicaGetRequest>,
@@ -1508,23 +1550,27 @@ pub mod key_value_server {
             >
             + std::marker::Send
             + 'static;
-        /// The calls of one key on one long stream, as many in a message as wait to be sent, answered in any order: for clients with many
-        /// of them in flight, at a fraction of a call's cost. A node that stops answers what it has read, and ends the stream. Who
-        /// gives up a request still gets its answer; large values are better sent by Put.
+        /// Multiplexes single-key requests on one stream, at a fraction of the cost of unary calls. A message can
+        /// carry many requests, and responses arrive in any order. When the client closes its side or the node shuts
+        /// down, the node responds to the requests it has received and then ends the stream. A request cannot be
+        /// cancelled. Use Put for large values.
         async fn serve(
             &self,
             request: tonic::Request<tonic::Streaming<super::Requests>>,
         ) -> std::result::Result<tonic::Response<Self::ServeStream>, tonic::Status>;
-        /// Writes only if nothing else is there: with an empty context no live value, else only what the context covers. Of several at
-        /// once one succeeds at most, while nodes agree on who is up. Never for locks.
+        /// Conditional put. With an empty context, or that of a read that found no value, it succeeds only if the
+        /// key has no live value. With any other context it succeeds only if the value that was read is still live
+        /// and unchanged.
         ///
-        /// The first reachable primary of the key checks and writes in one step. It needs a majority of the primaries. A retry with the
-        /// same op_id is told of the first one's success. A put or delete that arrives meanwhile is never overwritten.
+        /// The key's first reachable primary checks and writes in one step, and needs a majority of the primaries.
+        /// At most one of several concurrent calls succeeds, provided that the nodes agree on which of them are
+        /// reachable; do not use it for locks. A retry with the same op_id normally reports the first attempt's
+        /// success. A concurrent unconditional put or delete is never overwritten.
         async fn put_if(
             &self,
             request: tonic::Request<super::PutIfRequest>,
         ) -> std::result::Result<tonic::Response<super::PutIfResponse>, tonic::Status>;
-        /// The same for a value of a data type: an update that is carried out only if nothing else is there.
+        /// Conditional update of a CRDT, with the same conditions as PutIf.
         async fn update_if(
             &self,
             request: tonic::Request<super::UpdateIfRequest>,
@@ -1532,8 +1578,10 @@ pub mod key_value_server {
             tonic::Response<super::UpdateIfResponse>,
             tonic::Status,
         >;
-        /// Gives a bucket its policy if it has none, so that a program can make the bucket that it needs. FAILED_PRECONDITION, OTHER_POLICY,
-        /// if it has another. Needs `admin` for the bucket, unless it has that policy already.
+        /// Creates a bucket's policy if it has none, so that an application can create the buckets it needs. Never
+        /// changes a bucket that has a policy or keys: if its conflict rule differs, the call fails with
+        /// FAILED_PRECONDITION, OTHER_POLICY. A different TTL is not an error; the response reports the TTL in
+        /// effect. Needs the `admin` right for the bucket, unless it already has a policy with this conflict rule.
         async fn ensure_bucket(
             &self,
             request: tonic::Request<super::EnsureBucketRequest>,
@@ -1547,18 +1595,21 @@ pub mod key_value_server {
             >
             + std::marker::Send
             + 'static;
-        /// Follows a key, or all keys with a prefix: a Changed for each key that has a value, then Ready, then a Changed for each change,
-        /// expiry included. Changes that last are told, perhaps twice; of several in quick succession perhaps only the last. The stream ends
-        /// only with an error. After UNAVAILABLE, watch again at any node: a key that is not told again before Ready is gone. Needs `read`.
+        /// Watches a key or a prefix. Sends a Changed for each live key, then Ready, then a Changed for each change
+        /// or expiry. Each key's latest value is delivered at least once; intermediate values may be skipped. The
+        /// stream ends only with an error. After UNAVAILABLE, watch again at any node: a key that is not sent again
+        /// before Ready has been deleted. Needs the `read` right.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Single-key reads and writes of opaque values; no schema, no transactions, no isolation (paper: §2.1, §4.1).
+    /// Single-key reads and writes of opaque values, without schema, transactions or isolation (Dynamo paper, §2.1
+    /// and §4.1).
     ///
-    /// A request may name its cluster in the metadata `dynamo-cluster` (the UUID in its usual form, as GetRing tells it): a node
-    /// of another one, whose address a member had before, refuses it with FAILED_PRECONDITION, FOREIGN_CLUSTER.
+    /// A request may carry the cluster's UUID, as returned by GetRing, in the metadata `dynamo-cluster`. A node of
+    /// another cluster, for example one that has reused a member's address, rejects it with FAILED_PRECONDITION,
+    /// FOREIGN_CLUSTER.
     #[derive(Debug)]
     pub struct KeyValueServer<T> {
         inner: Arc<T>,
