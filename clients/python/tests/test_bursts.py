@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from dynamo_kv import AsyncClient, Client, Unavailable
-from dynamo_kv._gate import LIMIT_INITIAL, Gate
+from dynamo_kv._gate import LIMIT_INITIAL, LIMIT_MIN, Gate
 
 
 class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
@@ -22,11 +22,14 @@ class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
     def __init__(self) -> None:
         self.slots = threading.Semaphore(LIMIT_INITIAL)
         self.methods: list[str] = []
+        self.forced_rejections = 0
         self.endpoint = ""
 
     def service(self, call: grpc.HandlerCallDetails) -> Any:
         def answer(_: bytes, context: grpc.ServicerContext) -> bytes:
-            if not self.slots.acquire(blocking=False):
+            is_forced = self.forced_rejections > 0
+            self.forced_rejections -= is_forced
+            if is_forced or not self.slots.acquire(blocking=False):
                 context.set_trailing_metadata((("dynamo-reason", "OVERLOADED"),))
                 context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests")
             self.methods.append(call.method.rpartition("/")[2])
@@ -74,6 +77,29 @@ def test_a_call_that_times_out_in_the_queue_is_not_applied_and_frees_its_place(n
         assert (raised.value.outcome, node.methods) == ("not_applied", [])
         gate.leave(tickets[0], overloaded=False)
         kv.add("a", "x")
+
+
+def test_rejections_in_a_burst_do_not_use_the_retry_budget(node: LimitedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dynamo_kv._attempts.PAUSE_MAX_S", 0.001)
+    node.forced_rejections = 30
+    with Client(endpoint=node.endpoint, timeout=60, attempt_timeout=20) as kv:
+        kv._driver.nodes().gate.enter(first=False)
+        kv.add("a", "x")
+    assert (node.forced_rejections, node.methods) == (0, ["Put"])
+
+
+@pytest.mark.parametrize(("others_in_flight", "attempts"), [(0, 11), (1, LIMIT_INITIAL - LIMIT_MIN + 11)])
+def test_the_retry_budget_applies_to_a_lone_request_and_at_the_minimum_limit(
+    node: LimitedNode, monkeypatch: pytest.MonkeyPatch, others_in_flight: int, attempts: int
+) -> None:
+    monkeypatch.setattr("dynamo_kv._attempts.PAUSE_MAX_S", 0.001)
+    node.forced_rejections = 1000
+    with Client(endpoint=node.endpoint, timeout=60, attempt_timeout=20) as kv:
+        for _ in range(others_in_flight):
+            kv._driver.nodes().gate.enter(first=False)
+        with pytest.raises(Unavailable) as raised:
+            kv.add("a", "x")
+    assert (raised.value.reason, raised.value.attempts) == ("OVERLOADED", attempts)
 
 
 def test_a_rejection_lowers_the_limit() -> None:

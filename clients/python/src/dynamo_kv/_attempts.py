@@ -244,7 +244,7 @@ class Operation:
         # Time is left for a second attempt.
         self._timeout, self._attempt_timeout = timeout, min(attempt_timeout, timeout / 2)
         self._attempts = 0
-        self._has_begun = False
+        self._has_begun = self._is_throttled = False
         self._op_id = b""
         self._outcome: Outcome | None = None
         self._last: tuple[Failure, str] | None = None
@@ -319,7 +319,7 @@ class Operation:
             overloaded = isinstance(failure, Failure) and failure.reason == "OVERLOADED"
             return node, began, answer
         finally:
-            gate.leave(ticket, overloaded)
+            self._is_throttled = gate.leave(ticket, overloaded)
 
     def _ask(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
         while True:
@@ -364,7 +364,7 @@ class Operation:
             self._said = self._last
         if not failure.is_momentary():
             raise self._error()
-        if failure.reason == "OVERLOADED" and not self._shared.budget.take():
+        if failure.reason == "OVERLOADED" and not self._is_throttled and not self._shared.budget.take():
             raise self._error()
         pause = random.uniform(0, self._pause)
         self._pause = min(self._pause * 2, PAUSE_MAX_S)

@@ -44,13 +44,18 @@ class Gate:
                 (self._queue.appendleft if first else self._queue.append)(ticket)
         return ticket
 
-    def leave(self, ticket: Ticket, overloaded: bool) -> None:
-        """Releases a ticket, whether it was admitted or is still queued."""
+    def leave(self, ticket: Ticket, overloaded: bool) -> bool:
+        """Releases a ticket, whether it was admitted or is still queued.
+
+        Returns true if a rejection has lowered the limit while other requests are in flight. The gate then reduces
+        the load, so the retry needs no budget.
+        """
         admitted = []
         with self._lock:
             if not ticket.admitted:
                 ticket.abandoned = True
-                return
+                return False
+            is_throttling = overloaded and self._limit > LIMIT_MIN and self._in_flight > 1
             if overloaded:
                 self._limit = max(self._limit - 1, LIMIT_MIN)
             elif self._in_flight >= int(self._limit):
@@ -64,3 +69,4 @@ class Gate:
                     admitted.append(waiting.turn)
         for turn in filter(None, admitted):
             turn.set_result(None)
+        return is_throttling
