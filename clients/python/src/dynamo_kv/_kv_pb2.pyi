@@ -121,7 +121,7 @@ class Version(_message.Message):
     def __init__(self, value: _Optional[bytes] = ..., written_at_ms: _Optional[int] = ..., expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version")
+    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version", "default_expires_at_ms")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +134,7 @@ class PutRequest(_message.Message):
     ZONES_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
+    DEFAULT_EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     value: bytes
@@ -146,7 +147,8 @@ class PutRequest(_message.Message):
     zones: Replicas
     expires_at_ms: int
     bucket_version: int
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ...) -> None: ...
+    default_expires_at_ms: int
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ..., default_expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("context", "outcome", "info")
@@ -387,7 +389,7 @@ class RingMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value")
+    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
@@ -404,6 +406,8 @@ class UpdateRequest(_message.Message):
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     RETURN_VALUE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     increment: int
@@ -420,7 +424,9 @@ class UpdateRequest(_message.Message):
     bucket_version: int
     expires_at_ms: int
     return_value: bool
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ...) -> None: ...
+    ttl_ms: int
+    initial_ttl_ms: int
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")
@@ -521,8 +527,10 @@ class EnsureBucketRequest(_message.Message):
     def __init__(self, bucket: _Optional[str] = ..., conflict: _Optional[_Union[EnsureBucketRequest.Conflict, str]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class EnsureBucketResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("ttl_ms",)
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    ttl_ms: int
+    def __init__(self, ttl_ms: _Optional[int] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("bucket", "key", "prefix", "reply_bytes_max")
