@@ -400,6 +400,9 @@ pub struct StatusResponse {
     /// What its own data lack.
     #[prost(message, optional, tag = "32")]
     pub data: ::core::option::Option<DataStatus>,
+    /// Omitted by older releases.
+    #[prost(message, optional, tag = "33")]
+    pub requests: ::core::option::Option<RequestTotals>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -451,6 +454,43 @@ pub mod status_response {
                 _ => None,
             }
         }
+    }
+}
+/// Totals of the gets, puts, deletes and updates that a node has served since it started. The difference between two
+/// samples gives rates and percentiles.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestTotals {
+    /// The node's uptime when the sample was taken.
+    #[prost(uint64, tag = "1")]
+    pub uptime_ms: u64,
+    /// All requests, including failed ones and those rejected by load shedding.
+    #[prost(uint64, tag = "2")]
+    pub total: u64,
+    /// Server-side failures. Missing keys, failed conditions and invalid requests are not included.
+    #[prost(message, repeated, tag = "3")]
+    pub errors: ::prost::alloc::vec::Vec<request_totals::ErrorCount>,
+    /// The non-empty buckets of the latency histogram, fastest first. Shed requests have no latency.
+    #[prost(message, repeated, tag = "4")]
+    pub latency: ::prost::alloc::vec::Vec<request_totals::LatencyBucket>,
+}
+/// Nested message and enum types in `RequestTotals`.
+pub mod request_totals {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct ErrorCount {
+        /// The error reason, such as QUORUM_NOT_MET.
+        #[prost(string, tag = "1")]
+        pub reason: ::prost::alloc::string::String,
+        #[prost(uint64, tag = "2")]
+        pub count: u64,
+    }
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct LatencyBucket {
+        /// The inclusive upper bound; absent for requests that were slower than every bound.
+        #[prost(uint64, optional, tag = "1")]
+        pub upper_us: ::core::option::Option<u64>,
+        /// Not cumulative: excludes the requests of lower buckets.
+        #[prost(uint64, tag = "2")]
+        pub count: u64,
     }
 }
 /// How a node proves who it is, and whom it lets in.

@@ -575,9 +575,8 @@ pub struct UpdateRequest {
     /// See GetRequest.
     #[prost(uint64, tag = "14")]
     pub bucket_version: u64,
-    /// An absolute expiry of the whole value, in Unix milliseconds; 2^64-1 means never. If none of this field,
-    /// `ttl_ms` and `initial_ttl_ms` is set, the bucket's TTL restarts; in a bucket without a TTL, the value
-    /// keeps its expiry. Set at most one of the three.
+    /// An absolute expiry of the whole value, in Unix milliseconds. Set at most one of this field, `ttl_ms` and
+    /// `initial_ttl_ms`. With none of them, the bucket's TTL restarts; for a bucket without one, see `keep_expiry`.
     #[prost(uint64, tag = "15")]
     pub expires_at_ms: u64,
     /// Return the value after the update. Needs the `read` right as well as `write`.
@@ -590,6 +589,10 @@ pub struct UpdateRequest {
     /// its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
     #[prost(uint64, tag = "18")]
     pub initial_ttl_ms: u64,
+    /// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
+    /// client libraries always set this field. Nodes of older releases ignore it.
+    #[prost(bool, tag = "19")]
+    pub keep_expiry: bool,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]
     pub operation: ::core::option::Option<update_request::Operation>,
 }
