@@ -252,6 +252,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             op_id,
             stamp: Stamp(1_700_000_000_000 << 16 | id),
             expires_at_ms: None,
+            keeps_expiry: false,
             wall_ms: 0,
             value_bytes_max: 1 << 20,
         };

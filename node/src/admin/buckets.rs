@@ -79,22 +79,25 @@ pub(crate) async fn delete_policy(
 }
 
 /// Creates a bucket's policy, unless that would change the effective policy of a bucket that has a policy or keys.
-/// Concurrent calls for the same policy all succeed.
+/// Concurrent calls for the same conflict rule all succeed.
+///
+/// A different TTL is not an error, so that two releases of an application can both start during a rollout.
 ///
 /// # Errors
-/// FAILED_PRECONDITION if the bucket is in use with another policy; UNAVAILABLE if that cannot be checked.
+/// FAILED_PRECONDITION if the bucket is in use with another conflict rule; UNAVAILABLE if that cannot be checked.
 pub(crate) async fn ensure(
     node: &Arc<Node>,
     in_use: &RingsInUse,
     asked: v1::EnsureBucketRequest,
     deadline: Deadline,
-) -> Result<(), Failure> {
+) -> Result<v1::EnsureBucketResponse, Failure> {
     let wanted = wanted(asked)?;
     let name = &wanted.name;
     // This node may have missed the policy, and must not replace it on all nodes.
     if !policies::exists(node, name, deadline).await {
         in_use.quorum_of(&wanted)?;
-        let is_default = fits(&BucketPolicy::unset(name), &wanted);
+        let default = BucketPolicy::unset(name);
+        let is_default = (default.conflict, default.ttl_ms) == (wanted.conflict, wanted.ttl_ms);
         if !is_default && has_keys(node, name, deadline).await? {
             // Another instance of the application may have created the policy, and then written these keys.
             policies::exists(node, name, deadline).await;
@@ -113,23 +116,17 @@ pub(crate) async fn ensure(
         }
     }
     let current = node.bucket(name);
-    if fits(&current, &wanted) {
-        return Ok(());
+    if let Some(response) = accept(&current, &wanted) {
+        return Ok(response);
     }
-    let describe = |policy: &BucketPolicy| {
-        let ttl = policy
-            .ttl_ms
-            .map_or_else(|| "no expiry".to_owned(), |ttl| format!("expiry after {ttl} ms"));
-        let conflict = format!("{:?}", policy.conflict).to_lowercase();
-        format!("the conflict rule {conflict} and {ttl}")
-    };
+    let describe = |policy: &BucketPolicy| format!("{:?}", policy.conflict).to_lowercase();
     let keys = if node.membership.has_policy(name) {
         ""
     } else {
-        "keys under the default policy, which is "
+        "keys under the default policy, which has "
     };
     let message = format!(
-        "the bucket {name:?} has {keys}{}, not {}; `dynamoctl bucket set` changes it",
+        "the bucket {name:?} has {keys}the conflict rule {}, not {}; `dynamoctl bucket set` changes it",
         describe(&current),
         describe(&wanted)
     );
@@ -164,15 +161,21 @@ async fn has_keys(node: &Arc<Node>, bucket: &str, deadline: Deadline) -> Result<
     Err(Failure::new(reason, message).not_applied())
 }
 
-/// Returns true if this node knows a policy of the bucket, and it matches the request.
-pub(crate) fn is_there(node: &Node, asked: v1::EnsureBucketRequest) -> Result<bool, Failure> {
-    let wanted = wanted(asked)?;
-    Ok(node.membership.has_policy(&wanted.name) && fits(&node.bucket(&wanted.name), &wanted))
+/// Returns the response to `EnsureBucket` if this node knows a matching policy of the bucket. Changes nothing.
+pub(crate) fn existing(
+    node: &Node,
+    request: v1::EnsureBucketRequest,
+) -> Result<Option<v1::EnsureBucketResponse>, Failure> {
+    let wanted = wanted(request)?;
+    let has_policy = node.membership.has_policy(&wanted.name);
+    Ok(accept(&node.bucket(&wanted.name), &wanted).filter(|_| has_policy))
 }
 
-/// In all that a program can ask for.
-fn fits(holds: &BucketPolicy, wanted: &BucketPolicy) -> bool {
-    (holds.conflict, holds.ttl_ms) == (wanted.conflict, wanted.ttl_ms)
+/// Returns the successful response if the conflict rules match.
+fn accept(current: &BucketPolicy, wanted: &BucketPolicy) -> Option<v1::EnsureBucketResponse> {
+    (current.conflict == wanted.conflict).then(|| v1::EnsureBucketResponse {
+        ttl_ms: Some(current.ttl_ms.unwrap_or(0)),
+    })
 }
 
 fn wanted(asked: v1::EnsureBucketRequest) -> Result<BucketPolicy, Failure> {

@@ -31,8 +31,10 @@ pub(crate) struct Command {
     pub(crate) expects_absent: bool,
     pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
-    /// Milliseconds since 1970.
+    /// In Unix milliseconds.
     pub(crate) expires_at_ms: Option<u64>,
+    /// An existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
+    pub(crate) keeps_expiry: bool,
     pub(crate) quorum: Quorum,
     /// Of the policy that the request was checked by.
     pub(crate) bucket_version: u64,
@@ -232,7 +234,9 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     }
     let value = convert::value(put.value.clone(), rules.value_bytes_max)?;
     let expires_at_ms = match (put.expires_at_ms, put.ttl_ms) {
-        (0, 0) => policy.expires_at_ms(clock::wall_ms()),
+        (0, 0) => policy
+            .expires_at_ms(clock::wall_ms())
+            .or((put.default_expires_at_ms > 0).then_some(put.default_expires_at_ms)),
         (0, ttl_ms) => Some(clock::wall_ms().saturating_add(ttl_ms)),
         (expires_at_ms, _) => Some(expires_at_ms),
     };
@@ -244,6 +248,7 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
         expires_at_ms,
+        keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -277,6 +282,7 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         change: change(policy, content),
         op_id: convert::op_id(&delete.op_id)?,
         expires_at_ms,
+        keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
@@ -325,21 +331,41 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
             "a removal needs the context of a get, so that it removes what was seen",
         ));
     }
+    let (expires_at_ms, keeps_expiry) = update_expiry(policy, update)?;
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.cluster, &key)?,
         expects_absent: Context::is_absent(&update.context, rules.cluster, key.hash()),
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
-        expires_at_ms: match update.expires_at_ms {
-            0 => policy.expires_at_ms(clock::wall_ms()),
-            expires_at_ms => Some(expires_at_ms),
-        },
+        expires_at_ms,
+        keeps_expiry,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,
         key,
     })
+}
+
+/// Returns [`Command::expires_at_ms`] and [`Command::keeps_expiry`] for an update of a CRDT.
+fn update_expiry(policy: &BucketPolicy, update: &v1::UpdateRequest) -> Result<(Option<u64>, bool), Failure> {
+    let now_ms = clock::wall_ms();
+    Ok(
+        match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
+            (0, 0, 0) => {
+                let expiry = policy.expires_at_ms(now_ms);
+                (expiry, update.keep_expiry && expiry.is_none())
+            }
+            (expires_at_ms, 0, 0) => (Some(expires_at_ms), false),
+            (0, ttl_ms, 0) => (Some(now_ms.saturating_add(ttl_ms)), false),
+            (0, 0, ttl_ms) => (Some(now_ms.saturating_add(ttl_ms)), true),
+            _ => {
+                return Err(Failure::invalid(
+                    "an update takes at most one of a TTL, an initial TTL and an absolute expiry",
+                ));
+            }
+        },
+    )
 }
 
 /// What the client has seen; none if it sent no context.

@@ -445,6 +445,7 @@ impl Command {
                     op_id: self.op_id,
                     stamp,
                     expires_at_ms: self.expires_at_ms,
+                    keeps_expiry: self.keeps_expiry,
                     wall_ms: clock::wall_ms(),
                     value_bytes_max: node.config.limits.value_bytes_max,
                 },

@@ -379,6 +379,7 @@ fn prepare(
         op_id: command.op_id,
         stamp,
         expires_at_ms: command.expires_at_ms,
+        keeps_expiry: command.keeps_expiry,
         wall_ms: clock::wall_ms(),
         value_bytes_max: node.config.limits.value_bytes_max,
     };

@@ -28,7 +28,7 @@ use super::{
     body,
     etag::{self, EntityTags},
     parse::{self, ParsedRequest},
-    watch,
+    touch, watch,
 };
 use crate::{
     admin::buckets,
@@ -104,6 +104,12 @@ impl<'a> Call<'a> {
                     body::check_is_whole_value(self.head)?;
                 }
                 let (value, _room) = body::read(body, self.node.config.limits.value_bytes_max, room).await?;
+                if method == Method::POST && value.is_empty() {
+                    let ttl_ms = self.parsed.duration_ms("touch")?;
+                    if ttl_ms > 0 {
+                        return touch::serve(self, key, ttl_ms).await;
+                    }
+                }
                 let change = self.change(value)?;
                 self.write(key, change).await
             }
@@ -245,11 +251,14 @@ impl<'a> Call<'a> {
         let request = v1::EnsureBucketRequest {
             bucket: self.parsed.bucket.clone(),
             conflict: conflict.into(),
-            ttl_ms: self.parsed.ttl_ms()?,
+            ttl_ms: self.parsed.duration_ms("ttl")?,
         };
         self.parsed.finish()?;
-        self.kv.ensure_bucket(self.request(request)).await?;
-        Ok(answer::empty(StatusCode::NO_CONTENT))
+        let reply = self.kv.ensure_bucket(self.request(request)).await?;
+        let mut response = answer::empty(StatusCode::NO_CONTENT);
+        let ttl_ms = reply.get_ref().ttl_ms();
+        answer::set(&mut response, "dynamo-bucket-ttl", &ttl_ms.to_string());
+        Ok(response)
     }
 
     async fn delete_policy(mut self) -> Result<HttpResponse, HttpError> {
@@ -272,7 +281,7 @@ impl<'a> Call<'a> {
         };
         if *method == Method::POST && (!value.is_empty() || add.len() + remove.len() == 0) {
             return Err(Failure::invalid(
-                "a POST has ?add= or ?remove= and no body; PUT stores a value",
+                "a POST has ?add=, ?remove= or ?touch=, and no body; PUT stores a value",
             ));
         }
         let number = match (add.as_slice(), remove.as_slice()) {
@@ -311,8 +320,12 @@ impl<'a> Call<'a> {
         let only_adds = self.head.method == Method::POST
             && !matches!(&change, Change::Update(Operation::Set(set)) if !set.remove.is_empty());
         let blind = matches!(change, Change::Put(_)) && self.parsed.flag("blind")?;
+        let keeps_ttl = matches!(change, Change::Put(_)) && self.parsed.take_keyword("ttl", "keep");
         let mut write = self.write_request(key.clone(), change)?;
         self.parsed.finish()?;
+        if keeps_ttl && (blind || matches!(&write, ClientWrite::Put(put) if put.ttl_ms > 0)) {
+            return Err(Failure::invalid("ttl=keep cannot be combined with blind or another ttl").into());
+        }
         let tags = |name| etag::list(&self.head.headers, name);
         match (
             etag::context(&self.head.headers)?,
@@ -321,11 +334,7 @@ impl<'a> Call<'a> {
         ) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
             (None, None, None) => {
-                // As for a delete with `force`, the right to write is enough: the client is shown no value.
-                let deadline = Deadline::within(None, self.node.config.limits.request_timeout_ms);
-                let place = self.node.admit()?;
-                let there = read::serve(self.node, self.get_request(key), deadline).await?;
-                drop(place);
+                let there = self.read_before_write(key).await?;
                 let removes = self.head.method != Method::PUT;
                 if removes && answer::values(&there) == 0 {
                     return Ok(answer::empty(StatusCode::NO_CONTENT));
@@ -334,15 +343,23 @@ impl<'a> Call<'a> {
                     // In an `lww` bucket, this makes a logout win against a concurrent renewal.
                     delete.force = true;
                 }
+                if keeps_ttl {
+                    keep_expiry(&mut write, &there);
+                }
                 let mut response = self.send(write, there.context).await?;
                 answer::report_fallbacks(&mut response, there.info.as_ref());
                 Ok(response)
             }
-            (Some(context), None, None) => self.send(write, context).await,
+            (Some(context), None, None) => {
+                if keeps_ttl {
+                    keep_expiry(&mut write, &self.read_before_write(key).await?);
+                }
+                self.send(write, context).await
+            }
             (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
                 self.send_if(write, Bytes::new()).await
             }
-            (None, Some(tags), None) => self.write_if_match(key, write, &tags).await,
+            (None, Some(tags), None) => self.write_if_match(key, write, &tags, keeps_ttl).await,
             _ => {
                 let message = "a write takes one of Dynamo-Context, If-Match and If-None-Match: *, and a DELETE not the last";
                 Err(Failure::invalid(message).into())
@@ -350,13 +367,21 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Reads the key for a write. The right to write is enough, because the client is shown no value.
+    async fn read_before_write(&self, key: Bytes) -> Result<v1::GetResponse, HttpError> {
+        let deadline = Deadline::within(None, self.node.config.limits.request_timeout_ms);
+        let _permit = self.node.admit()?;
+        Ok(read::serve(self.node, self.get_request(key), deadline).await?)
+    }
+
     /// Serves a write with `If-Match`. Reads first, because the condition never holds for a key without a
     /// value, and because `*` and lists must be resolved to single contexts.
     async fn write_if_match(
         &self,
         key: Bytes,
-        write: ClientWrite,
+        mut write: ClientWrite,
         tags: &EntityTags,
+        keeps_ttl: bool,
     ) -> Result<HttpResponse, HttpError> {
         let mut rounds = 1..ANY_ROUNDS;
         loop {
@@ -372,6 +397,9 @@ impl<'a> Call<'a> {
             if is_delete {
                 // Not atomic with the check: the delete removes the versions that were just read.
                 return self.send(write, current.context).await;
+            }
+            if keeps_ttl {
+                keep_expiry(&mut write, &current);
             }
             let mut failed = None;
             for context in self.candidates(tags, &current) {
@@ -532,7 +560,7 @@ impl<'a> Call<'a> {
                 pw,
                 dw,
                 zones,
-                ttl_ms: self.parsed.ttl_ms()?,
+                ttl_ms: self.parsed.duration_ms("ttl")?,
                 ..v1::PutRequest::default()
             }),
             Change::Delete => ClientWrite::Delete(v1::DeleteRequest {
@@ -558,16 +586,19 @@ impl<'a> Call<'a> {
                 dw,
                 zones,
                 operation: Some(operation),
-                expires_at_ms: match self.parsed.ttl_ms()? {
+                // An absolute expiry also works if the coordinator runs an older release.
+                expires_at_ms: match self.parsed.duration_ms("ttl")? {
                     0 => 0,
                     ttl_ms => clock::wall_ms().saturating_add(ttl_ms),
                 },
+                initial_ttl_ms: self.parsed.duration_ms("initial_ttl")?,
+                keep_expiry: true,
                 ..v1::UpdateRequest::default()
             }),
         })
     }
 
-    fn get_request(&self, key: Bytes) -> v1::GetRequest {
+    pub(super) fn get_request(&self, key: Bytes) -> v1::GetRequest {
         v1::GetRequest {
             bucket: self.parsed.bucket.clone(),
             key,
@@ -623,5 +654,14 @@ impl<'a> Call<'a> {
             self.head.extensions.clone(),
             message,
         )
+    }
+}
+
+/// Makes a put keep the latest expiry of the versions in `current`, unless the bucket has a TTL.
+fn keep_expiry(write: &mut ClientWrite, current: &v1::GetResponse) {
+    if let ClientWrite::Put(put) = write {
+        // 0 means "never", which is later than any time.
+        let expiries = current.versions.iter().map(|version| version.expires_at_ms);
+        put.default_expires_at_ms = expiries.max_by_key(|at_ms| (*at_ms == 0, *at_ms)).unwrap_or(0);
     }
 }

@@ -22,6 +22,7 @@ mod etag;
 
 mod origin;
 
+mod touch;
 mod watch;
 
 use std::{

@@ -99,14 +99,17 @@ impl ParsedRequest {
         Ok(on?.unwrap_or(false))
     }
 
-    /// 0 if there is none.
-    pub(super) fn ttl_ms(&mut self) -> Result<u64, Failure> {
-        let ttl = self.parsed(
-            "ttl",
-            "a positive duration such as 500ms, 30s, 1h30m or 7d",
-            milliseconds,
-        );
-        Ok(ttl?.unwrap_or(0))
+    /// Takes a positive duration, in milliseconds. Returns 0 if the parameter is absent.
+    pub(super) fn duration_ms(&mut self, name: &str) -> Result<u64, Failure> {
+        let must_be = "a positive duration such as 500ms, 30s, 1h30m or 7d";
+        Ok(self.parsed(name, must_be, milliseconds)?.unwrap_or(0))
+    }
+
+    /// Takes the parameter `name` if it has exactly this value. Returns true if it did.
+    pub(super) fn take_keyword(&mut self, name: &str, keyword: &str) -> bool {
+        let is_keyword = |(given, value): &(Bytes, Bytes)| given == name && value == keyword;
+        let position = self.parameters.iter().position(is_keyword);
+        position.map(|index| self.parameters.remove(index)).is_some()
     }
 
     pub(super) fn replicas(&mut self, name: &str) -> Result<Option<Replicas>, Failure> {

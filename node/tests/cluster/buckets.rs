@@ -133,15 +133,23 @@ async fn k27_programs_make_the_bucket_that_they_need() {
     assert!(all.iter().all(Result::is_ok), "{all:?}");
     let increment = update("visits", Operation::Increment(1));
     cluster.kv(1).update(increment).await.unwrap();
-    for (conflict, ttl_ms) in [(Set, 0), (Counter, 5), (Siblings, 0)] {
+    for (conflict, ttl_ms) in [(Set, 0), (Siblings, 0)] {
         let status = ensure(2, "visits", conflict, ttl_ms).await.unwrap_err();
         assert_eq!(why(&status), (Code::FailedPrecondition, "OTHER_POLICY".into()));
     }
-    // Of several that want different things at once, one succeeds.
+    let other_ttl = ensure(2, "visits", Counter, 5).await.unwrap();
+    assert_eq!(other_ttl.get_ref().ttl_ms, Some(0));
+    // Of concurrent calls, only those with the winning conflict rule succeed, and they report the same TTL.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        let wishes = [(0, Set, 0), (1, Counter, 0), (1, Set, 9000), (2, Counter, 9000)];
-        let all = join_all(wishes.map(|(at, conflict, ttl_ms)| ensure(at, name, conflict, ttl_ms))).await;
-        assert_eq!(all.iter().filter(|made| made.is_ok()).count(), 1, "{all:?}");
+        let calls = [(0, Set, 0), (1, Counter, 0), (1, Set, 9000), (2, Counter, 9000)];
+        let all = join_all(calls.map(|(at, conflict, ttl_ms)| ensure(at, name, conflict, ttl_ms))).await;
+        let accepted = calls
+            .iter()
+            .zip(&all)
+            .filter_map(|((_, conflict, _), reply)| Some((*conflict, reply.as_ref().ok()?.get_ref().ttl_ms)));
+        let accepted: Vec<_> = accepted.collect();
+        assert!(!accepted.is_empty(), "{all:?}");
+        assert!(accepted.iter().all(|policy| *policy == accepted[0]), "{all:?}");
     }
 }
 

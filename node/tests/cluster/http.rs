@@ -4,6 +4,8 @@ mod conformance;
 
 mod cors;
 
+mod expiry;
+
 mod nginx;
 
 use std::net::SocketAddr;

@@ -28,9 +28,11 @@ pub struct TypedUpdate {
     pub op_id: Option<OpId>,
     /// Taken from this node's clock; orders assignments to registers.
     pub stamp: Stamp,
-    /// Milliseconds since 1970.
+    /// The value's expiry after the update, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// Milliseconds since 1970: what has expired by then is not built upon.
+    /// If true, an existing value keeps its expiry, and `expires_at_ms` applies only to a new value.
+    pub keeps_expiry: bool,
+    /// The current time in Unix milliseconds. The update ignores siblings that have expired by then.
     pub wall_ms: u64,
     /// Longest value that an operation may make, in bytes; removals may make longer ones. A counter alone takes up to
     /// 6 KiB per node that coordinates its writes, for the op ids that it remembers.
@@ -92,6 +94,11 @@ pub fn coordinate(
             replayed: true,
         });
     }
+    let expires_at_ms = if update.keeps_expiry {
+        kept_expiry(record, &others, update.wall_ms, update.expires_at_ms)
+    } else {
+        update.expires_at_ms
+    };
     let mut context = update.context.unwrap_or_default();
     let mut kept = Seen::new();
     for (dot, held) in others {
@@ -141,7 +148,7 @@ pub fn coordinate(
     }
     let sibling = Sibling {
         stamp: update.stamp,
-        expires_at_ms: update.expires_at_ms,
+        expires_at_ms,
         // Remembered in the value, where it outlives the sibling.
         op_id: None,
         content: Content::Value(content),
@@ -156,6 +163,20 @@ pub fn coordinate(
         dot,
         replayed: false,
     })
+}
+
+/// Returns the latest expiry of the value's live siblings, or `initial` if there is no live value. `others`
+/// lists the live siblings of other types.
+///
+/// A sibling without an expiry does not cancel the expiry of the others: its coordinator may have missed the
+/// write that set it.
+fn kept_expiry(record: &KeyState, others: &[(Dot, Seen)], wall_ms: u64, initial: Option<u64>) -> Option<u64> {
+    record
+        .live(wall_ms)
+        .filter(|(dot, _)| others.iter().all(|(other, _)| other != dot))
+        .map(|(_, sibling)| sibling.expires_at_ms)
+        .max()
+        .unwrap_or(initial)
 }
 
 /// Returns the content and the causal context of the tombstone that deletes what `context` has seen of a

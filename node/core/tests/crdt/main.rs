@@ -4,6 +4,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod deletes;
+mod expiry;
 mod histories;
 mod kinds;
 mod laws;

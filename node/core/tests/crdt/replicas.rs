@@ -139,6 +139,7 @@ pub(crate) fn update(operation: TypedOperation) -> TypedUpdate {
         op_id: None,
         stamp: Stamp(1),
         expires_at_ms: None,
+        keeps_expiry: false,
         wall_ms: 0,
         value_bytes_max: 1 << 20,
     }

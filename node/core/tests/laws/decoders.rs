@@ -132,6 +132,7 @@ fn typed(random: &mut XorShift) -> Bytes {
             op_id: (random.below(2) == 0).then_some([random.below(3) as u8; 16]),
             stamp: Stamp(random.number()),
             expires_at_ms: None,
+            keeps_expiry: false,
             wall_ms: 0,
             value_bytes_max: 1 << 20,
         };

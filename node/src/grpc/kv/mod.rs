@@ -182,15 +182,15 @@ impl KeyValue for KvService {
             let mut rights = [Right::Read, Right::Write].into_iter();
             let uses_it =
                 rights.any(|right| security.allows(&requester, Action::Bucket(right, &request.bucket)));
-            return if uses_it && buckets::is_there(&self.node, request)? {
-                Ok(Response::new(v1::EnsureBucketResponse {}))
+            return if uses_it && let Some(response) = buckets::existing(&self.node, request)? {
+                Ok(Response::new(response))
             } else {
                 Err(refused.into())
             };
         }
         let in_use = self.node.serving()?;
-        buckets::ensure(&self.node, &in_use, request, deadline).await?;
-        Ok(Response::new(v1::EnsureBucketResponse {}))
+        let response = buckets::ensure(&self.node, &in_use, request, deadline).await?;
+        Ok(Response::new(response))
     }
 
     async fn replica_get(

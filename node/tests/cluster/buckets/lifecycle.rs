@@ -58,8 +58,12 @@ async fn k27_ensure_does_not_change_a_bucket_that_has_keys_under_the_default_pol
     let written = cluster.accepted(0, put_into("orders", "key")).await;
     // With five nodes, two have no replica of the key.
     for at in 0..5 {
-        for (rule, ttl_ms) in [(Rule::Counter, 0), (Rule::Lww, 0), (Rule::Siblings, 1000)] {
-            let status = ensure(&cluster, at, "orders", rule, ttl_ms).await.unwrap_err();
+        // A TTL alone is accepted, but creates no policy.
+        ensure(&cluster, at, "orders", Rule::Siblings, 1000)
+            .await
+            .unwrap();
+        for rule in [Rule::Counter, Rule::Lww] {
+            let status = ensure(&cluster, at, "orders", rule, 0).await.unwrap_err();
             assert_eq!(why(&status), (Code::FailedPrecondition, "OTHER_POLICY".into()));
             assert!(status.message().contains("has keys"), "{status}");
         }

@@ -15,6 +15,7 @@ fn add(members: Vec<Bytes>) -> Intent {
             op_id: None,
             stamp: Stamp(1),
             expires_at_ms: None,
+            keeps_expiry: false,
             wall_ms: 1,
             value_bytes_max: 1 << 20,
         },

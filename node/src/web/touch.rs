@@ -1,0 +1,80 @@
+//! `POST ?touch=`: reads a value and renews its TTL, without reviving a deleted or expired value.
+
+use bytes::Bytes;
+use dynamo_proto::v1::{self, key_value_server::KeyValue as _, put_if_response::Result as Decision};
+
+use super::{
+    answer::{self, HttpError, HttpResponse},
+    call::Call,
+};
+use crate::{
+    clock,
+    failure::{Failure, Reason},
+};
+
+/// Responds like a GET, and renews the value with a conditional write. A concurrent write counts as the
+/// renewal, and a concurrent delete wins. Different siblings are returned without a renewal.
+pub(super) async fn serve(mut call: Call<'_>, key: Bytes, ttl_ms: u64) -> Result<HttpResponse, HttpError> {
+    let as_json = call.parsed.flag("json")?;
+    let [r, pr, w, pw, dw, zones] =
+        ["r", "pr", "w", "pw", "dw", "zones"].map(|name| call.parsed.replicas(name));
+    let (r, pr, w, pw, dw, zones) = (r?, pr?, w?, pw?, dw?, zones?);
+    call.parsed.finish()?;
+    let conditions = ["if-match", "if-none-match", "dynamo-context"];
+    if let Some(name) = conditions
+        .iter()
+        .find(|name| call.head.headers.contains_key(**name))
+    {
+        return Err(Failure::invalid(format!("touch cannot be combined with the header {name}")).into());
+    }
+    let get = v1::GetRequest {
+        r,
+        pr,
+        ..call.get_request(key.clone())
+    };
+    let mut found = call.kv.get(call.request(get)).await?.into_inner();
+    if found.typed.is_some() {
+        let message = "touch renews only plain values; pass ?ttl= with an update of a data type";
+        return Err(Failure::new(Reason::WrongKind, message).into());
+    }
+    if let Some(value) = renewable(&found) {
+        let now_ms = clock::wall_ms();
+        let version = v1::Version {
+            value,
+            written_at_ms: now_ms,
+            expires_at_ms: now_ms.saturating_add(ttl_ms),
+        };
+        let put = Some(v1::PutRequest {
+            bucket: call.parsed.bucket.clone(),
+            key,
+            value: version.value.clone(),
+            context: found.context.clone(),
+            expires_at_ms: version.expires_at_ms,
+            w,
+            pw,
+            dw,
+            zones,
+            ..v1::PutRequest::default()
+        });
+        let reply = call.kv.put_if(call.request(v1::PutIfRequest { put })).await;
+        match reply.map_err(HttpError::of_write)?.into_inner().result {
+            Some(Decision::Written(written)) => {
+                found.versions = vec![version];
+                found.context = written.context;
+            }
+            Some(Decision::There(there)) => found = there,
+            None => {}
+        }
+    }
+    if found.deleted_concurrently {
+        found.versions.clear();
+    }
+    Ok(answer::found(&found, as_json))
+}
+
+/// Returns the value if all siblings are equal and none was deleted concurrently.
+fn renewable(found: &v1::GetResponse) -> Option<Bytes> {
+    let (first, others) = found.versions.split_first()?;
+    let is_single = others.iter().all(|other| other.value == first.value);
+    (is_single && !found.deleted_concurrently).then(|| first.value.clone())
+}
