@@ -16,6 +16,22 @@
       requests: [{is: Delete, with: *write, reply: {}}]
     - call: {call: counter_add, key: a, by: 1}
       requests: [{is: Update, with: *write, reply: {typed: {counter: 1}}}]
+    - call: {call: put_many, items: {a: x}}
+      requests:
+        - {is: BatchGet, with: {requests: [*read]}, reply: {results: [{response: {}}]}}
+        - {is: BatchPut, with: {requests: [*write]}, reply: {results: [{response: {}}]}}
+    - call: {call: flag_disable, key: a}
+      requests: [{is: Get, with: *read, reply: {typed: {flag: true}, context: c}}, {is: Update, with: *write, reply: {}}]
+    - call: {call: ping}
+      requests: [{is: Get, with: *read, reply: {}}]
+
+- name: delete_many carries the client's quorums
+  needs: client-quorums
+  serve: true
+  options: {quorum: {w: all, pw: quorum, dw: 2}}
+  steps:
+    - call: {call: delete_many, keys: [a]}
+      requests: [{is: Serve, with: {delete: {<<: *write, key: a}}, reply: {delete: {}}}]
 
 - name: a call overrides only the quorums that it names, and only for itself
   needs: client-quorums

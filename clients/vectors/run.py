@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Holds a client to the vectors of this folder: README.md says how."""
+"""Runs the conformance vectors in this directory against a client. See README.md."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import argparse
 import importlib.util
 import json
 import math
+import os
 import queue
 import socket
 import subprocess
@@ -15,32 +16,36 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from operator import methodcaller
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 import yaml
 from google.protobuf.message import Message
 
-# What is read from beside the Python client leaves nothing there.
+# Importing the generated code must not leave a __pycache__ in the Python client.
 sys.dont_write_bytecode = True
 
 HERE = Path(__file__).resolve().parent
 NODES_MAX = 3
-# A client that has not answered by then hangs.
-ANSWER_S = 30
-# How much longer than asked for a client may let an attempt take: a busy machine is slow.
-SLACK_S = 0.3
-# Between two Alive of a watch.
-ALIVE_S = 0.1
-# A stream that a client has closed is over by then.
-CLOSED_S = 2
+# A program that takes longer to answer a call is considered hung.
+ANSWER_TIMEOUT_S = 30
+# How far a request's deadline may exceed the attempt timeout, to allow for a loaded machine.
+DEADLINE_SLACK_S = 0.3
+HEARTBEAT_INTERVAL_S = 0.1
+# How long a stream may stay open after the client has closed its watch.
+CLOSE_TIMEOUT_S = 2
+# The most requests that a client may put in one message of a Serve stream.
+SERVE_REQUESTS_MAX = 100
+# Failure messages are truncated, because some vectors have large values.
+MESSAGE_CHARS_MAX = 1000
 
 
-def generated(path: Path) -> Any:
-    """The messages, without the Python client, which has them."""
-    spec = importlib.util.spec_from_file_location("_kv_pb2", path)
+def import_file(path: Path) -> Any:
+    """Imports a module without importing its package."""
+    spec = importlib.util.spec_from_file_location(path.stem, path)
     assert spec
     assert spec.loader
     module = importlib.util.module_from_spec(spec)
@@ -48,215 +53,286 @@ def generated(path: Path) -> Any:
     return module
 
 
-kv = generated(HERE.parent / "python/src/dynamo_kv/_kv_pb2.py")
-# The vectors speak of calls. What only the Rust client asks for, a stream and the ring, is UNIMPLEMENTED.
+kv = import_file(HERE.parent / "python/src/dynamo_kv/_kv_pb2.py")
+# GetRing is UNIMPLEMENTED, so that every client sends its requests to the addresses it was given.
 METHODS = {
-    method.name: method
-    for method in kv.DESCRIPTOR.services_by_name["KeyValue"].methods
-    if method.name not in ("Serve", "GetRing")
+    method.name: method for method in kv.DESCRIPTOR.services_by_name["KeyValue"].methods if method.name != "GetRing"
 }
 
 
-class Problem(Exception):
-    """What a client did wrong."""
+class Mismatch(Exception):
+    """The client deviated from the vector."""
 
 
-def plain(message: Message) -> dict[str, Any]:
-    """A message as a vector spells it: bytes are text, but for those that name an operation."""
+@dataclass(frozen=True, repr=False)
+class Exactly:
+    """An expected mapping that allows no other fields."""
 
-    def value(field: Any, value: Any) -> Any:
+    value: dict[str, Any]
+
+    def __repr__(self) -> str:
+        return repr(self.value)
+
+
+def expand_range(loader: yaml.SafeLoader, node: Any) -> Any:
+    """Expands `!range`: a copy of `each` for every number, which replaces `###`. With `mapping`, merges the copies."""
+    spec = loader.construct_mapping(node, deep=True)
+    template = json.dumps(spec["each"])
+    copies = [json.loads(template.replace("###", f"{number:03}")) for number in range(spec["from"], spec["to"] + 1)]
+    return {key: value for copy in copies for key, value in copy.items()} if spec.get("mapping") else copies
+
+
+class VectorLoader(yaml.SafeLoader):
+    """YAML with the tags that README.md describes."""
+
+
+VectorLoader.add_constructor("!range", expand_range)
+VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
+VectorLoader.add_constructor("!exactly", lambda loader, node: Exactly(loader.construct_mapping(node, deep=True)))
+
+
+def to_dict(message: Message) -> dict[str, Any]:
+    """Converts a message to the notation of the vectors. Bytes become text, except for `op_id`."""
+
+    def convert(field: Any, value: Any) -> Any:
         if isinstance(value, Message):
-            return plain(value)
+            return to_dict(value)
         if isinstance(value, bytes):
             return value if field.name == "op_id" else value.decode("utf-8", "replace")
         if isinstance(value, str):
             return value
         if isinstance(value, Iterable):
-            return [plain(one) if isinstance(one, Message) else one.decode("utf-8", "replace") for one in value]
+            return [convert(field, item) for item in value]
         return field.enum_type.values_by_number[value].name if field.enum_type else value
 
-    return {field.name: value(field, content) for field, content in message.ListFields()}
+    # An unset member of a oneof must not match an expected `false` or 0.
+    unset = {field.name: None for oneof in message.DESCRIPTOR.oneofs for field in oneof.fields}
+    return unset | {field.name: convert(field, value) for field, value in message.ListFields()}
 
 
-def built(kind: Any, content: dict[str, Any]) -> Any:
-    """The message that a vector spells."""
+def to_message(descriptor: Any, content: dict[str, Any]) -> Any:
+    """Builds a message from the notation of the vectors."""
 
-    def value(field: Any, value: Any) -> Any:
+    def convert(field: Any, value: Any) -> Any:
         if isinstance(value, list):
-            return [built_one(field, one) for one in value]
-        return built_one(field, value)
-
-    def built_one(field: Any, one: Any) -> Any:
+            return [convert(field, item) for item in value]
         if field.message_type:
-            return built(field.message_type, one)
-        return one.encode() if isinstance(one, str) and field.type == field.TYPE_BYTES else one
+            return to_message(field.message_type, value)
+        return value.encode() if isinstance(value, str) and field.type == field.TYPE_BYTES else value
 
-    fields = kind.fields_by_name
-    return getattr(kv, kind.name)(**{name: value(fields[name], one) for name, one in content.items()})
+    fields = descriptor.fields_by_name
+    return getattr(kv, descriptor.name)(**{name: convert(fields[name], value) for name, value in content.items()})
 
 
-class Names:
-    """Names that a vector gives to what it sees: the same name for the same thing, and no two for one."""
+class Bindings:
+    """A one-to-one mapping from a vector's names to the nodes or op_ids that were observed."""
 
     def __init__(self) -> None:
-        self._known: dict[str, Any] = {}
+        self._values: dict[str, Any] = {}
 
-    def fits(self, name: str, thing: Any) -> bool:
-        if name not in self._known and thing in self._known.values():
+    def bind(self, name: str, value: Any) -> bool:
+        """Returns false if the name has another value, or the value has another name."""
+        if name not in self._values and value in self._values.values():
             return False
-        return bool(self._known.setdefault(name, thing) == thing)
+        return bool(self._values.setdefault(name, value) == value)
 
     def get(self, name: str) -> Any:
-        return self._known.get(name)
+        return self._values.get(name)
+
+
+def find_difference(expected: Any, actual: Any, op_ids: Bindings, path: str = "") -> str:
+    """Describes the first part of `expected` that `actual` lacks. Returns an empty string if there is none."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        defaults = {str: "", int: 0, bool: False, list: []}
+        differences = (
+            find_difference(value, actual.get(name, defaults.get(type(value))), op_ids, f"{path}.{name}")
+            for name, value in expected.items()
+        )
+        return next(filter(None, differences), "")
+    if isinstance(expected, list) and isinstance(actual, list):
+        if len(expected) != len(actual):
+            return f"{path[1:]} has {len(actual)} items, expected {len(expected)}: {actual!r}"
+        pairs = enumerate(zip(expected, actual, strict=True))
+        return next(filter(None, (find_difference(*pair, op_ids, f"{path}[{index}]") for index, pair in pairs)), "")
+    if isinstance(actual, bytes) and isinstance(expected, str) and expected.startswith("="):
+        matches = len(actual) == 16 and op_ids.bind(expected[1:], actual)
+        return "" if matches else f"{path[1:]} is {actual.hex()}, expected the op_id {expected[1:]}"
+    value = expected.value if isinstance(expected, Exactly) else expected
+    return "" if value == actual else f"{path[1:]} is {actual!r}, expected {expected!r}"
 
 
 class Script:
-    """What the nodes expect and answer during one call."""
+    """The expected requests of one call, and their responses."""
 
-    def __init__(self, step: dict[str, Any], nodes: Names, operations: Names) -> None:
-        self._requests: list[dict[str, Any]] = list(step.get("requests", []))
-        self._always = step.get("always")
-        self._nodes, self._operations = nodes, operations
+    def __init__(self, step: dict[str, Any], node_names: Bindings, op_ids: Bindings) -> None:
+        self._pending: list[dict[str, Any]] = list(step.get("requests", []))
+        self._fallback = step.get("always")
+        self._any_order = step.get("any_order", False)
+        self._node_names, self._op_ids = node_names, op_ids
         self._lock = threading.Lock()
-        self.asked: list[str] = []
-        self.problems: list[str] = []
+        self.recipients: list[str] = []
+        """The node that received each request."""
+        self.mismatches: list[str] = []
         self.watches: list[threading.Event] = []
-        """The end of each."""
+        """One event for each Watch stream, set when the stream ends."""
 
-    def next(self, node: str, method: str, request: Message) -> dict[str, Any]:
-        """The answer to a request."""
+    def respond(self, node: str, method: str, message: Message) -> dict[str, Any]:
+        """Checks a request, and returns the entry of the vector that describes the response."""
+        request = to_dict(message)
         with self._lock:
-            self.asked.append(node)
-            if not self._requests:
-                if self._always:
-                    return dict(self._always)
-                return self._wrong(f"one more request than expected: {method} {plain(request)}")
-            wanted = self._requests.pop(0)
-            number = len(self.asked)
-            if wanted["is"] != method:
-                return self._wrong(f"request {number} is {method}, not {wanted['is']}")
-            difference = differs(wanted.get("with", {}), plain(request), self._operations)
-            if difference:
-                return self._wrong(f"request {number}, {method}: {difference}")
-            if "at" in wanted and not self._nodes.fits(wanted["at"], node):
-                return self._wrong(f"request {number} went to {node}, which is not {wanted['at']}")
-            if "not_at" in wanted and self._nodes.get(wanted["not_at"]) == node:
-                return self._wrong(f"request {number} went to {wanted['not_at']} again")
-            return wanted
+            self.recipients.append(node)
+            number = len(self.recipients)
+            expected = self._take_expected(method, request)
+            if expected is None:
+                return self._fallback or self._reject(f"unexpected request {number}: {method} {request}")
+            if expected["is"] != method:
+                return self._reject(f"request {number} is {method}, expected {expected['is']}")
+            if difference := find_difference(expected.get("with", {}), request, self._op_ids):
+                return self._reject(f"request {number}, {method}: {difference}")
+            if "at" in expected and not self._node_names.bind(expected["at"], node):
+                return self._reject(f"request {number} went to {node}, expected node {expected['at']}")
+            if "not_at" in expected and self._node_names.get(expected["not_at"]) == node:
+                return self._reject(f"request {number} went to node {expected['not_at']} again")
+            return expected
 
-    def _wrong(self, problem: str) -> dict[str, Any]:
-        self.problems.append(problem)
-        # Nobody repeats this.
-        return {"fail": {"code": "INVALID_ARGUMENT", "reason": "INVALID_ARGUMENT", "message": problem}}
+    def _take_expected(self, method: str, request: dict[str, Any]) -> dict[str, Any] | None:
+        for index, expected in enumerate(self._pending):
+            if method == "Serve":
+                # The requests on a stream are concurrent, so they are matched by key.
+                key = (request["delete"] or {}).get("key")
+                is_next = expected["is"] != method or expected["with"]["delete"]["key"] == key
+            else:
+                is_next = expected["is"] == method or not (self._any_order or expected.get("optional"))
+            if is_next:
+                return self._pending.pop(index)
+        return None
 
-    def missing(self) -> int:
-        return len(self._requests)
+    def _reject(self, mismatch: str) -> dict[str, Any]:
+        self.mismatches.append(mismatch)
+        # No client retries this error, so the call ends at once.
+        message = mismatch[:MESSAGE_CHARS_MAX]
+        return {"fail": {"code": "INVALID_ARGUMENT", "reason": "INVALID_ARGUMENT", "message": message}}
 
-
-def differs(wanted: Any, got: Any, names: Names, at: str = "") -> str:
-    """Where `got` lacks something of `wanted`; empty if nowhere."""
-    if isinstance(wanted, dict) and isinstance(got, dict):
-        empty = {str: "", int: 0, bool: False, list: []}
-        return next(
-            filter(
-                None,
-                (
-                    differs(one, got.get(name, empty.get(type(one))), names, f"{at}.{name}")
-                    for name, one in wanted.items()
-                ),
-            ),
-            "",
-        )
-    if isinstance(wanted, list) and isinstance(got, list) and len(wanted) == len(got):
-        return next(filter(None, (differs(*pair, names, f"{at}[]") for pair in zip(wanted, got, strict=True))), "")
-    if isinstance(got, bytes) and isinstance(wanted, str) and wanted.startswith("="):
-        same = len(got) == 16 and names.fits(wanted[1:], got)
-        return "" if same else f"{at[1:]} is {got.hex()}, which is not {wanted[1:]}"
-    return "" if wanted == got else f"{at[1:]} is {got!r}, not {wanted!r}"
+    def count_missing(self) -> int:
+        return sum(not expected.get("optional") for expected in self._pending)
 
 
-class Nodes:
-    """Nodes on loopback that answer as the script of the moment says."""
+class MockCluster:
+    """gRPC servers on loopback that respond according to the current script."""
 
     def __init__(self) -> None:
         self.script: Script | None = None
         self.attempt_s = 0.5
+        self.has_serve = False
         self.addresses: list[str] = []
         self._servers = []
         for _ in range(NODES_MAX):
             server = grpc.server(ThreadPoolExecutor(64), options=[("grpc.so_reuseport", 0)])
             port = server.add_insecure_port("127.0.0.1:0")
             address = f"127.0.0.1:{port}"
-            server.add_generic_rpc_handlers((_At(self, address),))
+            server.add_generic_rpc_handlers((_Handler(self, address),))
             server.start()
             self.addresses.append(address)
             self._servers.append(server)
 
-    def answer(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
-        script = self.script
-        if script is None:
-            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no call is under way")
-            return
+    def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
+        """Handles a unary or server-streaming call."""
+        script = self._current_script(context)
         remaining = context.time_remaining()
-        least, most = {"Watch": (3600, math.inf), "ListKeys": (0, math.inf)}.get(method, (0, self.attempt_s + SLACK_S))
+        usual = (0, self.attempt_s + DEADLINE_SLACK_S)
+        least, most = {"Watch": (3600, math.inf), "ListKeys": (0, math.inf)}.get(method, usual)
         if not least <= (math.inf if remaining is None else remaining) <= most:
-            script.problems.append(f"{method} has a deadline of {remaining} s")
-        over = threading.Event()
-        if not context.add_callback(over.set):
-            over.set()
+            script.mismatches.append(f"{method} has a deadline of {remaining} s")
+        ended = threading.Event()
+        if not context.add_callback(ended.set):
+            ended.set()
         if method == "Watch":
-            script.watches.append(over)
-        answer = script.next(node, method, request)
-        for reply in replies(answer, over):
-            yield built(METHODS[method].output_type, reply)
-        if fail := answer.get("fail"):
-            trailers = tuple((f"dynamo-{name}", fail[name]) for name in ("reason", "outcome") if name in fail)
-            context.set_trailing_metadata(trailers)
-            context.abort(grpc.StatusCode[fail["code"]], fail.get("message", "as the vector says"))
+            script.watches.append(ended)
+        response = script.respond(node, method, request)
+        for reply in timed_replies(response, ended):
+            yield to_message(METHODS[method].output_type, reply)
+        if "fail" in response:
+            abort(context, response["fail"])
+
+    def handle_serve(self, node: str, messages: Iterator[Any], context: grpc.ServicerContext) -> Iterator[Message]:
+        """Handles a Serve stream, which may outlive a call. Responds to each request as it arrives."""
+        context.send_initial_metadata(())
+        for message in messages:
+            script = self._current_script(context)
+            ids = {request.id for request in message.requests}
+            if not len(ids) == len(message.requests) <= SERVE_REQUESTS_MAX:
+                script.mismatches.append(f"a Serve message has {len(message.requests)} requests, with {len(ids)} ids")
+            # In reverse, to catch a client that matches responses by position instead of by id.
+            for request in reversed(message.requests):
+                if not 0 < request.timeout_ms / 1000 <= self.attempt_s + DEADLINE_SLACK_S:
+                    script.mismatches.append(f"a Serve request has a timeout of {request.timeout_ms} ms")
+                response = script.respond(node, "Serve", request)
+                if "fail" in response:
+                    abort(context, response["fail"])
+                if "reply" in response:
+                    yield to_message(kv.Responses.DESCRIPTOR, {"responses": [response["reply"] | {"id": request.id}]})
+
+    def _current_script(self, context: grpc.ServicerContext) -> Script:
+        return self.script or abort(context, {"code": "INVALID_ARGUMENT", "message": "no call is in progress"})
 
 
-def replies(answer: dict[str, Any], over: threading.Event) -> Iterator[dict[str, Any]]:
-    """The messages of an answer, each at its time."""
-    alive = [{"alive": answer["alive"]}] if "alive" in answer else []
+def abort(context: grpc.ServicerContext, failure: dict[str, Any]) -> NoReturn:
+    """Ends a call with the status and trailers of a vector's `fail`."""
+    trailers = tuple((f"dynamo-{name}", failure[name]) for name in ("reason", "outcome") if name in failure)
+    context.set_trailing_metadata(trailers)
+    context.abort(grpc.StatusCode[failure["code"]], failure.get("message", "failure injected by the vector"))
+
+
+def timed_replies(response: dict[str, Any], ended: threading.Event) -> Iterator[dict[str, Any]]:
+    """Yields the messages of a response, with its pauses and heartbeats."""
+    heartbeat = [{"alive": response["alive"]}] if "alive" in response else []
 
     def wait(seconds: float) -> Iterator[dict[str, Any]]:
         end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0 and not over.wait(min(left, ALIVE_S)):
-            yield from alive
+        while (left := end - time.monotonic()) > 0 and not ended.wait(min(left, HEARTBEAT_INTERVAL_S)):
+            yield from heartbeat
 
-    yield from alive
-    for reply in answer.get("replies", [answer["reply"]] if "reply" in answer else []):
+    yield from heartbeat
+    for reply in response.get("replies", [response["reply"]] if "reply" in response else []):
         yield from wait(reply["wait_ms"] / 1000) if "wait_ms" in reply else [reply]
-    if answer.get("silent") or (alive and "fail" not in answer):
+    if response.get("silent") or (heartbeat and "fail" not in response):
         yield from wait(math.inf)
 
 
-class _At(grpc.GenericRpcHandler):  # type: ignore[type-arg]
-    def __init__(self, nodes: Nodes, address: str) -> None:
-        self._nodes, self._address = nodes, address
+class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
+    def __init__(self, cluster: MockCluster, address: str) -> None:
+        self._cluster, self._address = cluster, address
 
     def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Message, Message] | None:
         service, _, method = call.method.lstrip("/").rpartition("/")
         if service != "dynamo.v1.KeyValue" or method not in METHODS:
             return None
-        request = getattr(kv, METHODS[method].input_type.name).FromString
+        parse, serialize = getattr(kv, METHODS[method].input_type.name).FromString, methodcaller("SerializeToString")
 
-        def stream(message: Message, context: grpc.ServicerContext) -> Iterator[Message]:
-            return self._nodes.answer(self._address, method, message, context)
+        def handle(message: Message, context: grpc.ServicerContext) -> Iterator[Message]:
+            return self._cluster.handle(self._address, method, message, context)
 
-        # A stream of one message is the same on the wire as a single answer.
-        return grpc.unary_stream_rpc_method_handler(stream, request, methodcaller("SerializeToString"))
+        def handle_serve(messages: Iterator[Message], context: grpc.ServicerContext) -> Iterator[Message]:
+            return self._cluster.handle_serve(self._address, messages, context)
+
+        if method != "Serve":
+            # On the wire, a stream of one message is the same as a unary response.
+            return grpc.unary_stream_rpc_method_handler(handle, parse, serialize)
+        # The Rust client sends all single-key requests on Serve, and falls back to unary calls after UNIMPLEMENTED.
+        if not self._cluster.has_serve:
+            return None
+        return grpc.stream_stream_rpc_method_handler(handle_serve, parse, serialize)
 
 
-class Client:
-    """The client's program."""
+class Program:
+    """The process that makes calls with the client under test."""
 
     def __init__(self, command: list[str]) -> None:
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._lines: queue.Queue[str] = queue.Queue()
-        threading.Thread(target=self._read, daemon=True).start()
+        threading.Thread(target=self._read_lines, daemon=True).start()
 
-    def _read(self) -> None:
+    def _read_lines(self) -> None:
         assert self._process.stdout
         for line in self._process.stdout:
             self._lines.put(line)
@@ -267,126 +343,129 @@ class Client:
         try:
             self._process.stdin.write(json.dumps(call) + "\n")
             self._process.stdin.flush()
-            line = self._lines.get(timeout=ANSWER_S)
+            line = self._lines.get(timeout=ANSWER_TIMEOUT_S)
         except queue.Empty:
-            raise Problem(f"no answer to {call} after {ANSWER_S} s") from None
+            raise Mismatch(f"no answer after {ANSWER_TIMEOUT_S} s to {call}") from None
         except BrokenPipeError:
             line = ""
         if not line:
-            raise Problem(f"the client's program has ended instead of answering {call}")
+            raise Mismatch(f"the program exited instead of answering {call}")
         answer = json.loads(line)
         assert isinstance(answer, dict)
         return answer
 
-    def end(self) -> None:
+    def close(self) -> None:
         assert self._process.stdin
-        self._process.stdin.close()
         try:
+            self._process.stdin.close()
             self._process.wait(5)
-        except subprocess.TimeoutExpired:
+        except (BrokenPipeError, subprocess.TimeoutExpired):
             self._process.kill()
 
 
-def carry_out(vector: dict[str, Any], nodes: Nodes, client: Client) -> None:
-    """Raises a Problem if the client does not do as the vector says."""
+def run_vector(vector: dict[str, Any], cluster: MockCluster, program: Program) -> None:
+    """Raises Mismatch if the client deviates from the vector."""
     options = {"operation_ms": 2000, "attempt_ms": 500, "silence_ms": 6000, "bucket": "b"} | vector.get("options", {})
-    nodes.attempt_s = options["attempt_ms"] / 1000
-    # Bound, but nobody listens: connections are refused.
-    closed = [socket.socket() for _ in range(vector.get("down", 0))]
-    for one in closed:
-        one.bind(("127.0.0.1", 0))
-    addresses = nodes.addresses[: vector.get("nodes", 1)] + [f"127.0.0.1:{one.getsockname()[1]}" for one in closed]
+    cluster.attempt_s = options["attempt_ms"] / 1000
+    cluster.has_serve = vector.get("serve", False)
+    # These sockets are bound but do not listen, so connections are refused.
+    down = [socket.socket() for _ in range(vector.get("down", 0))]
+    for sock in down:
+        sock.bind(("127.0.0.1", 0))
+    addresses = cluster.addresses[: vector.get("nodes", 1)] + [f"127.0.0.1:{sock.getsockname()[1]}" for sock in down]
     try:
-        opened = client.call({"call": "open", "endpoint": ",".join(addresses)} | options)
-        if "error" in opened:
-            raise Problem(f"open: {opened}")
-        names, operations = Names(), Names()
+        answer = program.call({"call": "open", "endpoint": ",".join(addresses)} | options)
+        if "error" in answer:
+            raise Mismatch(f"open: {answer}")
+        node_names, op_ids = Bindings(), Bindings()
         for number, step in enumerate(vector["steps"], 1):
             if "wait_ms" in step:
                 time.sleep(step["wait_ms"] / 1000)
                 continue
-            asked = []
+            recipients = []
             for _ in range(step.get("times", 1)):
-                asked += take_step(f"step {number}", step, nodes, client, names, operations)
-            if not step.get("at_least", 0) <= len(asked) <= step.get("at_most", len(asked)):
-                raise Problem(f"step {number}: {len(asked)} requests")
+                recipients += run_step(f"step {number}", step, cluster, program, node_names, op_ids)
+            if not step.get("at_least", 0) <= len(recipients) <= step.get("at_most", len(recipients)):
+                raise Mismatch(f"step {number}: {len(recipients)} requests are outside the expected range")
             for name in step.get("reaches", []):
-                if names.get(name) not in asked:
-                    raise Problem(f"step {number}: no request went to {name}")
+                if node_names.get(name) not in recipients:
+                    raise Mismatch(f"step {number}: no request went to node {name}")
     finally:
-        nodes.script = None
-        for one in closed:
-            one.close()
+        cluster.script = None
+        for sock in down:
+            sock.close()
 
 
-def take_step(
-    where: str, step: dict[str, Any], nodes: Nodes, client: Client, names: Names, operations: Names
+def run_step(
+    label: str, step: dict[str, Any], cluster: MockCluster, program: Program, node_names: Bindings, op_ids: Bindings
 ) -> list[str]:
-    """Makes one call; returns the nodes that were asked."""
-    script = nodes.script = Script(step, names, operations)
-    began = time.monotonic()
-    answer = client.call(step["call"])
-    took_ms = (time.monotonic() - began) * 1000
-    if script.problems:
-        raise Problem(f"{where}: {script.problems[0]}")
-    wanted = step.get("answer", {})
-    node = wanted.get("error", {}).get("node")
-    if node is not None:
-        wanted = wanted | {"error": wanted["error"] | {"node": names.get(node)}}
-    if "error" in answer and "error" not in wanted:
-        raise Problem(f"{where}: {answer}")
-    if difference := differs(wanted, answer, names):
-        raise Problem(f"{where}: the answer's {difference}; it is {answer}")
-    if script.missing():
-        raise Problem(f"{where}: {script.missing()} more requests were expected")
-    if not all(over.wait(CLOSED_S) for over in script.watches):
-        raise Problem(f"{where}: a stream is still open after its watch was closed")
-    least, most = step.get("took_ms", [0, took_ms])
-    if not least <= took_ms <= most:
-        raise Problem(f"{where}: it took {took_ms:.0f} ms")
-    return script.asked
+    """Makes one call and checks it. Returns the node that received each request."""
+    script = cluster.script = Script(step, node_names, op_ids)
+    start = time.monotonic()
+    answer = program.call(step["call"])
+    elapsed_ms = (time.monotonic() - start) * 1000
+    if script.mismatches:
+        raise Mismatch(f"{label}: {script.mismatches[0]}")
+    expected = step.get("answer", {})
+    error = expected.get("error", {}) if isinstance(expected, dict) else {}
+    if "node" in error:
+        expected = expected | {"error": error | {"node": node_names.get(error["node"])}}
+    if "error" in answer and not error:
+        raise Mismatch(f"{label}: {answer}")
+    if difference := find_difference(expected, answer, op_ids):
+        raise Mismatch(f"{label}: the answer's {difference}; the whole answer is {answer}")
+    if missing := script.count_missing():
+        raise Mismatch(f"{label}: {missing} more requests were expected")
+    if not all(ended.wait(CLOSE_TIMEOUT_S) for ended in script.watches):
+        raise Mismatch(f"{label}: a stream is still open after its watch was closed")
+    least, most = step.get("took_ms", [0, elapsed_ms])
+    if not least <= elapsed_ms <= most:
+        raise Mismatch(f"{label}: the call took {elapsed_ms:.0f} ms, expected {least} to {most} ms")
+    return script.recipients
 
 
-def play(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[dict[str, Any]]:
-    """Takes vectors until none is left, with nodes and a program of its own. Returns those that failed."""
-    nodes, client, failed = Nodes(), Client(command), []
+def run_worker(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[dict[str, Any]]:
+    """Runs vectors from a shared iterator, with its own mock cluster and program. Returns the failed vectors."""
+    cluster, program, failed = MockCluster(), Program(command), []
     for vector in vectors:
         try:
-            carry_out(vector, nodes, client)
-        except Problem as problem:
-            print(f"{vector['name']}\n    {problem}", flush=True)
+            run_vector(vector, cluster, program)
+        except Mismatch as mismatch:
+            print(f"{vector['name']}\n    {str(mismatch)[:MESSAGE_CHARS_MAX]}", flush=True)
             failed.append(vector)
-            # The next one gets a program without this one's past.
-            client.end()
-            client = Client(command)
-    client.end()
+            # Restart the program, so that this failure cannot affect the next vector.
+            program.close()
+            program = Program(command)
+    program.close()
     return failed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default="", metavar="TEXT", help="vectors whose name has the text")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only vectors whose name contains the text")
     parser.add_argument("--without", action="append", default=[], metavar="FEATURE", help="skip vectors that need it")
-    parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs side by side (default: 3)")
-    parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's program, after --")
+    parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs to run in parallel (default: 3)")
+    parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's test program, after --")
     arguments = parser.parse_args()
-    vectors = [one for file in sorted(HERE.glob("*.yaml")) for one in yaml.safe_load(file.read_text())]
-    vectors = [one for one in vectors if arguments.only in one["name"] and one.get("needs") not in arguments.without]
-    # Vectors mostly wait.
-    jobs, rest = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
+    vectors = [
+        vector
+        for file in sorted(HERE.glob("*.yaml"))
+        for vector in yaml.load(file.read_text(), VectorLoader)
+        if arguments.only in vector["name"] and vector.get("needs") not in arguments.without
+    ]
+    jobs, remaining = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
     with ThreadPoolExecutor(jobs) as pool:
-        failed = [one for some in pool.map(play, [rest] * jobs, [arguments.command] * jobs) for one in some]
+        results = pool.map(run_worker, [remaining] * jobs, [arguments.command] * jobs)
+        failed = [vector for result in results for vector in result]
     if failed:
-        # Vectors have times, so a slow moment of the machine can fail one. What a client does wrong it does again.
-        failed = play(iter(failed), arguments.command)
+        # Some vectors depend on timing and can fail on a loaded machine. A real bug fails again.
+        failed = run_worker(iter(failed), arguments.command)
     print(f"{len(vectors) - len(failed)} passed, {len(failed)} failed")
     return 0 if vectors and not failed else 1
 
 
 if __name__ == "__main__":
-    # Threads of silent nodes do not hold it up.
     code = main()
     sys.stdout.flush()
-    import os
-
+    # Exit without joining the threads of silent nodes.
     os._exit(code)

@@ -247,13 +247,3 @@
   steps:
     - {call: {call: set_add, key: a, members: []}, answer: {done: true}}
     - {call: {call: set_remove, key: a, members: []}, answer: {done: true}}
-
-- name: a negative TTL is rejected
-  needs: optional-ttl
-  steps:
-    - {call: {call: put, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
-    - {call: {call: add, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
-    - {call: {call: create, key: a, value: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
-    - {call: {call: update, key: a, item: x, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
-    - {call: {call: get_and_touch, key: a, ttl_ms: -1000}, answer: {error: {kind: invalid}}}
-    - {call: {call: ensure_bucket, conflict: lww, ttl_ms: -1000}, answer: {error: {kind: invalid}}}

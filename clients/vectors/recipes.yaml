@@ -1,0 +1,102 @@
+# The session store, cart, rate limiter and readiness probe of the clients' READMEs.
+
+- name: session store, parallel requests all find the user
+  options: {bucket: sessions}
+  steps:
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      requests:
+        - {is: Get, with: {bucket: sessions, key: s1}, reply: {versions: [{value: alice}], context: c1}}
+        - is: PutIf
+          with: {put: {bucket: sessions, key: s1, value: alice, context: c1, ttl_ms: 1800000}}
+          reply: {written: {context: c2}}
+      answer: {found: {values: [alice]}}
+    # Another request renews the session first. That is not a logout, and needs no second write.
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      requests:
+        - {is: Get, reply: {versions: [{value: alice}], context: c2}}
+        - {is: PutIf, with: {put: {context: c2}}, reply: {there: {versions: [{value: alice}], context: c3}}}
+      answer: {found: {values: [alice], context: c3}}
+
+- name: session store, a logout stays a logout
+  options: {bucket: sessions}
+  steps:
+    # The logout happens between this request's read and its renewal.
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      requests:
+        - {is: Get, reply: {versions: [{value: alice}], context: c1}}
+        - {is: PutIf, with: {put: {context: c1}}, reply: {there: {context: c2}}}
+      answer: {found: {values: []}}
+    # A logout does not depend on an earlier read, so it also deletes later renewals.
+    - call: {call: delete, key: s1}
+      requests: [{is: Delete, with: {bucket: sessions, key: s1, force: true, context: ""}, reply: {context: c3}}]
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      requests: [{is: Get, reply: {context: c3}}]
+      answer: {found: {values: []}}
+    # The other side of a network partition renewed the session. Renewing it again would erase the flag.
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      requests: [{is: Get, reply: {versions: [{value: alice}], context: c4, deleted_concurrently: true}}]
+      answer: {found: {values: [], deleted: true}}
+
+- name: session store, an outage is an error and not a logout
+  options: {bucket: sessions, operation_ms: 400}
+  steps:
+    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+      always: {fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
+      answer: {error: {kind: unavailable, operation: get_and_touch}}
+
+- name: cart, concurrent additions to a siblings cart are all kept
+  options: {bucket: carts}
+  steps:
+    - call: {call: update, key: alice, item: milk}
+      requests:
+        - {is: Get, with: {bucket: carts, key: alice}, reply: {info: {bucket_version: 1}}}
+        - {is: ReplicaGet, with: {bucket: carts}, reply: {rules: {version: 1}}}
+        - {is: Put, with: {value: milk}, reply: {context: c1}}
+        - {is: Get, reply: {versions: [{value: tea}, {value: milk}, {value: jam}], context: c2, info: {bucket_version: 1}}}
+        - {is: Put, with: {value: "jam,milk,tea", context: c2}, reply: {context: c3}}
+        - {is: Get, reply: {versions: [{value: "jam,milk,tea"}], context: c3, info: {bucket_version: 1}}}
+      answer: {found: {values: ["jam,milk,tea"]}}
+
+- name: cart, a retried addition to a map cart counts once
+  nodes: 2
+  options: {bucket: baskets, attempt_ms: 200}
+  steps:
+    - call: {call: map_update, key: alice, changes: [{field: milk, increment: 2}]}
+      requests:
+        - {is: Update, with: &milk {bucket: baskets, map: {fields: [{name: milk, increment: 2}]}, op_id: =first}, at: A, silent: true}
+        - {is: Update, with: *milk, not_at: A, reply: {context: c1}}
+      answer: {done: true}
+
+- name: rate limiter, each hit is one request that does not extend the window
+  options: {bucket: limits, attempt_ms: 200}
+  steps:
+    - call: &hit {call: counter_add, key: alice, by: 1, initial_ttl_ms: 60000}
+      requests:
+        - is: Update
+          with: &window {bucket: limits, increment: 1, return_value: true, initial_ttl_ms: 60000, ttl_ms: 0, expires_at_ms: 0, op_id: =first}
+          reply: {typed: {counter: 1}}
+      answer: {number: 1}
+    - call: *hit
+      requests:
+        - {is: Update, with: {<<: *window, op_id: =second}, silent: true}
+        - {is: Update, with: {<<: *window, op_id: =second}, reply: {typed: {counter: 2}}}
+      answer: {number: 2}
+
+- name: ping reads one key, with the usual retries
+  nodes: 2
+  steps:
+    - call: {call: ping}
+      requests:
+        - {is: Get, with: &probe {bucket: b, key: "\0", absent_ok: true}, at: A, fail: {code: UNAVAILABLE}}
+        - {is: Get, with: *probe, not_at: A, reply: {}}
+      answer: {done: true}
+
+- name: ping fails without credentials or a quorum
+  options: {operation_ms: 400}
+  steps:
+    - call: {call: ping}
+      requests: [{is: Get, fail: {code: UNAUTHENTICATED, reason: INVALID_TOKEN}}]
+      answer: {error: {kind: denied, operation: ping, reason: INVALID_TOKEN}}
+    - call: {call: ping}
+      always: {fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
+      answer: {error: {kind: unavailable, operation: ping, reason: QUORUM_NOT_MET}}
