@@ -6,10 +6,10 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>dynamo-kv-all</artifactId>
-  <description>The client in one jar, with gRPC, Netty and protobuf under names of its own</description>
+  <description>The client in one jar, with gRPC, Netty and protobuf shaded</description>
 
   <dependencies>
-    <!-- Optional, so that it does not come with this artifact a second time. -->
+    <!-- Optional, so that the shaded classes are not also a transitive dependency. -->
     <dependency>
       <groupId>rs.dynamo</groupId><artifactId>dynamo-kv</artifactId><version>${project.version}</version>
       <optional>true</optional>
@@ -24,7 +24,7 @@
         <configuration>
           <createDependencyReducedPom>false</createDependencyReducedPom>
           <artifactSet>
-            <!-- Annotations, which nothing needs at run time. -->
+            <!-- Annotations are not needed at run time. -->
             <excludes>
               <exclude>*:*annotations</exclude><exclude>*:jsr305</exclude><exclude>*:jspecify</exclude>
             </excludes>

@@ -22,7 +22,7 @@
     <dependency>
       <groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>${protobuf.version}</version>
     </dependency>
-    <!-- Used if the program has them. -->
+    <!-- Optional: used if the application provides them. -->
     <dependency>
       <groupId>io.opentelemetry</groupId><artifactId>opentelemetry-api</artifactId>
       <version>${opentelemetry.version}</version><scope>provided</scope>
@@ -47,7 +47,7 @@
       <extension><groupId>kr.motd.maven</groupId><artifactId>os-maven-plugin</artifactId><version>1.7.1</version></extension>
     </extensions>
     <plugins>
-      <!-- The messages get names of their own, since a program may have generated code from the same file. -->
+      <!-- The messages move to an internal package, because an application may generate code from the same file. -->
       <plugin>
         <artifactId>maven-antrun-plugin</artifactId><version>3.1.0</version>
         <executions>
@@ -98,7 +98,7 @@
   </build>
 
   <profiles>
-    <!-- For ../test. Who only installs the client needs no dynamo-local, and no newer JDK's warning stops the build. -->
+    <!-- Used by ../test. A plain install needs no dynamo-local, and does not fail on a newer JDK's warnings. -->
     <profile>
       <id>check</id>
       <properties><maven.test.skip>false</maven.test.skip></properties>

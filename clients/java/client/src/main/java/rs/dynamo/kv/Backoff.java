@@ -4,7 +4,7 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Random pauses, whose bound doubles. */
+/** Exponential backoff with full jitter. */
 final class Backoff {
     private long bound;
     private final long boundMax;

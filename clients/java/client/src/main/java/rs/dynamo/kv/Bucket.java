@@ -5,10 +5,10 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.function.Function;
 
-/** A bucket with the options of one client. It carries calls out, with or without waiting for them. */
+/** A bucket with one client's options. Runs calls synchronously or asynchronously. */
 record Bucket(
         Cluster cluster, String name, Duration timeout, Duration attemptTimeout, Duration silence, Quorum quorum) {
-    /** What a method of the client does. */
+    /** The implementation of a client method, shared by the synchronous and asynchronous clients. */
     record Call<T>(String name, String key, boolean writes, Function<Operation, CompletableFuture<T>> steps) {}
 
     Bucket {
@@ -25,12 +25,12 @@ record Bucket(
                 result.completeExceptionally(Threads.cause(error));
             }
         });
-        // A future that is cancelled, or whose own time is over, ends the operation.
+        // Cancelling the future, or completing it with a timeout, cancels the operation.
         result.whenComplete((value, error) -> operation.cancel());
         return result;
     }
 
-    /** All steps run in the caller's thread, and so does the function of an update. */
+    /** Runs every step, including an update's merge function, in the caller's thread. */
     <T> T await(Call<T> call) {
         var steps = new LinkedBlockingQueue<Runnable>();
         var operation = new Operation(this, call, steps::add);
@@ -40,7 +40,7 @@ record Bucket(
             try {
                 steps.take().run();
             } catch (InterruptedException interrupt) {
-                // The operation ends at once, and tells what became of a write.
+                // The operation fails immediately and reports the outcome of a write.
                 interrupted = true;
                 operation.cancel();
             }

@@ -21,18 +21,19 @@ import java.util.stream.StreamSupport;
 import rs.dynamo.kv.Bucket.Call;
 
 /**
- * A bucket of a cluster. Make one for the whole program: threads can share it.
+ * A client for one bucket of a cluster. It is thread-safe; create one for the application.
  *
- * <p>Its calls wait; those of {@link #async} do not. They throw {@link UnavailableException} if the cluster cannot do
- * it in time, {@link DeniedException} if it does not let you, and {@link InvalidException} if it never can. An
- * interrupt ends a call with the first of these and the reason {@code INTERRUPTED}, and the thread stays interrupted.
+ * <p>Its calls block; those of {@link #async} do not. They throw {@link UnavailableException} on a timeout, {@link
+ * DeniedException} if access is denied, and {@link InvalidException} for an invalid request. An interrupt ends a call
+ * with an {@link UnavailableException} whose reason is {@code INTERRUPTED}, and the thread's interrupt status stays
+ * set.
  */
 public final class Client extends Values<Found> implements AutoCloseable {
     private Client(Bucket bucket) {
         super(bucket);
     }
 
-    /** A client that finds nodes and credentials by itself, as {@link Builder} says. */
+    /** Opens a client with the default endpoint and credentials; see {@link Builder}. */
     public static Client open(String bucket) {
         return builder().bucket(bucket).open();
     }
@@ -41,22 +42,22 @@ public final class Client extends Values<Found> implements AutoCloseable {
         return new Builder();
     }
 
-    /** Another bucket, over the same connections. */
+    /** Returns a client for another bucket that shares these connections. */
     public Client withBucket(String name) {
         return new Client(new Bucket(
                 bucket.cluster(), name, bucket.timeout(), bucket.attemptTimeout(), bucket.silence(), bucket.quorum()));
     }
 
     /**
-     * The same bucket and connections, with the other times of {@link Builder#timeout} and {@link
+     * Returns a client that shares these connections, with a different {@link Builder#timeout} and {@link
      * Builder#attemptTimeout}.
      */
     public Client withTimeouts(Duration timeout, Duration attemptTimeout) {
         return new Client(new Bucket(
                 bucket.cluster(),
                 bucket.name(),
-                checked(timeout),
-                checked(attemptTimeout),
+                checkTimeout(timeout),
+                checkTimeout(attemptTimeout),
                 bucket.silence(),
                 bucket.quorum()));
     }
@@ -75,19 +76,19 @@ public final class Client extends Values<Found> implements AutoCloseable {
                 bucket.quorum().overriddenBy(quorum)));
     }
 
-    private static Duration checked(Duration timeout) {
+    private static Duration checkTimeout(Duration timeout) {
         if (timeout.isNegative() || timeout.isZero() || timeout.toDays() > 365) {
-            throw new InvalidException("a timeout is more than 0 and at most a year, not " + timeout);
+            throw new InvalidException("a timeout must be positive and at most a year, but is " + timeout);
         }
         return timeout;
     }
 
-    /** The same calls with futures, over the same connections. */
+    /** Returns an asynchronous client that shares these connections. */
     public AsyncClient async() {
         return new AsyncClient(bucket);
     }
 
-    /** Ends connections and watches, also for all clients that share them. Requests under way are still answered. */
+    /** Closes the connections and watches, also for all clients that share them. Requests in flight complete. */
     @Override
     public void close() {
         bucket.cluster().close();
@@ -98,25 +99,25 @@ public final class Client extends Values<Found> implements AutoCloseable {
         return bucket.await(call);
     }
 
-    /** What many keys hold, in their order. */
+    /** Reads several keys in batches. The result is in the order of {@code keys}. */
     public Map<String, Found> getMany(Collection<String> keys) {
         return bucket.await(Reads.getMany(keys));
     }
 
-    /** All keys that begin so, in no order, read as the stream needs them. Those written meanwhile may be missing. */
+    /** Lists the keys with a prefix, lazily and in no particular order. Keys written concurrently may be missing. */
     public Stream<String> keys(String prefix) {
         var listing = new Spliterators.AbstractSpliterator<String>(Long.MAX_VALUE, Spliterator.NONNULL) {
             private Iterator<String> part = Collections.emptyIterator();
             private ByteString next = ByteString.EMPTY;
-            private boolean more = true;
+            private boolean hasMore = true;
 
             @Override
             public boolean tryAdvance(Consumer<? super String> action) {
-                while (!part.hasNext() && more) {
+                while (!part.hasNext() && hasMore) {
                     var read = bucket.await(Reads.keys(prefix, next));
                     part = read.keys().iterator();
                     next = read.next();
-                    more = !next.isEmpty();
+                    hasMore = !next.isEmpty();
                 }
                 if (!part.hasNext()) {
                     return false;
@@ -128,88 +129,247 @@ public final class Client extends Values<Found> implements AutoCloseable {
         return StreamSupport.stream(listing, false);
     }
 
-    /** Deletes whatever is there. */
+    /** Deletes all current values of a key. An absent key is not an error. */
     public void delete(String key) {
         bucket.await(Writes.delete(key));
     }
 
-    /** Deletes exactly what was seen. What others have written since stays. */
+    /** Deletes exactly the versions in {@code seen}. Versions written since then remain. */
     public void delete(Found seen) {
         bucket.await(Writes.delete(seen));
     }
 
     /**
-     * Gives the bucket its policy if it has none: for the start of a program. Needs the right {@code admin}.
+     * Creates the bucket's policy if it has none. Call it at startup. Creating a policy needs the {@code admin} right.
      *
-     * @throws InvalidException with the reason {@code OTHER_POLICY}, if the bucket has another one
+     * @throws InvalidException with the reason {@code OTHER_POLICY}, if the bucket has another conflict rule
      */
     public void ensureBucket(Policy policy) {
         ensureBucket(policy, null);
     }
 
-    /** As {@link #ensureBucket(Policy)}. Values without a time to live of their own get this one. */
+    /**
+     * Like {@link #ensureBucket(Policy)}, with a default TTL for the bucket's values. If the bucket already has another
+     * TTL, it keeps that TTL and the client logs a warning.
+     */
     public void ensureBucket(Policy policy, Duration ttl) {
         bucket.await(Writes.ensureBucket(policy, ttl));
     }
 
-    /** In a bucket of {@link Policy#COUNTER}. */
+    /**
+     * Replaces the values of many keys, in batches of up to 100. Each value must be a {@code String} or a {@code
+     * byte[]}.
+     *
+     * <p>The call is not atomic, and the timeout applies to each batch. The first permanent error ends the call and
+     * names its key; other keys may have been written. Repeating the entire call is safe.
+     */
+    public void putMany(Map<String, ?> items) {
+        putMany(items, null);
+    }
+
+    public void putMany(Map<String, ?> items, Duration ttl) {
+        bucket.await(Batches.putMany(items, ttl));
+    }
+
+    /** Deletes many keys like {@link #delete(String)}, with the batching and errors of {@link #putMany(Map)}. */
+    public void deleteMany(Collection<String> keys) {
+        bucket.await(Batches.deleteMany(keys));
+    }
+
+    /**
+     * Checks that the credentials are accepted and that a read quorum for one key is reachable, for a readiness probe.
+     * Fails like {@link #get}.
+     */
+    public void ping() {
+        bucket.await(Reads.ping());
+    }
+
+    /** Returns a handle for a key in a {@link Policy#COUNTER} bucket. */
     public Counter counter(String key) {
-        return new Counter(key);
+        return new Counter(key, Expiry.NONE);
     }
 
-    /** In a bucket of {@link Policy#SET}. */
+    /** Returns a handle for a key in a {@link Policy#SET} bucket. */
     public Members set(String key) {
-        return new Members(key);
+        return new Members(key, Expiry.NONE);
     }
 
-    /** A number that many can add to at once. */
-    public final class Counter {
-        private final String key;
+    /** Returns a handle for a key in a {@link Policy#FLAG} bucket. */
+    public Flag flag(String key) {
+        return new Flag(key, Expiry.NONE);
+    }
 
-        private Counter(String key) {
-            this.key = key;
+    /** Returns a handle for a key in a {@link Policy#REGISTER} bucket. */
+    public Register register(String key) {
+        return new Register(key, Expiry.NONE);
+    }
+
+    /** Returns a handle for a key in a {@link Policy#MAP} bucket. */
+    public Fields map(String key) {
+        return new Fields(key, Expiry.NONE);
+    }
+
+    /** A counter CRDT: concurrent increments add up. */
+    public final class Counter extends Handle<Counter> {
+        private Counter(String key, Expiry expiry) {
+            super(key, expiry);
         }
 
-        /** Returns the coordinator's view of the counter. Concurrent calls can get the same number. */
+        @Override
+        Counter with(Expiry options) {
+            return new Counter(key, options);
+        }
+
+        /**
+         * Adds to the counter and returns the coordinator's view of it. Concurrent calls can return the same number.
+         */
         public long add(long by) {
             return add(by, null);
         }
 
         /** Retries a failed {@link #add(long)}. Deduplicated within the coordinator's last 256 updates of the key. */
         public long add(long by, DynamoException again) {
-            return bucket.await(Writes.count(key, by, again));
+            return bucket.await(Crdts.increment(key, by, expiry, again));
         }
 
+        /** Returns the value, or 0 if the key is absent. */
         public long get() {
-            return bucket.await(Reads.counter(key));
+            return bucket.await(Crdts.getCounter(key));
         }
     }
 
-    /** A set that many can change at once. */
-    public final class Members {
-        private final String key;
+    /** A set CRDT: concurrent additions are all kept. */
+    public final class Members extends Handle<Members> {
+        private Members(String key, Expiry expiry) {
+            super(key, expiry);
+        }
 
-        private Members(String key) {
-            this.key = key;
+        @Override
+        Members with(Expiry options) {
+            return new Members(key, options);
         }
 
         public void add(String... members) {
-            bucket.await(Writes.addMembers(key, members));
+            bucket.await(Crdts.addMembers(key, expiry, members));
         }
 
-        /** Who adds one of them at the same time wins. */
+        /** Removes members. A concurrent addition of a member wins. */
         public void remove(String... members) {
-            bucket.await(Writes.removeMembers(key, members));
+            bucket.await(Crdts.removeMembers(key, members));
         }
 
+        /** Returns the members, or an empty set if the key is absent. */
         public Set<String> members() {
-            return bucket.await(Reads.members(key));
+            return bucket.await(Crdts.getMembers(key));
+        }
+    }
+
+    /** A flag CRDT: an enable wins against a concurrent disable. */
+    public final class Flag extends Handle<Flag> {
+        private Flag(String key, Expiry expiry) {
+            super(key, expiry);
+        }
+
+        @Override
+        Flag with(Expiry options) {
+            return new Flag(key, options);
+        }
+
+        public void enable() {
+            bucket.await(Crdts.enableFlag(key, expiry));
+        }
+
+        public void disable() {
+            bucket.await(Crdts.disableFlag(key));
+        }
+
+        /** Returns the value, or false if the key is absent. */
+        public boolean get() {
+            return bucket.await(Crdts.getFlag(key));
+        }
+    }
+
+    /** A register CRDT: the last write wins, by the nodes' clocks. */
+    public final class Register extends Handle<Register> {
+        private Register(String key, Expiry expiry) {
+            super(key, expiry);
+        }
+
+        @Override
+        Register with(Expiry options) {
+            return new Register(key, options);
+        }
+
+        public void set(String value) {
+            bucket.await(Crdts.setRegister(key, ByteString.copyFromUtf8(value), expiry));
+        }
+
+        public void set(byte[] value) {
+            bucket.await(Crdts.setRegister(key, ByteString.copyFrom(value), expiry));
+        }
+
+        /** Returns the value, or null if the key is absent. */
+        public byte[] get() {
+            return bucket.await(Crdts.getRegister(key, ByteString::toByteArray));
+        }
+
+        /** Returns the value as UTF-8 text, or null if the key is absent. */
+        public String getText() {
+            return bucket.await(Crdts.getRegister(key, ByteString::toStringUtf8));
+        }
+    }
+
+    /** A map CRDT, whose fields are counters, sets, flags and registers. */
+    public final class Fields extends Handle<Fields> {
+        private Fields(String key, Expiry expiry) {
+            super(key, expiry);
+        }
+
+        @Override
+        Fields with(Expiry options) {
+            return new Fields(key, options);
+        }
+
+        /** Returns the fields, or an empty map if the key is absent. */
+        public MapValue get() {
+            return bucket.await(Crdts.getMap(key));
+        }
+
+        /** Applies the changes atomically. If they include a removal, the key is read first. */
+        public void update(MapChanges changes) {
+            update(changes, null);
+        }
+
+        /**
+         * Retries a failed update with the same changes. Deduplicated like {@link Counter#add(long, DynamoException)}.
+         */
+        public void update(MapChanges changes, DynamoException again) {
+            bucket.await(Crdts.updateMap(key, changes, expiry, again));
+        }
+
+        /** Adds to a counter field. */
+        public void increment(String field, long by) {
+            update(new MapChanges().increment(field, by));
+        }
+
+        /** Assigns a register field. */
+        public void set(String field, String value) {
+            update(new MapChanges().set(field, value));
+        }
+
+        public void set(String field, byte[] value) {
+            update(new MapChanges().set(field, value));
+        }
+
+        /** Removes the fields of every type with this name. */
+        public void remove(String field) {
+            bucket.await(Crdts.removeField(key, field));
         }
     }
 
     /** The options of a client. */
     public static final class Builder {
-        /** A JVM that has just started needs seconds for its first connection, which no call should pay for. */
+        /** A new JVM can need seconds for its first connection, which should not count against a call's timeout. */
         private static final int CONNECT_SECONDS = 5;
 
         private String bucket = "";
@@ -218,35 +378,35 @@ public final class Client extends Values<Found> implements AutoCloseable {
         private Path credentials;
         private Duration timeout = Duration.ofSeconds(2);
         private Duration attemptTimeout = Duration.ofMillis(500);
-        /** After so long without an event, a watch goes to the next node. */
+        /** The idle timeout after which a watch fails over to the next node. */
         Duration silence = Duration.ofSeconds(6);
 
         Nodes.Resolver resolver = InetAddress::getAllByName;
 
         private Builder() {}
 
-        /** If not said, {@code default}. */
+        /** Sets the bucket. The default is {@code default}. */
         public Builder bucket(String name) {
             bucket = Objects.requireNonNull(name, "name");
             return this;
         }
 
         /**
-         * {@code HOST:PORT}, several with commas. If not said, {@code DYNAMO_ENDPOINT}, else the file {@code endpoint}
-         * of the credentials.
+         * Sets the nodes' addresses as a comma-separated list of {@code HOST:PORT}. The default is {@code
+         * DYNAMO_ENDPOINT}, or else the file {@code endpoint} in the credentials directory.
          */
-        public Builder endpoint(String places) {
-            endpoint = places;
+        public Builder endpoint(String hostPorts) {
+            endpoint = hostPorts;
             return this;
         }
 
         /**
-         * A folder with {@code ca.crt}, and with {@code token} or {@code tls.crt} and {@code tls.key}. If not said,
-         * {@code DYNAMO_CREDENTIALS}, else {@code /var/run/dynamo} if that is there. Without any, the client speaks
-         * plaintext.
+         * Sets a directory with {@code ca.crt} and either {@code token}, or {@code tls.crt} and {@code tls.key}. The
+         * default is {@code DYNAMO_CREDENTIALS}, or else {@code /var/run/dynamo} if it exists. Without credentials, the
+         * client uses plaintext.
          */
-        public Builder credentials(Path folder) {
-            credentials = folder;
+        public Builder credentials(Path directory) {
+            credentials = directory;
             return this;
         }
 
@@ -256,32 +416,32 @@ public final class Client extends Values<Found> implements AutoCloseable {
             return this;
         }
 
-        /** How long a call may take. If not said, 2 s. */
+        /** Sets the timeout of a call, including its retries. The default is 2 s. */
         public Builder timeout(Duration time) {
-            timeout = checked(time);
+            timeout = checkTimeout(time);
             return this;
         }
 
-        /** How long a call waits for one node, but at most half of its {@link #timeout}. If not said, 500 ms. */
+        /** Sets the timeout of one attempt, which is capped at half of the {@link #timeout}. The default is 500 ms. */
         public Builder attemptTimeout(Duration time) {
-            attemptTimeout = checked(time);
+            attemptTimeout = checkTimeout(time);
             return this;
         }
 
         /**
-         * Waits up to 5 s for a first connection. The client is made also if no node can be reached.
+         * Opens the client, waiting up to 5 s for a first connection. Succeeds even if no node is reachable.
          *
-         * @throws InvalidException if the endpoint or the credentials cannot be used
+         * @throws InvalidException if the endpoint or the credentials are invalid
          */
         public Client open() {
-            var cluster =
-                    new Cluster(Endpoints.find(endpoint, credentials, System.getenv(), Endpoints.POD_FOLDER), resolver);
+            var cluster = new Cluster(
+                    Endpoints.find(endpoint, credentials, System.getenv(), Endpoints.POD_DIRECTORY), resolver);
             try {
                 cluster.nodes.connected().get(CONNECT_SECONDS, TimeUnit.SECONDS);
             } catch (InterruptedException interrupt) {
                 Thread.currentThread().interrupt();
             } catch (ExecutionException | TimeoutException unconnected) {
-                // Calls tell what is wrong.
+                // The first call reports the connection error.
             }
             return new Client(new Bucket(cluster, bucket, timeout, attemptTimeout, silence, quorum));
         }

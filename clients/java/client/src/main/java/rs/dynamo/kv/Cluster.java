@@ -6,12 +6,12 @@ import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiConsumer;
 
-/** What all clients that were made from one share. */
+/** State shared by a client and all clients derived from it. */
 final class Cluster {
     final Nodes nodes;
-    final Load load = new Load();
-    /** The highest version of each bucket's policy that a node has told. No node may serve by an older one. */
-    final Map<String, Long> policies = new ConcurrentHashMap<>();
+    final ConcurrencyLimiter limiter = new ConcurrencyLimiter();
+    /** The highest policy version seen for each bucket. Requests carry it, so no node applies an older policy. */
+    final Map<String, Long> policyVersions = new ConcurrentHashMap<>();
 
     final Set<Watch<?>> watches = ConcurrentHashMap.newKeySet();
     private final Credentials credentials;
@@ -21,7 +21,7 @@ final class Cluster {
         credentials = endpoints.credentials();
     }
 
-    /** For one attempt, with the token of the moment. */
+    /** Returns the headers for one attempt, with the current token. */
     Metadata headers(Trace trace) {
         var headers = new Metadata();
         BiConsumer<String, String> set =

@@ -14,26 +14,26 @@ import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.util.List;
 
-/** A folder of credentials, whose files may change at any time. */
-record Credentials(Path folder) {
-    /** What connections are made with, and the texts of the files that it came from. */
+/** A credentials directory, whose files may be rotated at any time. */
+record Credentials(Path directory) {
+    /** A TLS context and the contents of the files that it was built from. */
     record Tls(List<String> texts, SslContext context) {}
 
-    /** What is there now: {@code before}, which may be null, if nothing has changed. */
-    Tls tls(Tls before) {
+    /** Loads the TLS context. Returns {@code previous}, which may be null, if the files are unchanged. */
+    Tls tls(Tls previous) {
         String ca = text("ca.crt");
         String certificate = text("tls.crt");
         String key = text("tls.key");
         var texts = List.of(ca, certificate, key);
-        if (before != null && before.texts().equals(texts)) {
-            return before;
+        if (previous != null && previous.texts().equals(texts)) {
+            return previous;
         }
         if (certificate.isEmpty() != key.isEmpty()) {
-            throw new InvalidException(folder + " must have both tls.crt and tls.key, or neither");
+            throw new InvalidException(directory + " must have both tls.crt and tls.key, or neither");
         }
         if (ca.isEmpty()) {
             throw new InvalidException(
-                    folder.resolve("ca.crt") + " is missing: the certificate of who signs for the nodes");
+                    directory.resolve("ca.crt") + " is missing: it must contain the cluster's CA certificate");
         }
         String file = "ca.crt";
         try {
@@ -48,33 +48,33 @@ record Credentials(Path folder) {
             }
             return new Tls(texts, builder.build());
         } catch (GeneralSecurityException | IOException | IllegalArgumentException error) {
-            throw new InvalidException("cannot use " + folder.resolve(file) + ": " + error.getMessage());
+            throw new InvalidException("cannot use " + directory.resolve(file) + ": " + error.getMessage());
         }
     }
 
-    /** Empty if there is none. Kubernetes exchanges it every hour or so. */
+    /** Reads the bearer token, which Kubernetes rotates about hourly. Returns an empty string if there is none. */
     String token() {
         String token = text("token");
-        if (token.chars().anyMatch(one -> one <= ' ' || one > '~')) {
-            throw new InvalidException(
-                    folder.resolve("token") + " is no token: one has no spaces and no special characters");
+        if (token.chars().anyMatch(character -> character <= ' ' || character > '~')) {
+            throw new InvalidException(directory.resolve("token")
+                    + " is not a valid token: only printable ASCII without spaces is allowed");
         }
         return token;
     }
 
-    /** The text of a file, however an editor or a shell has saved it. Empty if there is none. */
+    /** Reads a UTF-8 or UTF-16 file without its BOM and surrounding whitespace. A missing file reads as empty. */
     String text(String name) {
         try {
-            byte[] content = Files.readAllBytes(folder.resolve(name));
-            // UTF-16 begins with 0xFE or 0xFF, which UTF-8 never has.
-            boolean wide = content.length > 0 && Byte.toUnsignedInt(content[0]) >= 0xFE;
-            return new String(content, wide ? UTF_16 : UTF_8)
+            byte[] content = Files.readAllBytes(directory.resolve(name));
+            // A UTF-16 BOM starts with 0xFE or 0xFF, which never occur in UTF-8.
+            boolean isUtf16 = content.length > 0 && Byte.toUnsignedInt(content[0]) >= 0xFE;
+            return new String(content, isUtf16 ? UTF_16 : UTF_8)
                     .replace("\uFEFF", "")
                     .strip();
         } catch (NoSuchFileException absent) {
             return "";
         } catch (IOException error) {
-            throw new InvalidException("cannot read " + folder.resolve(name) + ": " + error);
+            throw new InvalidException("cannot read " + directory.resolve(name) + ": " + error);
         }
     }
 }

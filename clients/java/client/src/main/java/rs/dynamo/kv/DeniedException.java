@@ -1,6 +1,6 @@
 package rs.dynamo.kv;
 
-/** The cluster does not know who this client is, or does not let it do this. */
+/** Authentication failed, or the client is not authorized for the operation. */
 public final class DeniedException extends DynamoException {
     private static final long serialVersionUID = 1;
 

@@ -5,12 +5,12 @@ import java.io.Serializable;
 import java.util.Optional;
 import java.util.StringJoiner;
 
-/** A call did not succeed. The client has repeated whatever it could in the time of the call. */
+/** A failed call. The client has already retried transient errors, within the call's timeout. */
 public abstract sealed class DynamoException extends RuntimeException
         permits ConflictException, DeniedException, InvalidException, UnavailableException {
     private static final long serialVersionUID = 1;
 
-    /** The outcome is null for reads. Nodes know a repeated write by its id. */
+    /** The context of a failure. {@code outcome} is null for reads; {@code id} is the write's idempotency key. */
     record Details(
             String operation,
             String bucket,
@@ -21,28 +21,28 @@ public abstract sealed class DynamoException extends RuntimeException
             Outcome outcome,
             ByteString id)
             implements Serializable {
-        static final Details NONE = about("", "", "");
+        static final Details NONE = of("", "", "");
 
-        static Details about(String operation, String bucket, String key) {
+        static Details of(String operation, String bucket, String key) {
             return new Details(operation, bucket, key, "", "", 0, null, ByteString.EMPTY);
         }
 
         String describe(String problem) {
-            String what = (operation + " " + bucket + (key.isEmpty() ? "" : "/" + Keys.shown(key))).strip();
-            var more = new StringJoiner(", ", " (", ")").setEmptyValue("");
+            String subject = (operation + " " + bucket + (key.isEmpty() ? "" : "/" + Keys.forDisplay(key))).strip();
+            var suffix = new StringJoiner(", ", " (", ")").setEmptyValue("");
             if (!reason.isEmpty()) {
-                more.add(reason);
+                suffix.add(reason);
             }
             if (!node.isEmpty()) {
-                more.add("node " + node);
+                suffix.add("node " + node);
             }
             if (attempts > 1) {
-                more.add(attempts + " attempts");
+                suffix.add(attempts + " attempts");
             }
             if (outcome != null) {
-                more.add(outcome.words);
+                suffix.add(outcome.description);
             }
-            return (what.isEmpty() ? "" : what + ": ") + problem + more;
+            return (subject.isEmpty() ? "" : subject + ": ") + problem + suffix;
         }
     }
 
@@ -55,7 +55,7 @@ public abstract sealed class DynamoException extends RuntimeException
         this.problem = problem;
     }
 
-    /** The name of the call, such as {@code get} or {@code counter_add}. */
+    /** Returns the name of the call, such as {@code get} or {@code counter_add}. */
     public String operation() {
         return details.operation();
     }
@@ -68,22 +68,22 @@ public abstract sealed class DynamoException extends RuntimeException
         return details.key();
     }
 
-    /** A word for programs, such as {@code QUORUM_NOT_MET}. Empty if no node gave one. */
+    /** Returns the machine-readable reason, such as {@code QUORUM_NOT_MET}, or an empty string if there is none. */
     public String reason() {
         return details.reason();
     }
 
-    /** The address of the node whose failure this is. Empty if none was asked. */
+    /** Returns the address of the node that failed, or an empty string if no node was contacted. */
     public String node() {
         return details.node();
     }
 
-    /** How often the last request was sent. */
+    /** Returns how many times the last request was sent. */
     public int attempts() {
         return details.attempts();
     }
 
-    /** What became of a write. Empty for reads. */
+    /** Returns the outcome of a write. Empty for reads. */
     public Optional<Outcome> outcome() {
         return Optional.ofNullable(details.outcome());
     }

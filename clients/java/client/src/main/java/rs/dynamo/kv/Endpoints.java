@@ -9,30 +9,30 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.regex.Pattern;
 
-/** Where the nodes are, and who the client is. Without credentials, which are null then, it speaks plaintext. */
-record Endpoints(List<Place> places, Credentials credentials) {
-    static final Path POD_FOLDER = Path.of("/var/run/dynamo");
+/** The node addresses and the client's credentials. Null credentials select plaintext. */
+record Endpoints(List<HostPort> hostPorts, Credentials credentials) {
+    static final Path POD_DIRECTORY = Path.of("/var/run/dynamo");
 
-    private static final Pattern PLACE = Pattern.compile(
-            "(?:(?<scheme>(?i)https?)://)?(?:\\[(?<six>[\\w:.%-]+)]|(?<name>[\\w.-]+)):(?<port>\\d{1,5})/?");
+    private static final Pattern HOST_PORT = Pattern.compile(
+            "(?:(?<scheme>(?i)https?)://)?(?:\\[(?<ipv6>[\\w:.%-]+)]|(?<name>[\\w.-]+)):(?<port>\\d{1,5})/?");
 
-    /** A name that may stand for many nodes. */
-    record Place(String host, int port) {
+    /** A port and a host name, which may resolve to many nodes. */
+    record HostPort(String host, int port) {
         @Override
         public String toString() {
             return (host.contains(":") ? "[" + host + "]" : host) + ":" + port;
         }
     }
 
-    /** From the arguments, which may be null; else from the environment; else from the folder that pods have. */
-    static Endpoints find(String endpoint, Path folder, Map<String, String> environment, Path podFolder) {
-        String named = environment.getOrDefault("DYNAMO_CREDENTIALS", "");
-        if (folder == null && !named.isEmpty()) {
-            folder = Path.of(named);
-        } else if (folder == null && Files.isDirectory(podFolder)) {
-            folder = podFolder;
+    /** Resolves the configuration from the nullable arguments, then the environment, then the pod's directory. */
+    static Endpoints find(String endpoint, Path directory, Map<String, String> environment, Path podDirectory) {
+        String configuredDirectory = environment.getOrDefault("DYNAMO_CREDENTIALS", "");
+        if (directory == null && !configuredDirectory.isEmpty()) {
+            directory = Path.of(configuredDirectory);
+        } else if (directory == null && Files.isDirectory(podDirectory)) {
+            directory = podDirectory;
         }
-        Credentials credentials = folder == null ? null : new Credentials(folder);
+        Credentials credentials = directory == null ? null : new Credentials(directory);
         if (endpoint == null || endpoint.isBlank()) {
             endpoint = environment.getOrDefault("DYNAMO_ENDPOINT", "");
         }
@@ -40,33 +40,34 @@ record Endpoints(List<Place> places, Credentials credentials) {
             endpoint = credentials.text("endpoint");
         }
 
-        var places = new LinkedHashSet<Place>();
+        var hostPorts = new LinkedHashSet<HostPort>();
         var schemes = new HashSet<String>();
         for (String part : endpoint.split("[,\\s]+")) {
             if (part.isEmpty()) {
                 continue;
             }
-            var match = PLACE.matcher(part);
+            var match = HOST_PORT.matcher(part);
             int port = match.matches() ? Integer.parseInt(match.group("port")) : 0;
             if (port < 1 || port > 65535) {
                 throw new InvalidException(
-                        "endpoint \"" + Keys.shown(part) + "\" is not HOST:PORT, as 127.0.0.1:7700 is");
+                        "endpoint \"" + Keys.forDisplay(part) + "\" is not HOST:PORT (for example, 127.0.0.1:7700)");
             }
-            places.add(new Place(match.group(match.group("six") == null ? "name" : "six"), port));
+            hostPorts.add(new HostPort(match.group(match.group("ipv6") == null ? "name" : "ipv6"), port));
             if (match.group("scheme") != null) {
                 schemes.add(match.group("scheme").toLowerCase(Locale.ROOT));
             }
         }
-        if (places.isEmpty()) {
-            throw new InvalidException("where are the nodes? Call endpoint(\"HOST:PORT\"), or set DYNAMO_ENDPOINT."
-                    + " `dynamo-local --temporary -- COMMAND` starts nodes on this machine, and sets it");
+        if (hostPorts.isEmpty()) {
+            throw new InvalidException(
+                    "no endpoint is configured: call endpoint(\"HOST:PORT\"), or set DYNAMO_ENDPOINT."
+                            + " `dynamo-local --temporary -- COMMAND` starts nodes locally and sets the variable");
         }
         if (schemes.size() > 1) {
             throw new InvalidException("the endpoint has both http:// and https://");
         }
         if (schemes.contains("https") && credentials == null) {
-            throw new InvalidException("https:// needs credentials: a folder with the cluster's ca.crt");
+            throw new InvalidException("https:// needs credentials: a directory with the cluster's ca.crt");
         }
-        return new Endpoints(List.copyOf(places), schemes.contains("http") ? null : credentials);
+        return new Endpoints(List.copyOf(hostPorts), schemes.contains("http") ? null : credentials);
     }
 }

@@ -1,7 +1,7 @@
 package rs.dynamo.kv;
 
-/** What the watch of a prefix tells: a {@link Found} for each key and each change, and once {@link Ready}. */
+/** An event of a prefix watch: a {@link Found} for each key and each change, and one {@link Ready}. */
 public sealed interface Event permits Found, Event.Ready {
-    /** All keys that were there at the start have been told. */
+    /** Marks the end of the initial snapshot: all keys that existed at the start have been delivered. */
     record Ready() implements Event {}
 }

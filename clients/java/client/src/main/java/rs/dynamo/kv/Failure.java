@@ -7,16 +7,17 @@ import java.util.Objects;
 import rs.dynamo.kv.DynamoException.Details;
 import rs.dynamo.kv.internal.Kv;
 
-/** Why one attempt has failed. The rules are those of clients/vectors/README.md. */
+/** The failure of one attempt. clients/vectors/README.md specifies how failures are classified. */
 record Failure(Code code, String message, String reason, Outcome outcome, String node) {
     private static final Metadata.Key<String> REASON =
             Metadata.Key.of("dynamo-reason", Metadata.ASCII_STRING_MARSHALLER);
     private static final Metadata.Key<String> OUTCOME =
             Metadata.Key.of("dynamo-outcome", Metadata.ASCII_STRING_MARSHALLER);
 
+    static final String OVERLOADED = "OVERLOADED";
     static final Failure CLOSED = local(Code.FAILED_PRECONDITION, "the client is closed");
 
-    /** Before any node was asked. */
+    /** Creates a failure that occurred before any node was contacted. */
     static Failure local(Code code, String message) {
         return new Failure(code, message, "", Outcome.NOT_APPLIED, "");
     }
@@ -25,7 +26,7 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
         String message = Objects.requireNonNullElse(
                 status.getDescription(), status.getCode().name());
         if (status.getCause() != null) {
-            // Of a broken connection gRPC itself says only "io exception", and then lists the handlers of Netty.
+            // For a broken connection, gRPC reports only "io exception", followed by a list of Netty's handlers.
             message = message.lines().findFirst().orElse("") + ": " + status.getCause();
         }
         Outcome outcome =
@@ -39,11 +40,18 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
                 status.getCode(), message, Objects.requireNonNullElse(trailers.get(REASON), ""), outcome, node);
     }
 
-    /** Of one key of a batch. */
-    static Failure within(Kv.Error error, String node) {
+    /** Creates the failure of one entry of a batch. */
+    static Failure ofEntry(Kv.Error error, String node) {
         Code code = Status.fromCodeValue(error.getCode()).getCode();
         String message = error.getMessage().isEmpty() ? code.name() : error.getMessage();
-        return new Failure(code, message, error.getReason(), Outcome.NOT_APPLIED, node);
+        Outcome outcome =
+                switch (error.getOutcome().getState()) {
+                    case STATE_NOT_APPLIED -> Outcome.NOT_APPLIED;
+                    case STATE_PARTIAL -> Outcome.PARTIAL;
+                    case STATE_UNSPECIFIED -> mayHaveStored(code) ? Outcome.UNKNOWN : Outcome.NOT_APPLIED;
+                    default -> Outcome.UNKNOWN;
+                };
+        return new Failure(code, message, error.getReason(), outcome, node);
     }
 
     private static boolean mayHaveStored(Code code) {
@@ -53,27 +61,27 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
         };
     }
 
-    /** Whether another node, or the same one later, may do better. */
-    boolean isMomentary() {
+    /** Returns true if a retry, at another node or later, may succeed. */
+    boolean isRetryable() {
         return switch (code) {
             case UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, ABORTED -> true;
-            // Without a reason these come from the connection, not from the node.
-            case UNKNOWN, INTERNAL -> reason.isEmpty() || isFull();
-            default -> isFull();
+            // Without a reason, these codes come from the transport rather than the node.
+            case UNKNOWN, INTERNAL -> reason.isEmpty() || isOutOfCapacity();
+            default -> isOutOfCapacity();
         };
     }
 
-    private boolean isFull() {
+    private boolean isOutOfCapacity() {
         return isOverload() || reason.equals("DISK_FULL");
     }
 
     boolean isOverload() {
-        return reason.equals("OVERLOADED");
+        return reason.equals(OVERLOADED);
     }
 
-    /** Whether the node has not answered at all. */
-    boolean isUnanswered() {
-        return reason.isEmpty() && isMomentary();
+    /** Returns true if the node did not respond at all. */
+    boolean isUnresponsive() {
+        return reason.isEmpty() && isRetryable();
     }
 
     DynamoException exception(Details details) {

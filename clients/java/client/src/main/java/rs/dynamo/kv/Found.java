@@ -6,7 +6,6 @@ import com.google.protobuf.ByteString;
 import java.time.Instant;
 import java.util.Collections;
 import java.util.LinkedHashMap;
-import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.NoSuchElementException;
 import java.util.Optional;
@@ -14,14 +13,22 @@ import java.util.Set;
 import java.util.stream.LongStream;
 import rs.dynamo.kv.DynamoException.Details;
 import rs.dynamo.kv.internal.Kv;
+import rs.dynamo.kv.internal.Kv.TypedValue.ValueCase;
 
-/** What a key holds, which may be nothing. It never changes. */
+/** An immutable snapshot of a key, which may be absent. */
 public final class Found implements Event {
     private final String bucket;
     private final String key;
     final Kv.GetResponse reply;
+    /** True for the result of a write, whose expiry is unknown. */
+    final boolean isWriteResult;
 
     Found(String bucket, String key, Kv.GetResponse reply) {
+        this(bucket, key, reply, false);
+    }
+
+    Found(String bucket, String key, Kv.GetResponse reply, boolean isWriteResult) {
+        this.isWriteResult = isWriteResult;
         this.bucket = bucket;
         this.key = key;
         this.reply = reply;
@@ -43,17 +50,17 @@ public final class Found implements Event {
         return !isPresent();
     }
 
-    /** All values. There are several where writers did not see each other: {@code update} merges them. */
+    /** Returns all plain values. Concurrent writes create siblings, which {@code update} merges. */
     public List<byte[]> values() {
         return reply.getVersionsList().stream()
-                .map(one -> one.getValue().toByteArray())
+                .map(version -> version.getValue().toByteArray())
                 .toList();
     }
 
-    /** All values, as text. */
+    /** Returns all plain values as UTF-8 text. */
     public List<String> texts() {
         return reply.getVersionsList().stream()
-                .map(one -> one.getValue().toString(UTF_8))
+                .map(version -> version.getValue().toString(UTF_8))
                 .toList();
     }
 
@@ -64,41 +71,42 @@ public final class Found implements Event {
      * @throws InvalidException if the key has siblings that differ
      */
     public byte[] value() {
-        return only().toByteArray();
+        return singleValue().toByteArray();
     }
 
-    /** The only {@link #value}, as text. */
+    /** Returns the {@link #value} as UTF-8 text. */
     public String text() {
-        return only().toString(UTF_8);
+        return singleValue().toString(UTF_8);
     }
 
-    /** The only {@link #value} as text, or {@code other} if the key is absent. */
+    /** Returns the {@link #value} as UTF-8 text, or {@code other} if the key is absent. */
     public String textOr(String other) {
         return isPresent() ? text() : other;
     }
 
-    /** Names what was seen, so that a write replaces that and nothing else. */
+    /** Returns the opaque causal context. A write with this context supersedes exactly the versions that were read. */
     public byte[] context() {
         return reply.getContext().toByteArray();
     }
 
-    /** Whether somebody deleted the key at the same time as another one wrote it. */
+    /** Returns true if a delete was concurrent with one of the values. */
     public boolean deleted() {
         return reply.getDeletedConcurrently();
     }
 
-    /** When the first of the values expires. Only a read tells it. */
+    /** Returns the earliest expiry of the values. The result of a write does not include the expiry. */
     public Optional<Instant> expiresAt() {
-        var ends = reply.getVersionsList().stream().mapToLong(Kv.Version::getExpiresAtMs);
-        return LongStream.concat(ends, LongStream.of(reply.getTypedExpiresAtMs()))
-                .filter(end -> end > 0)
+        var expiries = reply.getVersionsList().stream().mapToLong(Kv.Version::getExpiresAtMs);
+        return LongStream.concat(expiries, LongStream.of(reply.getTypedExpiresAtMs()))
+                .filter(expiry -> expiry > 0)
                 .mapToObj(Instant::ofEpochMilli)
                 .min(Instant::compareTo);
     }
 
     /**
-     * The value of a data type: {@code Long} of a counter, {@code Set<String>} of a set, {@code Boolean} of a flag,
-     * {@code byte[]} of a register, or a {@code Map} from names to these.
+     * Returns the value of a CRDT: a {@code Long} for a counter, a {@code Set<String>} for a set, a {@code Boolean} for
+     * a flag, a {@code byte[]} for a register, or a {@code Map} from field names to these. That map has only one field
+     * for each name; {@link #asMap} also distinguishes fields by type.
      */
     public Optional<Object> data() {
         return data(reply.getTyped());
@@ -107,9 +115,9 @@ public final class Found implements Event {
     private static Optional<Object> data(Kv.TypedValue typed) {
         return switch (typed.getValueCase()) {
             case COUNTER -> Optional.of(typed.getCounter());
-            case SET -> Optional.of(members(typed));
+            case SET -> Optional.of(Crdts.decodeSet(typed));
             case FLAG -> Optional.of(typed.getFlag());
-            case REGISTER -> Optional.of(typed.getRegister().getValue().toByteArray());
+            case REGISTER -> Optional.of(Crdts.decodeRegister(typed));
             case MAP -> {
                 var fields = new LinkedHashMap<String, Object>();
                 for (var field : typed.getMap().getFieldsList()) {
@@ -121,37 +129,59 @@ public final class Found implements Event {
         };
     }
 
-    static Set<String> members(Kv.TypedValue typed) {
-        var members = new LinkedHashSet<String>();
-        typed.getSet().getMembersList().forEach(member -> members.add(Keys.fromWire(member)));
-        return Collections.unmodifiableSet(members);
+    /** Returns the counter's value. Like the other typed accessors, empty if the key is absent or of another type. */
+    public Optional<Long> asCounter() {
+        return typed(ValueCase.COUNTER).map(Kv.TypedValue::getCounter);
     }
 
-    ByteString only() {
+    public Optional<Set<String>> asSet() {
+        return typed(ValueCase.SET).map(Crdts::decodeSet);
+    }
+
+    public Optional<Boolean> asFlag() {
+        return typed(ValueCase.FLAG).map(Kv.TypedValue::getFlag);
+    }
+
+    public Optional<byte[]> asRegister() {
+        return typed(ValueCase.REGISTER).map(Crdts::decodeRegister);
+    }
+
+    public Optional<MapValue> asMap() {
+        return typed(ValueCase.MAP).map(MapValue::new);
+    }
+
+    private Optional<Kv.TypedValue> typed(ValueCase type) {
+        return Optional.of(reply.getTyped()).filter(typed -> typed.getValueCase() == type);
+    }
+
+    ByteString singleValue() {
         if (reply.getVersionsCount() == 0) {
-            String problem = isPresent() ? "the value is of a data type; see data()" : "it holds no value";
-            throw new NoSuchElementException(Details.about("", bucket, key).describe(problem));
+            String problem = isPresent()
+                    ? "the key holds a CRDT; use asCounter(), asSet() or a similar accessor"
+                    : "the key has no value";
+            throw new NoSuchElementException(Details.of("", bucket, key).describe(problem));
         }
         ByteString first = reply.getVersions(0).getValue();
         if (reply.getLeftOut() > 0
                 || !reply.getVersionsList().stream()
-                        .allMatch(one -> one.getValue().equals(first))) {
+                        .allMatch(version -> version.getValue().equals(first))) {
             throw new InvalidException(
-                    count() + " values were written at the same time; merge them with update(), or see values()",
-                    Details.about("", bucket, key));
+                    count()
+                            + " siblings were written concurrently; merge them with update(), or read them with values()",
+                    Details.of("", bucket, key));
         }
         return first;
     }
 
-    /** Of the plain values, also those that had no room in the reply. */
+    /** Returns the number of plain values, including those omitted from the response. */
     int count() {
         return reply.getVersionsCount() + reply.getLeftOut();
     }
 
-    /** Without the values, which may be secret. */
+    /** Omits the values, which may be secret. */
     @Override
     public String toString() {
-        String what = reply.hasTyped() ? "a data type" : count() == 1 ? "1 value" : count() + " values";
-        return Details.about("", bucket, key).describe(isPresent() ? what : "absent");
+        String summary = reply.hasTyped() ? "a CRDT" : count() == 1 ? "1 value" : count() + " values";
+        return Details.of("", bucket, key).describe(isPresent() ? summary : "absent");
     }
 }

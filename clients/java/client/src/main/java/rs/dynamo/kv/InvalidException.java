@@ -1,6 +1,6 @@
 package rs.dynamo.kv;
 
-/** The request, or the client's configuration, can never succeed as it is. */
+/** The request or the client's configuration is invalid. Retrying it unchanged cannot succeed. */
 public final class InvalidException extends DynamoException {
     private static final long serialVersionUID = 1;
 

@@ -6,18 +6,21 @@ import com.google.protobuf.ByteString;
 import java.io.ByteArrayOutputStream;
 import java.nio.ByteBuffer;
 import java.nio.CharBuffer;
+import java.util.List;
+import java.util.stream.Stream;
 
 /**
- * Keys and members of sets are bytes in the cluster, and text here. A byte that is no UTF-8 becomes one of the
- * characters U+DC80 to U+DCFF (https://peps.python.org/pep-0383/), so every key survives the way there and back.
+ * Converts keys, set members and field names, which are bytes in the cluster and strings in this client. A byte that is
+ * not valid UTF-8 maps to one of the characters U+DC80 to U+DCFF (https://peps.python.org/pep-0383/), so every key
+ * round-trips.
  */
 public final class Keys {
     private static final int ESCAPE = 0xDC00;
-    private static final int SHOWN_MAX = 100;
+    private static final int DISPLAY_LENGTH_MAX = 100;
 
     private Keys() {}
 
-    /** The key that has these bytes. */
+    /** Returns the key with these bytes. */
     public static String of(byte[] bytes) {
         var in = ByteBuffer.wrap(bytes);
         var out = CharBuffer.allocate(bytes.length);
@@ -28,22 +31,22 @@ public final class Keys {
         return out.flip().toString();
     }
 
-    /** The bytes of a key. */
+    /** Returns the bytes of a key. */
     public static byte[] bytes(String key) {
         var out = new ByteArrayOutputStream(key.length());
         int from = 0;
-        for (int at = 0; at < key.length(); at = key.offsetByCodePoints(at, 1)) {
-            int point = key.codePointAt(at);
+        for (int index = 0; index < key.length(); index = key.offsetByCodePoints(index, 1)) {
+            int point = key.codePointAt(index);
             if (Character.getType(point) != Character.SURROGATE) {
                 continue;
             }
             if (point < ESCAPE + 0x80 || point > ESCAPE + 0xFF) {
-                // The JDK would write a question mark, and two keys would become one.
-                throw new InvalidException("\"" + shown(key) + "\" has half of a surrogate pair");
+                // The JDK would encode it as a question mark, so distinct keys would collide.
+                throw new InvalidException("\"" + forDisplay(key) + "\" contains an unpaired surrogate");
             }
-            out.writeBytes(key.substring(from, at).getBytes(UTF_8));
+            out.writeBytes(key.substring(from, index).getBytes(UTF_8));
             out.write(point);
-            from = at + 1;
+            from = index + 1;
         }
         out.writeBytes(key.substring(from).getBytes(UTF_8));
         return out.toByteArray();
@@ -53,17 +56,21 @@ public final class Keys {
         return ByteString.copyFrom(bytes(key));
     }
 
+    static List<ByteString> allToWire(String... keys) {
+        return Stream.of(keys).map(Keys::toWire).toList();
+    }
+
     static String fromWire(ByteString key) {
         return of(key.toByteArray());
     }
 
-    /** Short and on one line, for a log. */
-    static String shown(String key) {
+    /** Truncates a key and escapes its control characters, for logs and error messages. */
+    static String forDisplay(String key) {
         var out = new StringBuilder();
-        key.codePoints().limit(SHOWN_MAX).forEach(point -> {
-            boolean odd = Character.isISOControl(point) || Character.getType(point) == Character.SURROGATE;
-            out.append(odd ? String.format("\\u%04x", point) : Character.toString(point));
+        key.codePoints().limit(DISPLAY_LENGTH_MAX).forEach(point -> {
+            boolean needsEscape = Character.isISOControl(point) || Character.getType(point) == Character.SURROGATE;
+            out.append(needsEscape ? String.format("\\u%04x", point) : Character.toString(point));
         });
-        return out + (key.codePointCount(0, key.length()) > SHOWN_MAX ? "..." : "");
+        return out + (key.codePointCount(0, key.length()) > DISPLAY_LENGTH_MAX ? "..." : "");
     }
 }

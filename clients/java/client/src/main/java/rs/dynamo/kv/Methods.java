@@ -8,11 +8,12 @@ import io.grpc.MethodDescriptor.MethodType;
 import io.grpc.Status;
 import java.io.ByteArrayInputStream;
 import java.io.InputStream;
+import java.util.stream.Stream;
 import rs.dynamo.kv.internal.Kv;
 
-/** The calls of the service, by their paths on the wire. */
+/** The gRPC method descriptors of the KeyValue service. */
 final class Methods {
-    /** The largest reply: a key with many large values. */
+    /** The maximum response size, which allows for a key with many large siblings. */
     static final int REPLY_BYTES_MAX = 64 << 20;
 
     static final MethodDescriptor<Kv.GetRequest, Kv.GetResponse> GET = unary("Get", Kv.GetResponse.parser());
@@ -24,6 +25,11 @@ final class Methods {
             stream("ListKeys", Kv.ListKeysResponse.parser());
     static final MethodDescriptor<Kv.WatchRequest, Kv.WatchEvent> WATCH = stream("Watch", Kv.WatchEvent.parser());
     static final MethodDescriptor<Kv.PutRequest, Kv.PutResponse> PUT = unary("Put", Kv.PutResponse.parser());
+    static final MethodDescriptor<Kv.BatchPutRequest, Kv.BatchPutResponse> BATCH_PUT =
+            unary("BatchPut", Kv.BatchPutResponse.parser());
+    /** A bidirectional stream, used with a single request message. */
+    static final MethodDescriptor<Kv.Requests, Kv.Responses> SERVE = stream("Serve", Kv.Responses.parser());
+
     static final MethodDescriptor<Kv.PutIfRequest, Kv.PutIfResponse> PUT_IF = unary("PutIf", Kv.PutIfResponse.parser());
     static final MethodDescriptor<Kv.DeleteRequest, Kv.DeleteResponse> DELETE =
             unary("Delete", Kv.DeleteResponse.parser());
@@ -33,6 +39,24 @@ final class Methods {
             unary("EnsureBucket", Kv.EnsureBucketResponse.parser());
 
     private Methods() {}
+
+    /** Returns true for the unary calls that store nothing. */
+    static boolean isRead(MethodDescriptor<?, ?> method) {
+        return method == GET || method == BATCH_GET || method == REPLICA_GET;
+    }
+
+    /** Returns the errors of a batch response's entries, with an empty error for each success. */
+    static Stream<Kv.Error> entryErrors(Object reply) {
+        if (reply instanceof Kv.BatchGetResponse gets) {
+            return gets.getResultsList().stream().map(Kv.GetResult::getError);
+        }
+        if (reply instanceof Kv.BatchPutResponse puts) {
+            return puts.getResultsList().stream().map(Kv.PutResult::getError);
+        }
+        return reply instanceof Kv.Responses responses
+                ? responses.getResponsesList().stream().map(Kv.Response::getError)
+                : Stream.empty();
+    }
 
     private static <Q extends MessageLite, R extends MessageLite> MethodDescriptor<Q, R> unary(
             String name, Parser<R> reply) {
@@ -46,14 +70,15 @@ final class Methods {
 
     private static <Q extends MessageLite, R extends MessageLite> MethodDescriptor<Q, R> method(
             String name, MethodType type, Parser<R> reply) {
-        return MethodDescriptor.newBuilder(new Bytes<Q>(null), new Bytes<>(reply))
+        return MethodDescriptor.newBuilder(new ProtobufMarshaller<Q>(null), new ProtobufMarshaller<>(reply))
                 .setFullMethodName("dynamo.v1.KeyValue/" + name)
                 .setType(type)
                 .build();
     }
 
-    /** Spares programs grpc-protobuf and what it brings. Requests need no parser. */
-    private record Bytes<M extends MessageLite>(Parser<M> parser) implements MethodDescriptor.Marshaller<M> {
+    /** Avoids a dependency on grpc-protobuf and its transitive dependencies. Requests need no parser. */
+    private record ProtobufMarshaller<M extends MessageLite>(Parser<M> parser)
+            implements MethodDescriptor.Marshaller<M> {
         @Override
         public InputStream stream(M message) {
             return new ByteArrayInputStream(message.toByteArray());
@@ -65,7 +90,7 @@ final class Methods {
                 return parser.parseFrom(stream);
             } catch (InvalidProtocolBufferException error) {
                 throw Status.INTERNAL
-                        .withDescription("the reply cannot be read")
+                        .withDescription("failed to parse the response")
                         .withCause(error)
                         .asRuntimeException();
             }

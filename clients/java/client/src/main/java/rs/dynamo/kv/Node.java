@@ -15,61 +15,61 @@ import java.net.InetSocketAddress;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import rs.dynamo.kv.Credentials.Tls;
-import rs.dynamo.kv.Endpoints.Place;
+import rs.dynamo.kv.Endpoints.HostPort;
 
-/** One node: the channel to it, and what this client thinks of it. Times are those of {@link System#nanoTime}. */
+/** The channel to one node, and the node's health as seen by this client. Times use {@link System#nanoTime}. */
 final class Node {
-    /** How long a node that does not answer is put aside: doubling from the first to the second. */
-    private static final long ASIDE_MIN = SECONDS.toNanos(1);
+    /** The time for which an unresponsive node is avoided. It doubles from the minimum to the maximum. */
+    private static final long EJECTION_MIN = SECONDS.toNanos(1);
 
-    private static final long ASIDE_MAX = SECONDS.toNanos(8);
-    /** Who is silent so often in a row gets a new connection: the old one may lead to a machine that is gone. */
-    private static final int SILENT_MAX = 2;
-    /** Between two tries to connect. Left alone, gRPC would wait for up to two minutes. */
-    private static final long RECONNECT = MILLISECONDS.toNanos(200);
+    private static final long EJECTION_MAX = SECONDS.toNanos(8);
+    /** Consecutive timeouts after which the connection is replaced, because its peer may no longer exist. */
+    private static final int TIMEOUTS_MAX = 2;
+    /** The interval between connection attempts. gRPC's own backoff grows to two minutes. */
+    private static final long RECONNECT_INTERVAL = MILLISECONDS.toNanos(200);
 
-    private static final int CONNECT_MS = 2000;
+    private static final int CONNECT_TIMEOUT_MS = 2000;
 
-    final Place place;
+    final HostPort hostPort;
     final InetSocketAddress address;
-    /** Requests that it has not answered yet. */
-    final AtomicInteger busy = new AtomicInteger();
+    /** The number of requests awaiting a response from this node. */
+    final AtomicInteger inFlight = new AtomicInteger();
 
     private final Tls tls;
     private ManagedChannel channel;
-    private long reconnected = System.nanoTime();
-    private long asideSince = reconnected;
-    private long asideUntil = reconnected;
-    /** 0 while it answers. */
-    private long pause;
+    private long reconnectedAt = System.nanoTime();
+    private long ejectedAt = reconnectedAt;
+    private long ejectedUntil = reconnectedAt;
+    /** The current ejection time, or 0 while the node is healthy. */
+    private long ejectionNanos;
 
-    private int silent;
+    private int consecutiveTimeouts;
 
-    /** Speaks plaintext if {@code tls} is null. */
-    Node(Place place, InetSocketAddress address, Tls tls) {
-        this.place = place;
+    /** Uses plaintext if {@code tls} is null. */
+    Node(HostPort hostPort, InetSocketAddress address, Tls tls) {
+        this.hostPort = hostPort;
         this.address = address;
         this.tls = tls;
         channel = connect();
     }
 
     private ManagedChannel connect() {
-        // With an address, gRPC asks neither DNS nor a proxy. The certificate must have the name that was looked up,
-        // without the dot of an absolute name, and without the zone of an IPv6 address.
-        var name = new Place(place.host().replaceFirst("\\.$|%.*", ""), place.port());
+        // Given an address, gRPC uses neither DNS nor a proxy. The certificate must match the host name that was
+        // resolved, without the trailing dot of an absolute name or the zone of an IPv6 address.
+        var name = new HostPort(hostPort.host().replaceFirst("\\.$|%.*", ""), hostPort.port());
         var builder = NettyChannelBuilder.forAddress(address)
                 .overrideAuthority(name.toString())
-                .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, CONNECT_MS)
+                .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, CONNECT_TIMEOUT_MS)
                 .maxInboundMessageSize(Methods.REPLY_BYTES_MAX + (1 << 20))
                 .disableRetry()
-                // Our listeners never wait, and never call the program.
+                // The listeners never block and never call application code.
                 .directExecutor();
-        var made = (tls == null ? builder.usePlaintext() : builder.sslContext(tls.context())).build();
-        made.getState(true);
-        return made;
+        var newChannel = (tls == null ? builder.usePlaintext() : builder.sslContext(tls.context())).build();
+        newChannel.getState(true);
+        return newChannel;
     }
 
-    /** Completes once the first try to connect is over: with true if it has succeeded. */
+    /** Completes when the first connection attempt has finished, with true if it succeeded. */
     synchronized CompletableFuture<Boolean> connected() {
         var state = channel.getState(false);
         if (state != ConnectivityState.IDLE && state != ConnectivityState.CONNECTING) {
@@ -80,13 +80,13 @@ final class Node {
         return changed.thenComposeAsync(nothing -> connected(), Threads.POOL);
     }
 
-    /** A call that ends with {@code scope}, and not with a gRPC call that the program may be serving. */
+    /** Creates a call that is cancelled with {@code scope}, not with a gRPC call that the application is serving. */
     <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, CallOptions options, Context scope) {
-        Context before = scope.attach();
+        Context previous = scope.attach();
         try {
             return channel().newCall(method, options);
         } finally {
-            scope.detach(before);
+            scope.detach(previous);
         }
     }
 
@@ -94,11 +94,11 @@ final class Node {
         return channel;
     }
 
-    /** The lower, the better to ask. If there is no connection, one is begun. */
+    /** Returns the node's rank; lower is preferred. Starts connecting if there is no connection. */
     synchronized int rank(long now) {
         var state = channel.getState(true);
-        if (state == ConnectivityState.TRANSIENT_FAILURE && now - reconnected > RECONNECT) {
-            reconnected = now;
+        if (state == ConnectivityState.TRANSIENT_FAILURE && now - reconnectedAt > RECONNECT_INTERVAL) {
+            reconnectedAt = now;
             channel.resetConnectBackoff();
         }
         int connection =
@@ -107,44 +107,44 @@ final class Node {
                     case IDLE, CONNECTING -> 1;
                     case TRANSIENT_FAILURE, SHUTDOWN -> 3;
                 };
-        return connection + (pause > 0 && asideUntil - now > 0 ? 4 : 0);
+        return connection + (ejectionNanos > 0 && ejectedUntil - now > 0 ? 4 : 0);
     }
 
-    /** One request finds out whether a node answers again. The others wait for what comes of that. */
-    synchronized void chosen(long now) {
-        if (pause > 0 && now - asideUntil >= 0) {
-            asideUntil = now + ASIDE_MIN;
+    /** Lets a single request probe an ejected node. Other requests avoid the node until the probe's result. */
+    synchronized void onChosen(long now) {
+        if (ejectionNanos > 0 && now - ejectedUntil >= 0) {
+            ejectedUntil = now + EJECTION_MIN;
         }
     }
 
-    synchronized void answered() {
-        pause = 0;
-        silent = 0;
+    synchronized void markHealthy() {
+        ejectionNanos = 0;
+        consecutiveTimeouts = 0;
     }
 
-    /** It has not answered an attempt that began then. Of those that were under way together, one counts. */
-    synchronized void putAside(long began, boolean wasSilent) {
-        if (began - asideSince < 0) {
+    /** Ejects the node after an attempt got no response. Concurrent failed attempts count once. */
+    synchronized void markUnhealthy(long startedAt, boolean isTimeout) {
+        if (startedAt - ejectedAt < 0) {
             return;
         }
-        pause = Math.min(Math.max(ASIDE_MIN, 2 * pause), ASIDE_MAX);
-        asideSince = System.nanoTime();
-        asideUntil = asideSince + pause;
-        silent = wasSilent ? silent + 1 : 0;
-        if (silent >= SILENT_MAX && !channel.isShutdown()) {
-            silent = 0;
+        ejectionNanos = Math.min(Math.max(EJECTION_MIN, 2 * ejectionNanos), EJECTION_MAX);
+        ejectedAt = System.nanoTime();
+        ejectedUntil = ejectedAt + ejectionNanos;
+        consecutiveTimeouts = isTimeout ? consecutiveTimeouts + 1 : 0;
+        if (consecutiveTimeouts >= TIMEOUTS_MAX && !channel.isShutdown()) {
+            consecutiveTimeouts = 0;
             channel.shutdown();
             channel = connect();
         }
     }
 
-    /** Calls that are under way go on. */
+    /** Closes the channel. Calls in progress continue. */
     synchronized void close() {
         channel.shutdown();
     }
 
     @Override
     public String toString() {
-        return new Place(address.getAddress().getHostAddress(), address.getPort()).toString();
+        return new HostPort(address.getAddress().getHostAddress(), address.getPort()).toString();
     }
 }

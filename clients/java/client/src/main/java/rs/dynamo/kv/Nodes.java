@@ -18,18 +18,18 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.Stream;
 import rs.dynamo.kv.Credentials.Tls;
-import rs.dynamo.kv.Endpoints.Place;
+import rs.dynamo.kv.Endpoints.HostPort;
 
-/** The nodes that a client knows, and which of them is asked next. */
+/** Node discovery and load balancing. */
 final class Nodes {
-    /** Names and credentials are looked at again at the first use after this time; sooner after a failure. */
-    private static final long LOOK_EVERY = SECONDS.toNanos(10);
+    /** DNS names and credentials are refreshed at the first use after this interval, or sooner after a failure. */
+    private static final long REFRESH_INTERVAL = SECONDS.toNanos(10);
 
-    private static final long LOOK_SOONER = SECONDS.toNanos(1);
-    /** After the first of these times without use, addresses are so old that a call waits the second for new ones. */
-    private static final long OLD = SECONDS.toNanos(60);
+    private static final long REFRESH_INTERVAL_AFTER_FAILURE = SECONDS.toNanos(1);
+    /** Once the addresses are this old, a call waits up to {@link #STALE_WAIT} for the refresh. */
+    private static final long STALE_AGE = SECONDS.toNanos(60);
 
-    private static final long OLD_WAIT = MILLISECONDS.toNanos(200);
+    private static final long STALE_WAIT = MILLISECONDS.toNanos(200);
 
     interface Resolver {
         InetAddress[] addresses(String host) throws UnknownHostException;
@@ -37,15 +37,16 @@ final class Nodes {
 
     private final Endpoints endpoints;
     private final Resolver resolver;
-    /** So that many clients do not begin at the same node. */
-    private final AtomicLong turn = new AtomicLong(ThreadLocalRandom.current().nextInt(1 << 16));
+    /** Starts at a random offset, so that clients do not all begin at the same node. */
+    private final AtomicLong roundRobin =
+            new AtomicLong(ThreadLocalRandom.current().nextInt(1 << 16));
 
     private volatile List<Node> all = List.of();
     private volatile String problem = "no node's address is known yet";
-    private volatile boolean doubted;
+    private volatile boolean hasRecentFailure;
     private volatile Tls tls;
-    private CompletableFuture<Void> looking = completedFuture(null);
-    private long looked = System.nanoTime() - OLD;
+    private CompletableFuture<Void> pendingRefresh = completedFuture(null);
+    private long refreshedAt = System.nanoTime() - STALE_AGE;
     private boolean closed;
 
     Nodes(Endpoints endpoints, Resolver resolver) {
@@ -54,107 +55,112 @@ final class Nodes {
         tls = endpoints.credentials() == null ? null : endpoints.credentials().tls(null);
     }
 
-    /** Completes once one node is connected, or all have failed to. */
+    /** Completes when one node is connected, or all connection attempts have failed. */
     CompletableFuture<Void> connected() {
         var done = new CompletableFuture<Void>();
-        known(OLD)
+        refreshIfDue(STALE_AGE)
                 .thenRunAsync(
                         () -> {
-                            var tries = all.stream()
+                            var connections = all.stream()
                                     .map(node -> node.connected().thenAccept(connected -> {
                                         if (connected) {
                                             done.complete(null);
                                         }
                                     }));
-                            CompletableFuture.allOf(tries.toArray(CompletableFuture<?>[]::new))
+                            CompletableFuture.allOf(connections.toArray(CompletableFuture<?>[]::new))
                                     .thenRun(() -> done.complete(null));
                         },
                         Threads.POOL);
         return done;
     }
 
-    /** Looks names up if it is time to. Completes when there is no reason to wait any longer, or no time. */
-    synchronized CompletableFuture<Boolean> known(long nanosLeft) {
-        long age = System.nanoTime() - looked;
-        if (looking.isDone() && !closed && age > (doubted ? LOOK_SOONER : LOOK_EVERY)) {
-            looking = CompletableFuture.runAsync(this::look, Threads.POOL);
+    /** Starts a refresh if one is due. Completes when the addresses are usable or {@code nanosLeft} has passed. */
+    synchronized CompletableFuture<Boolean> refreshIfDue(long nanosLeft) {
+        long age = System.nanoTime() - refreshedAt;
+        if (pendingRefresh.isDone()
+                && !closed
+                && age > (hasRecentFailure ? REFRESH_INTERVAL_AFTER_FAILURE : REFRESH_INTERVAL)) {
+            pendingRefresh = CompletableFuture.runAsync(this::refresh, Threads.POOL);
         }
-        if (looking.isDone() || !all.isEmpty() && age < OLD) {
+        if (pendingRefresh.isDone() || !all.isEmpty() && age < STALE_AGE) {
             return completedFuture(true);
         }
-        long patience = all.isEmpty() ? nanosLeft : Math.min(nanosLeft, OLD_WAIT);
-        return looking.handle((nothing, error) -> true).completeOnTimeout(true, patience, NANOSECONDS);
+        long waitNanos = all.isEmpty() ? nanosLeft : Math.min(nanosLeft, STALE_WAIT);
+        return pendingRefresh.handle((nothing, error) -> true).completeOnTimeout(true, waitNanos, NANOSECONDS);
     }
 
-    private void look() {
-        doubted = false;
-        Tls now = tls;
+    private void refresh() {
+        hasRecentFailure = false;
+        Tls currentTls = tls;
         try {
-            now = tls == null ? null : endpoints.credentials().tls(tls);
-        } catch (InvalidException halfExchanged) {
-            // The old files are good for a while.
-            doubted = true;
+            currentTls = tls == null ? null : endpoints.credentials().tls(tls);
+        } catch (InvalidException partiallyRotated) {
+            // The previous credentials remain valid for a while.
+            hasRecentFailure = true;
         }
-        var found = new LinkedHashMap<InetSocketAddress, Place>();
-        for (Place place : endpoints.places()) {
-            addresses(place).forEach(address -> found.putIfAbsent(address, place));
+        var resolved = new LinkedHashMap<InetSocketAddress, HostPort>();
+        for (HostPort hostPort : endpoints.hostPorts()) {
+            addresses(hostPort).forEach(address -> resolved.putIfAbsent(address, hostPort));
         }
-        adopt(found, now);
+        replaceNodes(resolved, currentTls);
     }
 
-    /** Those of a name that cannot be looked up now stay. */
-    private Stream<InetSocketAddress> addresses(Place place) {
+    /** Resolves a host name. Keeps its previous addresses if the lookup fails. */
+    private Stream<InetSocketAddress> addresses(HostPort hostPort) {
         try {
-            return Stream.of(resolver.addresses(place.host())).map(one -> new InetSocketAddress(one, place.port()));
+            return Stream.of(resolver.addresses(hostPort.host()))
+                    .map(address -> new InetSocketAddress(address, hostPort.port()));
         } catch (UnknownHostException error) {
-            problem = "cannot find " + error.getMessage();
-            doubted = true;
-            return all.stream().filter(node -> node.place.equals(place)).map(node -> node.address);
+            problem = "cannot resolve " + error.getMessage();
+            hasRecentFailure = true;
+            return all.stream().filter(node -> node.hostPort.equals(hostPort)).map(node -> node.address);
         }
     }
 
-    private synchronized void adopt(Map<InetSocketAddress, Place> found, Tls now) {
-        looked = System.nanoTime();
+    private synchronized void replaceNodes(Map<InetSocketAddress, HostPort> resolved, Tls currentTls) {
+        refreshedAt = System.nanoTime();
         if (closed) {
             return;
         }
         var old = new HashMap<InetSocketAddress, Node>();
         all.forEach(node -> old.put(node.address, node));
         try {
-            all = found.keySet().stream()
-                    .map(one ->
-                            now == tls && old.containsKey(one) ? old.remove(one) : new Node(found.get(one), one, now))
+            all = resolved.keySet().stream()
+                    .map(address -> currentTls == tls && old.containsKey(address)
+                            ? old.remove(address)
+                            : new Node(resolved.get(address), address, currentTls))
                     .toList();
         } catch (RuntimeException | LinkageError error) {
-            // Such as releases of gRPC's parts that do not go together. Nobody would hear of it in this thread.
-            problem = "cannot make a channel: " + error;
+            // For example, incompatible versions of the gRPC modules. An exception in this thread would be lost.
+            problem = "cannot create a channel: " + error;
             return;
         }
-        tls = now;
+        tls = currentTls;
         old.values().forEach(Node::close);
     }
 
     /**
-     * The best node for an attempt, or null if none is known. One that was {@code asked} during this request, is not
-     * connected or is put aside comes after the others. Of equal ones the least busy is taken, and else each in turn.
+     * Returns the best node for an attempt, or null if no node is known. Nodes that this request has already tried,
+     * that are disconnected or that are ejected come last. Ties go to the node with the fewest requests in flight, then
+     * round-robin.
      */
-    Node choose(Map<Node, Integer> asked) {
+    Node choose(Map<Node, Integer> attemptsByNode) {
         List<Node> nodes = all;
         long now = System.nanoTime();
-        long first = turn.incrementAndGet();
+        long first = roundRobin.incrementAndGet();
         Node best = null;
-        long least = Long.MAX_VALUE;
+        long bestRank = Long.MAX_VALUE;
         for (int i = 0; i < nodes.size(); i++) {
             Node node = nodes.get(Math.floorMod(first + i, nodes.size()));
-            long rank = (node.rank(now) + 2L * asked.getOrDefault(node, 0) << 32) + node.busy.get();
-            if (rank < least) {
+            long rank = (node.rank(now) + 2L * attemptsByNode.getOrDefault(node, 0) << 32) + node.inFlight.get();
+            if (rank < bestRank) {
                 best = node;
-                least = rank;
+                bestRank = rank;
             }
         }
         if (best != null) {
-            best.chosen(now);
-            asked.merge(best, 1, Integer::sum);
+            best.onChosen(now);
+            attemptsByNode.merge(best, 1, Integer::sum);
         }
         return best;
     }
@@ -163,19 +169,19 @@ final class Nodes {
         return all;
     }
 
-    /** Why {@link #choose} has no node. */
-    synchronized Failure whyNone() {
+    /** Returns the reason why {@link #choose} returned null. */
+    synchronized Failure noNodeFailure() {
         return closed ? Failure.CLOSED : Failure.local(Code.UNAVAILABLE, problem);
     }
 
-    /** Takes note of what a failure says of a node. */
-    void judge(Node node, Failure failure, long began) {
-        if (failure.isUnanswered()) {
-            node.putAside(began, failure.code() == Code.DEADLINE_EXCEEDED);
-            // It may have another address now, or another certificate.
-            doubted = true;
+    /** Updates a node's health after a failed attempt. */
+    void recordFailure(Node node, Failure failure, long startedAt) {
+        if (failure.isUnresponsive()) {
+            node.markUnhealthy(startedAt, failure.code() == Code.DEADLINE_EXCEEDED);
+            // The node's address or certificate may have changed.
+            hasRecentFailure = true;
         } else {
-            node.answered();
+            node.markHealthy();
         }
     }
 

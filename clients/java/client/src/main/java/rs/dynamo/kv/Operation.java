@@ -27,17 +27,20 @@ import rs.dynamo.kv.DynamoException.Details;
 import rs.dynamo.kv.internal.Kv;
 
 /**
- * The attempts of one call, and the truth about them. Its steps run one after the other on its executor, and none of
- * them waits. Only {@link #cancel} comes from elsewhere.
+ * The state of one call: its deadline, retries and write outcome. Its steps run sequentially on its executor and never
+ * block. Only {@link #cancel} may be called from another thread.
  */
 final class Operation {
-    /** No node answers in less. */
+    /** The shortest useful attempt: no node responds faster. */
     private static final long ATTEMPT_MIN = MILLISECONDS.toNanos(5);
 
-    /** Of one attempt. The failure is null if it has succeeded; a stream can have both. */
-    private record Answer<R>(List<R> replies, Failure failure) {
+    /** The result of one attempt. {@code failure} is null on success; a stream can have replies and a failure. */
+    record AttemptResult<R>(List<R> replies, Failure failure) {
         boolean isOverload() {
-            return failure != null && failure.isOverload();
+            return failure != null && failure.isOverload()
+                    || replies.stream()
+                            .flatMap(Methods::entryErrors)
+                            .anyMatch(error -> error.getReason().equals(Failure.OVERLOADED));
         }
     }
 
@@ -47,25 +50,26 @@ final class Operation {
     private final Executor executor;
     private final Trace trace;
     private final Context.CancellableContext scope = Context.ROOT.withCancellation();
-    private volatile CompletableFuture<Boolean> waiting = completedFuture(false);
+    private volatile CompletableFuture<Boolean> currentWait = completedFuture(false);
 
-    /** The key that errors name. */
+    /** The key reported in errors. */
     String key;
-    /** Of a write that the caller may repeat. */
+    /** The idempotency key of a write that the caller may retry. */
     ByteString id = ByteString.EMPTY;
-    /** The node that was asked last. */
+    /** The address of the most recently used node. */
     String node = "";
 
-    private long whole;
-    private long limit;
+    private long timeoutNanos;
+    private long attemptTimeoutNanos;
     private long deadline;
-    private Map<Node, Integer> asked;
+    private Map<Node, Integer> attemptsByNode;
     private Backoff backoff;
     private int attempts;
     private Outcome outcome;
-    private Failure last;
-    /** The last failure with a reason. */
-    private Failure said;
+    private Failure lastFailure;
+    private Failure lastFailureWithReason;
+    /** True if the last attempt was rejected as overloaded and its retry is exempt from the retry budget. */
+    private boolean isRetryFree;
 
     Operation(Bucket bucket, Bucket.Call<?> call, Executor executor) {
         this.bucket = bucket;
@@ -75,10 +79,10 @@ final class Operation {
         key = call.key();
         outcome = call.writes() ? Outcome.NOT_APPLIED : null;
         trace = Trace.begin(name, bucket.name());
-        cluster.load.earn();
-        // Time is left for a second attempt.
+        cluster.limiter.onOperationStarted();
+        // Leave time for a second attempt.
         Duration half = bucket.timeout().dividedBy(2);
-        within(bucket.timeout(), bucket.attemptTimeout().compareTo(half) < 0 ? bucket.attemptTimeout() : half);
+        setTimeouts(bucket.timeout(), bucket.attemptTimeout().compareTo(half) < 0 ? bucket.attemptTimeout() : half);
     }
 
     <T> CompletableFuture<T> run(Function<Operation, CompletableFuture<T>> steps) {
@@ -87,115 +91,134 @@ final class Operation {
 
     void cancel() {
         scope.cancel(null);
-        waiting.complete(false);
+        currentWait.complete(false);
     }
 
-    void within(Duration timeout, Duration attemptTimeout) {
-        whole = timeout.toNanos();
-        limit = attemptTimeout.toNanos();
-        renew();
+    void setTimeouts(Duration timeout, Duration attemptTimeout) {
+        timeoutNanos = timeout.toNanos();
+        attemptTimeoutNanos = attemptTimeout.toNanos();
+        restartTimeout();
     }
 
-    /** Something was achieved: the time begins anew for what is left to do. */
-    void renew() {
-        deadline = System.nanoTime() + whole;
-        asked = new HashMap<>();
+    /** Restarts the timeout and the backoff for the remaining work, after the operation has made progress. */
+    void restartTimeout() {
+        deadline = System.nanoTime() + timeoutNanos;
+        attemptsByNode = new HashMap<>();
         backoff = Backoff.betweenAttempts();
     }
 
-    /** Sends a request until a node answers it, or the time is over. */
+    /** Sends a request, and retries until it succeeds, fails permanently or times out. */
     <Q, R> CompletableFuture<R> send(MethodDescriptor<Q, R> method, Q request) {
-        attempts = 0;
-        return repeat(method, request);
+        resetAttempts();
+        return sendWithRetries(method, request);
     }
 
-    /** As {@link #send}. An operation can still fail after one of its writes has succeeded. */
+    /** Starts counting the attempts of a new request. */
+    void resetAttempts() {
+        attempts = 0;
+    }
+
+    /** Combines the outcome of one write request with those of the operation's earlier requests. */
+    void recordOutcome(Outcome next) {
+        outcome = outcome.worst(next);
+    }
+
+    /** Like {@link #send}, but records a successful write in the outcome, because a later step can still fail. */
     <Q, R> CompletableFuture<R> write(MethodDescriptor<Q, R> method, Q request) {
         return send(method, request).thenApply(reply -> {
-            boolean refused = reply instanceof Kv.PutIfResponse putIf && putIf.hasThere();
-            outcome = outcome.worst(refused ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
+            boolean isRejected = reply instanceof Kv.PutIfResponse putIf && putIf.hasThere();
+            recordOutcome(isRejected ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
             return reply;
         });
     }
 
-    private <Q, R> CompletableFuture<R> repeat(MethodDescriptor<Q, R> method, Q request) {
-        return attempt(method, request).thenCompose(answer -> {
-            if (answer.failure() == null) {
-                return completedFuture(answer.replies().get(0));
+    /** Like {@link #send}, but continues the attempt count of the previous request. */
+    <Q, R> CompletableFuture<R> sendWithRetries(MethodDescriptor<Q, R> method, Q request) {
+        return attempt(method, timeout -> request).thenCompose(result -> {
+            if (result.failure() == null) {
+                return completedFuture(result.replies().get(0));
             }
-            if (outcome != null && method != Methods.GET && method != Methods.REPLICA_GET) {
-                outcome = outcome.worst(answer.failure().outcome());
+            if (outcome != null && !Methods.isRead(method)) {
+                recordOutcome(result.failure().outcome());
             }
-            return failed(answer.failure()).thenCompose(paused -> repeat(method, request));
+            return pauseOrThrow(result.failure()).thenCompose(paused -> sendWithRetries(method, request));
         });
     }
 
-    /** Some pages of a listing: those that have arrived, if there are any. */
+    /** Lists keys. After a transient failure, returns the pages received so far, if there are any. */
     CompletableFuture<List<Kv.ListKeysResponse>> pages(Kv.ListKeysRequest request) {
-        return attempt(Methods.LIST_KEYS, request).thenCompose(answer -> {
-            if (answer.failure() == null) {
-                return completedFuture(answer.replies());
+        return attempt(Methods.LIST_KEYS, timeout -> request).thenCompose(result -> {
+            if (result.failure() == null) {
+                return completedFuture(result.replies());
             }
-            // Only the last page has no token. Nodes of the first release also sent such a one before a failure.
-            var arrived = answer.replies().stream()
+            // Only the last page has no token, but nodes of the first release also sent such a page before a failure.
+            var received = result.replies().stream()
                     .filter(page -> !page.getNextPageToken().isEmpty())
                     .toList();
-            return arrived.isEmpty() || !answer.failure().isMomentary()
-                    ? failed(answer.failure()).thenCompose(paused -> pages(request))
-                    : completedFuture(arrived);
+            return received.isEmpty() || !result.failure().isRetryable()
+                    ? pauseOrThrow(result.failure()).thenCompose(paused -> pages(request))
+                    : completedFuture(received);
         });
     }
 
-    /** Waits before the next attempt. Throws what the caller is told, if there should be none. */
-    CompletableFuture<Void> failed(Failure failure) {
-        last = failure;
+    /** Pauses before the next attempt, or throws the call's error if the failure must not be retried. */
+    CompletableFuture<Void> pauseOrThrow(Failure failure) {
+        lastFailure = failure;
         if (!failure.reason().isEmpty()) {
-            said = failure;
+            lastFailureWithReason = failure;
         }
         long pause = backoff.nextNanos();
-        if (!failure.isMomentary()
-                || left() - pause < ATTEMPT_MIN
-                || failure.isOverload() && !cluster.load.mayRepeat()) {
+        if (!failure.isRetryable()
+                || remainingNanos() - pause < ATTEMPT_MIN
+                || failure.isOverload() && !isRetryFree && !cluster.limiter.tryChargeRetry()) {
             throw error();
         }
         return pause(pause);
     }
 
     CompletableFuture<Void> pause(long nanos) {
-        var over = new CompletableFuture<Boolean>().completeOnTimeout(true, nanos, NANOSECONDS);
-        return after(over, ended -> completedFuture(null));
+        var elapsed = new CompletableFuture<Boolean>().completeOnTimeout(true, nanos, NANOSECONDS);
+        return after(elapsed, ended -> completedFuture(null));
     }
 
-    /** Goes on when a wait is over. {@link #cancel} ends the wait with false. */
+    /** Continues on the executor when {@code wait} completes. {@link #cancel} completes it with false. */
     private <T> CompletableFuture<T> after(
             CompletableFuture<Boolean> wait, Function<Boolean, CompletableFuture<T>> next) {
-        waiting = wait;
+        currentWait = wait;
         if (scope.isCancelled()) {
             wait.complete(false);
         }
         return wait.thenComposeAsync(next, executor);
     }
 
-    private <Q, R> CompletableFuture<Answer<R>> attempt(MethodDescriptor<Q, R> method, Q request) {
-        var known = cluster.nodes.known(left() - 2 * ATTEMPT_MIN);
-        return known.isDone() ? inTurn(method, request) : after(known, over -> inTurn(method, request));
+    /** Makes one attempt, without retries. {@code request} builds the request from the attempt's timeout. */
+    <Q, R> CompletableFuture<AttemptResult<R>> attempt(MethodDescriptor<Q, R> method, Function<Duration, Q> request) {
+        var refresh = cluster.nodes.refreshIfDue(remainingNanos() - 2 * ATTEMPT_MIN);
+        return refresh.isDone()
+                ? attemptWhenAdmitted(method, request)
+                : after(refresh, elapsed -> attemptWhenAdmitted(method, request));
     }
 
-    private <Q, R> CompletableFuture<Answer<R>> inTurn(MethodDescriptor<Q, R> method, Q request) {
-        // Who waited to the last moment would send what cannot be answered in time, and so would all behind it.
-        return after(cluster.load.enter(!node.isEmpty(), left() - limit / 2), entered -> {
-            if (!entered) {
-                throw error();
-            }
-            return completedFuture(request)
-                    .thenCompose(same -> ask(method, same))
-                    .whenComplete((answer, error) -> cluster.load.leave(answer != null && answer.isOverload()));
-        });
+    private <Q, R> CompletableFuture<AttemptResult<R>> attemptWhenAdmitted(
+            MethodDescriptor<Q, R> method, Function<Duration, Q> request) {
+        // Stop queueing while half an attempt's time remains. Otherwise this request, and every request queued behind
+        // it, would be sent too late to succeed.
+        return after(
+                cluster.limiter.acquire(!node.isEmpty(), remainingNanos() - attemptTimeoutNanos / 2), isAdmitted -> {
+                    if (!isAdmitted) {
+                        throw error();
+                    }
+                    return completedFuture(request)
+                            .thenCompose(same -> sendToNode(method, same))
+                            .whenComplete((result, error) ->
+                                    isRetryFree = cluster.limiter.release(result != null && result.isOverload()));
+                });
     }
 
-    /** One request to one node, and what its end says of that node. */
-    private <Q, R> CompletableFuture<Answer<R>> ask(MethodDescriptor<Q, R> method, Q request) {
-        if (scope.isCancelled() || left() < ATTEMPT_MIN) {
+    /** Sends one request to one node, and updates the node's health from the result. */
+    private <Q, R> CompletableFuture<AttemptResult<R>> sendToNode(
+            MethodDescriptor<Q, R> method, Function<Duration, Q> request) {
+        if (scope.isCancelled() || remainingNanos() < ATTEMPT_MIN) {
             throw error();
         }
         Metadata headers;
@@ -204,42 +227,43 @@ final class Operation {
         } catch (InvalidException unusable) {
             throw invalid(unusable.problem);
         }
-        Node chosen = cluster.nodes.choose(asked);
-        if (chosen == null) {
-            return completedFuture(new Answer<>(List.of(), cluster.nodes.whyNone()));
+        Node target = cluster.nodes.choose(attemptsByNode);
+        if (target == null) {
+            return completedFuture(new AttemptResult<>(List.of(), cluster.nodes.noNodeFailure()));
         }
         attempts++;
-        node = chosen.toString();
-        long began = System.nanoTime();
-        long timeout = Math.min(left(), limit);
-        return exchange(chosen, method, request, headers, timeout)
+        node = target.toString();
+        long startedAt = System.nanoTime();
+        long timeout = Math.min(remainingNanos(), attemptTimeoutNanos);
+        return exchange(target, method, request.apply(Duration.ofNanos(timeout)), headers, timeout)
                 .thenApplyAsync(
-                        answer -> {
-                            Failure failure = answer.failure();
-                            boolean late = failure != null && failure.code() == Code.DEADLINE_EXCEEDED;
-                            if (failure == null || late && !answer.replies().isEmpty()) {
-                                chosen.answered();
-                                last = null;
-                                said = null;
-                            } else if (!scope.isCancelled() && !(late && timeout < limit)) {
-                                // An attempt that the end of the operation cut short may have been too short for any
-                                // node.
-                                cluster.nodes.judge(chosen, failure, began);
+                        result -> {
+                            Failure failure = result.failure();
+                            boolean isTimeout = failure != null && failure.code() == Code.DEADLINE_EXCEEDED;
+                            if (failure == null
+                                    || isTimeout && !result.replies().isEmpty()) {
+                                target.markHealthy();
+                                lastFailure = null;
+                                lastFailureWithReason = null;
+                            } else if (!scope.isCancelled() && !(isTimeout && timeout < attemptTimeoutNanos)) {
+                                // An attempt shortened by the operation's deadline is no evidence that the node is
+                                // unhealthy.
+                                cluster.nodes.recordFailure(target, failure, startedAt);
                             }
-                            return answer;
+                            return result;
                         },
                         executor);
     }
 
-    private <Q, R> CompletableFuture<Answer<R>> exchange(
-            Node with, MethodDescriptor<Q, R> method, Q request, Metadata headers, long timeout) {
-        var sent = new Sent();
+    private <Q, R> CompletableFuture<AttemptResult<R>> exchange(
+            Node target, MethodDescriptor<Q, R> method, Q request, Metadata headers, long timeout) {
+        var tracker = new StreamTracker();
         var options =
-                CallOptions.DEFAULT.withDeadlineAfter(timeout, NANOSECONDS).withStreamTracerFactory(sent);
-        var call = with.newCall(method, options, scope);
-        var answer = new CompletableFuture<Answer<R>>();
+                CallOptions.DEFAULT.withDeadlineAfter(timeout, NANOSECONDS).withStreamTracerFactory(tracker);
+        var call = target.newCall(method, options, scope);
+        var result = new CompletableFuture<AttemptResult<R>>();
         var replies = new ArrayList<R>();
-        with.busy.incrementAndGet();
+        target.inFlight.incrementAndGet();
         call.start(
                 new ClientCall.Listener<>() {
                     @Override
@@ -249,72 +273,74 @@ final class Operation {
 
                     @Override
                     public void onClose(Status status, Metadata trailers) {
-                        with.busy.decrementAndGet();
+                        target.inFlight.decrementAndGet();
                         if (status.isOk()
                                 && replies.isEmpty()
                                 && method.getType().serverSendsOneMessage()) {
-                            status = Status.INTERNAL.withDescription("the call has ended without a reply");
+                            status = Status.INTERNAL.withDescription("the call ended without a response");
                         }
-                        var failure =
-                                status.isOk() ? null : Failure.of(status, trailers, sent.stream.get(), with.toString());
-                        answer.complete(new Answer<>(replies, failure));
+                        var failure = status.isOk()
+                                ? null
+                                : Failure.of(status, trailers, tracker.hasStream.get(), target.toString());
+                        result.complete(new AttemptResult<>(replies, failure));
                     }
                 },
                 headers);
         call.request(Integer.MAX_VALUE);
         call.sendMessage(request);
         call.halfClose();
-        return answer;
+        return result;
     }
 
-    /** Notes whether a call got a stream on a connection. Without one, no node has seen it. */
-    private static final class Sent extends ClientStreamTracer.Factory {
-        final AtomicBoolean stream = new AtomicBoolean();
+    /** Records whether a call opened a stream on a connection. If it did not, no node has received the request. */
+    private static final class StreamTracker extends ClientStreamTracer.Factory {
+        final AtomicBoolean hasStream = new AtomicBoolean();
 
         @Override
         public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
             return new ClientStreamTracer() {
                 @Override
                 public void streamCreated(Attributes transport, Metadata sent) {
-                    stream.set(true);
+                    hasStream.set(true);
                 }
             };
         }
     }
 
-    private long left() {
+    private long remainingNanos() {
         return deadline - System.nanoTime();
     }
 
-    /** The last failure; if that is only a connection that broke, what a node has said before. */
+    /** Returns the call's error: the last failure or, if that was a transport error, a node's earlier error. */
     private DynamoException error() {
         if (scope.isCancelled()) {
-            return new UnavailableException("the caller no longer waits", details("INTERRUPTED", ""));
+            return new UnavailableException("the call was cancelled or interrupted", details("INTERRUPTED", ""));
         }
-        if (last == null) {
+        if (lastFailure == null) {
             return new UnavailableException(
-                    "no time was left to ask a node; too many calls may be waiting", details("", ""));
+                    "timed out before the request could be sent; too many calls may be queued", details("", ""));
         }
-        Failure told = last.isMomentary() && said != null ? said : last;
-        return told.exception(details(told.reason(), told.node()));
+        Failure reported =
+                lastFailure.isRetryable() && lastFailureWithReason != null ? lastFailureWithReason : lastFailure;
+        return reported.exception(details(reported.reason(), reported.node()));
     }
 
     InvalidException invalid(String problem) {
         return new InvalidException(problem, details("", ""));
     }
 
-    Details details(String reason, String at) {
-        return new Details(name, bucket.name(), key, reason, at, attempts, outcome, id);
+    Details details(String reason, String failedNode) {
+        return new Details(name, bucket.name(), key, reason, failedNode, attempts, outcome, id);
     }
 
-    /** The version of the bucket's policy that requests name. */
-    long policy() {
-        return cluster.policies.getOrDefault(bucket.name(), 0L);
+    /** Returns the version of the bucket's policy to send in requests. */
+    long policyVersion() {
+        return cluster.policyVersions.getOrDefault(bucket.name(), 0L);
     }
 
-    void learn(Kv.ResponseInfo info) {
-        if (info.getBucketVersion() > policy()) {
-            cluster.policies.merge(bucket.name(), info.getBucketVersion(), Math::max);
+    void recordPolicyVersion(Kv.ResponseInfo info) {
+        if (info.getBucketVersion() > policyVersion()) {
+            cluster.policyVersions.merge(bucket.name(), info.getBucketVersion(), Math::max);
         }
     }
 }

@@ -1,18 +1,18 @@
 package rs.dynamo.kv;
 
-/** What became of a write that failed, from the best case to the worst. */
+/** The outcome of a failed write, ordered from best to worst. */
 public enum Outcome {
     /** Nothing was written. */
     NOT_APPLIED("nothing was written"),
-    /** It may have been written. */
+    /** The write may have been applied. */
     UNKNOWN("it may have been written"),
-    /** Some nodes may hold it: one read may see it, and the next may miss it. */
+    /** Some replicas may have stored the write, so one read may return it and the next may not. */
     PARTIAL("some nodes may have written it");
 
-    final String words;
+    final String description;
 
-    Outcome(String words) {
-        this.words = words;
+    Outcome(String description) {
+        this.description = description;
     }
 
     Outcome worst(Outcome other) {

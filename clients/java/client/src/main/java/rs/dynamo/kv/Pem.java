@@ -15,10 +15,10 @@ import java.util.Base64;
 import java.util.List;
 import java.util.regex.Pattern;
 
-/** Certificates and keys from PEM files. */
+/** Parses certificates and private keys in PEM format. */
 final class Pem {
     private static final Pattern CERTIFICATE = Pattern.compile("-----BEGIN CERTIFICATE-----([^-]*)-----END");
-    /** Encrypted keys have another name, or headers with dashes. */
+    /** Does not match encrypted keys, which have another label or headers with dashes. */
     private static final Pattern KEY = Pattern.compile("-----BEGIN (RSA |EC )?PRIVATE KEY-----([^-]*)-----END");
 
     private static final int INTEGER = 0x02;
@@ -29,34 +29,37 @@ final class Pem {
 
     static List<X509Certificate> certificates(String text) throws GeneralSecurityException {
         var factory = CertificateFactory.getInstance("X.509");
-        var all = new ArrayList<X509Certificate>();
+        var certificates = new ArrayList<X509Certificate>();
         for (var match = CERTIFICATE.matcher(text); match.find(); ) {
             byte[] der = Base64.getMimeDecoder().decode(match.group(1));
-            all.add((X509Certificate) factory.generateCertificate(new ByteArrayInputStream(der)));
+            certificates.add((X509Certificate) factory.generateCertificate(new ByteArrayInputStream(der)));
         }
-        if (all.isEmpty()) {
-            throw new GeneralSecurityException("it holds no certificate in PEM");
+        if (certificates.isEmpty()) {
+            throw new GeneralSecurityException("the file contains no PEM certificate");
         }
-        return all;
+        return certificates;
     }
 
     /**
-     * The private key that goes with a certificate's public one. The JDK reads only PKCS #8, while cert-manager writes
-     * PKCS #1 and SEC 1. PKCS #8 is one of these with a version and the algorithm before it (RFC 5208, section 5).
+     * Parses the private key for a certificate's public key. The JDK reads only PKCS #8, while cert-manager writes PKCS
+     * #1 and SEC 1. PKCS #8 wraps either format with a version and the algorithm (RFC 5208, section 5).
      */
-    static PrivateKey key(String text, PublicKey partner) throws GeneralSecurityException {
+    static PrivateKey key(String text, PublicKey publicKey) throws GeneralSecurityException {
         var match = KEY.matcher(text);
         if (!match.find()) {
-            throw new GeneralSecurityException("it holds no private key in PEM, or one with a password");
+            throw new GeneralSecurityException("the file contains no unencrypted PEM private key");
         }
         byte[] der = Base64.getMimeDecoder().decode(match.group(2));
         if (match.group(1) != null) {
-            der = element(SEQUENCE, element(INTEGER, new byte[1]), algorithm(partner), element(OCTET_STRING, der));
+            der = element(SEQUENCE, element(INTEGER, new byte[1]), algorithm(publicKey), element(OCTET_STRING, der));
         }
-        return KeyFactory.getInstance(partner.getAlgorithm()).generatePrivate(new PKCS8EncodedKeySpec(der));
+        return KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(new PKCS8EncodedKeySpec(der));
     }
 
-    /** The first element of SubjectPublicKeyInfo (RFC 5280, section 4.1). For RSA and named curves it is short. */
+    /**
+     * Returns the first element of SubjectPublicKeyInfo (RFC 5280, section 4.1). Assumes a short-form length, which
+     * holds for RSA and named curves.
+     */
     private static byte[] algorithm(PublicKey key) {
         byte[] der = key.getEncoded();
         int start = 2 + (der[1] < 0 ? der[1] & 0x7F : 0);
@@ -65,11 +68,12 @@ final class Pem {
 
     private static byte[] element(int tag, byte[]... parts) {
         int length = Arrays.stream(parts).mapToInt(part -> part.length).sum();
-        // DER has one form for each length: the shortest.
-        int more = length < 0x80 ? 0 : (Integer.SIZE - Integer.numberOfLeadingZeros(length) + 7) / 8;
-        var out = ByteBuffer.allocate(2 + more + length).put((byte) tag).put((byte) (more == 0 ? length : 0x80 | more));
-        for (int place = more - 1; place >= 0; place--) {
-            out.put((byte) (length >> 8 * place));
+        // DER requires the shortest encoding of a length.
+        int lengthBytes = length < 0x80 ? 0 : (Integer.SIZE - Integer.numberOfLeadingZeros(length) + 7) / 8;
+        var out = ByteBuffer.allocate(2 + lengthBytes + length).put((byte) tag).put((byte)
+                (lengthBytes == 0 ? length : 0x80 | lengthBytes));
+        for (int index = lengthBytes - 1; index >= 0; index--) {
+            out.put((byte) (length >> 8 * index));
         }
         Arrays.stream(parts).forEach(out::put);
         return out.array();

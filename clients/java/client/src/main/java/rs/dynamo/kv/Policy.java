@@ -1,8 +1,8 @@
 package rs.dynamo.kv;
 
-/** What a bucket makes of writes that did not see each other. */
+/** A bucket's conflict rule: how concurrent writes of a key are resolved. */
 public enum Policy {
-    /** All values stay, until somebody merges them. */
+    /** Concurrent values are kept as siblings until a client merges them. */
     SIBLINGS,
     /** The last write wins. */
     LWW,

@@ -41,7 +41,7 @@ public final class Quorum {
         this.amounts = amounts;
     }
 
-    /** Sets how many replicas must answer a read. */
+    /** Sets how many replicas must respond to a read. */
     public Quorum r(int count) {
         return with(Field.R, count(count));
     }
@@ -59,7 +59,7 @@ public final class Quorum {
         return with(Field.W, level.wire);
     }
 
-    /** Sets how many primaries, as opposed to fallback nodes, must answer a read. */
+    /** Sets how many primaries, as opposed to fallback nodes, must respond to a read. */
     public Quorum pr(int count) {
         return with(Field.PR, count(count));
     }

@@ -8,28 +8,27 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
-import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 import rs.dynamo.kv.Bucket.Call;
 import rs.dynamo.kv.internal.Kv;
-import rs.dynamo.kv.internal.Kv.TypedValue.ValueCase;
 
-/** The steps of the calls that only read. */
+/** The read-only calls. */
 final class Reads {
-    /** What a node takes in one request. */
-    private static final int BATCH = 100;
-    /** Keys of one part of a listing. */
-    private static final int LISTED = 10_000;
+    /** A key that applications are unlikely to use, so reading it transfers no value. */
+    static final String PROBE_KEY = "\0";
+    /** The maximum number of keys in a batch request. */
+    private static final int BATCH_KEYS_MAX = 100;
+    /** The maximum number of keys in one part of a listing. */
+    private static final int LISTING_KEYS_MAX = 10_000;
 
-    private static final Duration LISTING = Duration.ofSeconds(10);
-    /** Every half a second, a node says how far it is. */
-    private static final Duration LISTING_ATTEMPT = Duration.ofSeconds(2);
+    private static final Duration LISTING_TIMEOUT = Duration.ofSeconds(10);
+    /** The attempt timeout of a listing. A node reports its progress every half second. */
+    private static final Duration LISTING_ATTEMPT_TIMEOUT = Duration.ofSeconds(2);
 
-    /** A part of a listing, and where the next one begins. That is empty at the end. */
+    /** A part of a listing and its continuation token, which is empty at the end. */
     record Part(List<String> keys, ByteString next) {}
 
     private Reads() {}
@@ -38,42 +37,23 @@ final class Reads {
         return of("get", key, found -> found);
     }
 
-    static Call<Long> counter(String key) {
-        return typed("counter_get", key, ValueCase.COUNTER, Kv.TypedValue::getCounter);
+    /** Reads the probe key. Errors do not report that key, because the caller did not choose it. */
+    static Call<Void> ping() {
+        return new Call<>("ping", "", false, op -> read(op, PROBE_KEY).thenApply(found -> null));
     }
 
-    static Call<Set<String>> members(String key) {
-        return typed("set_members", key, ValueCase.SET, Found::members);
-    }
-
-    private static <T> Call<T> typed(String name, String key, ValueCase kind, Function<Kv.TypedValue, T> take) {
-        return new Call<>(
-                name,
-                Objects.requireNonNull(key, "key"),
-                false,
-                op -> readTyped(op, kind).thenApply(found -> take.apply(found.reply.getTyped())));
-    }
-
-    /** Reads a key that must be absent or hold the given data type. */
-    static CompletableFuture<Found> readTyped(Operation op, ValueCase kind) {
-        return read(op).thenApply(found -> {
-            if (found.isPresent() && found.reply.getTyped().getValueCase() != kind) {
-                throw op.invalid("the key holds no " + kind.name().toLowerCase(Locale.ROOT)
-                        + ", but a value of another kind; check the bucket");
-            }
-            return found;
-        });
-    }
-
-    static <T> Call<T> of(String name, String key, Function<Found, T> take) {
-        return new Call<>(name, Objects.requireNonNull(key, "key"), false, op -> read(op).thenApply(take));
+    static <T> Call<T> of(String name, String key, Function<Found, T> convert) {
+        return new Call<>(name, Objects.requireNonNull(key, "key"), false, op -> read(op).thenApply(convert));
     }
 
     /** Reads the key of an operation. */
     static CompletableFuture<Found> read(Operation op) {
-        var request =
-                request(op, op.key).setReplyBytesMax(Methods.REPLY_BYTES_MAX).build();
-        return op.send(Methods.GET, request).thenApply(reply -> found(op, op.key, reply));
+        return read(op, op.key);
+    }
+
+    private static CompletableFuture<Found> read(Operation op, String key) {
+        var request = request(op, key).setReplyBytesMax(Methods.REPLY_BYTES_MAX).build();
+        return op.send(Methods.GET, request).thenApply(reply -> found(op, key, reply));
     }
 
     private static Kv.GetRequest.Builder request(Operation op, String key) {
@@ -82,85 +62,99 @@ final class Reads {
         return request.setBucket(op.bucket.name())
                 .setKey(Keys.toWire(key))
                 .setAbsentOk(true)
-                .setBucketVersion(op.policy());
+                .setBucketVersion(op.policyVersion());
     }
 
     static Found found(Operation op, String key, Kv.GetResponse reply) {
-        op.learn(reply.getInfo());
+        op.recordPolicyVersion(reply.getInfo());
         return new Found(op.bucket.name(), key, reply);
     }
 
     static Call<Map<String, Found>> getMany(Collection<String> keys) {
-        // A map keeps the place of a key when its value is put in.
+        // A LinkedHashMap keeps a key's position when its value is replaced.
         var found = new LinkedHashMap<String, Found>();
         keys.forEach(key -> found.put(Objects.requireNonNull(key, "key"), null));
         var all = List.copyOf(found.keySet());
-        return new Call<>("get_many", "", false, op -> {
-            CompletableFuture<Void> done = completedFuture(null);
-            for (int from = 0; from < all.size(); from += BATCH) {
-                var part = all.subList(from, Math.min(from + BATCH, all.size()));
-                done = done.thenCompose(before -> {
-                    op.renew();
-                    return batch(op, part, found);
-                });
-            }
-            return done.thenApply(nothing -> found);
-        });
+        return new Call<>(
+                "get_many",
+                "",
+                false,
+                op -> forEachChunk(op, all, chunk -> readBatch(op, chunk, found))
+                        .thenApply(nothing -> found));
     }
 
-    private static CompletableFuture<Void> batch(Operation op, List<String> keys, Map<String, Found> found) {
-        // Replies of the usual size, so that each comes in time over a slow connection.
+    /** Runs a step for each chunk of keys that fits into one batch request, as {@link #forEach} does. */
+    static CompletableFuture<Void> forEachChunk(
+            Operation op, List<String> keys, Function<List<String>, CompletableFuture<Void>> step) {
+        var chunks = new ArrayList<List<String>>();
+        for (int from = 0; from < keys.size(); from += BATCH_KEYS_MAX) {
+            chunks.add(keys.subList(from, Math.min(from + BATCH_KEYS_MAX, keys.size())));
+        }
+        return forEach(op, chunks, step);
+    }
+
+    /** Runs a step for each item in order, until one fails. Each step has the full timeout. */
+    static <T> CompletableFuture<Void> forEach(Operation op, List<T> items, Function<T, CompletableFuture<Void>> step) {
+        CompletableFuture<Void> done = completedFuture(null);
+        for (T item : items) {
+            done = done.thenCompose(previous -> {
+                op.restartTimeout();
+                return step.apply(item);
+            });
+        }
+        return done;
+    }
+
+    /** Reads up to {@link #BATCH_KEYS_MAX} keys into {@code found}. */
+    static CompletableFuture<Void> readBatch(Operation op, List<String> keys, Map<String, Found> found) {
+        // Keep the default response size, so that each response arrives in time over a slow connection.
         var request = Kv.BatchGetRequest.newBuilder();
         keys.forEach(key -> request.addRequests(request(op, key)));
         op.key = "";
         return op.send(Methods.BATCH_GET, request.build()).thenCompose(reply -> {
-            var alone = new ArrayList<String>();
-            var again = new ArrayList<String>();
+            var oversizedKeys = new ArrayList<String>();
+            var retryKeys = new ArrayList<String>();
             Failure failure = null;
-            for (int i = 0; i < keys.size() && (failure == null || failure.isMomentary()); i++) {
+            for (int i = 0; i < keys.size() && (failure == null || failure.isRetryable()); i++) {
                 String key = keys.get(i);
                 var result = reply.getResults(i);
                 String reason = result.getError().getReason();
                 if (result.getResponse().getLeftOut() > 0 || reason.equals("VALUE_TOO_LARGE")) {
-                    alone.add(key);
+                    oversizedKeys.add(key);
                 } else if (result.hasResponse()) {
                     found.put(key, found(op, key, result.getResponse()));
                 } else {
-                    again.add(key);
+                    retryKeys.add(key);
                     if (!reason.equals("REPLY_FULL")) {
                         op.key = key;
-                        failure = Failure.within(result.getError(), op.node);
+                        failure = Failure.ofEntry(result.getError(), op.node);
                     }
                 }
             }
             CompletableFuture<Void> done = completedFuture(null);
             if (failure != null) {
-                done = op.failed(failure);
-            } else if (again.size() < keys.size()) {
-                op.renew();
+                done = op.pauseOrThrow(failure);
+            } else if (retryKeys.size() < keys.size()) {
+                op.restartTimeout();
             }
-            if (!again.isEmpty()) {
-                done = done.thenCompose(paused -> batch(op, again, found));
+            if (!retryKeys.isEmpty()) {
+                done = done.thenCompose(paused -> readBatch(op, retryKeys, found));
             }
-            for (String key : alone) {
-                done = done.thenCompose(before -> {
-                    op.key = key;
-                    op.renew();
-                    return read(op).thenAccept(whole -> found.put(key, whole));
-                });
-            }
-            return done;
+            return done.thenCompose(retried -> forEach(op, oversizedKeys, key -> {
+                op.key = key;
+                return read(op).thenAccept(complete -> found.put(key, complete));
+            }));
         });
     }
 
     static Call<Part> keys(String prefix, ByteString token) {
         return new Call<>("keys", Objects.requireNonNull(prefix, "prefix"), false, op -> {
-            op.within(LISTING, LISTING_ATTEMPT);
+            op.setTimeouts(LISTING_TIMEOUT, LISTING_ATTEMPT_TIMEOUT);
             var request = Kv.ListKeysRequest.newBuilder()
                     .setBucket(op.bucket.name())
                     .setPrefix(Keys.toWire(prefix))
                     .setPageToken(token)
-                    .setLimit(LISTED);
+                    .setLimit(LISTING_KEYS_MAX);
             return op.pages(request.build())
                     .thenApply(pages -> new Part(
                             pages.stream()

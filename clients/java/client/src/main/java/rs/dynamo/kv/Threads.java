@@ -5,9 +5,9 @@ import java.util.concurrent.CompletionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
 
-/** Where the steps of calls run that nobody waits for. */
+/** The executor for asynchronous calls, and helpers for unwrapping futures. */
 final class Threads {
-    /** It grows, so what a program chains to a future may block, and it keeps no program from ending. */
+    /** An unbounded pool of daemon threads: application callbacks may block, and the JVM can still exit. */
     static final Executor POOL = Executors.newCachedThreadPool(task -> {
         var thread = new Thread(task, "dynamo-kv");
         thread.setDaemon(true);
@@ -16,18 +16,18 @@ final class Threads {
 
     private Threads() {}
 
-    /** What a step has thrown. */
+    /** Unwraps a {@link CompletionException}. */
     static Throwable cause(Throwable error) {
         return error instanceof CompletionException && error.getCause() != null ? error.getCause() : error;
     }
 
-    /** The result of a future that is done. The client's own exceptions get the stack of the caller. */
+    /** Returns the result of a completed future. A {@link DynamoException} gets the caller's stack trace. */
     static <T> T result(CompletableFuture<T> done) {
         try {
             return done.join();
         } catch (CompletionException wrapped) {
-            if (wrapped.getCause() instanceof DynamoException ours) {
-                ours.fillInStackTrace();
+            if (wrapped.getCause() instanceof DynamoException dynamoError) {
+                dynamoError.fillInStackTrace();
             }
             if (wrapped.getCause() instanceof Error error) {
                 throw error;

@@ -9,16 +9,16 @@ import io.opentelemetry.api.trace.propagation.W3CTraceContextPropagator;
 import io.opentelemetry.context.Context;
 import java.util.function.BiConsumer;
 
-/** The span of one operation. This class does nothing: it stands in where the program has no OpenTelemetry. */
+/** The span of one operation. This base class is the no-op used when OpenTelemetry is not on the class path. */
 class Trace {
     static final Trace NONE = new Trace();
-    private static final boolean TRACED = has("io.opentelemetry.api.GlobalOpenTelemetry");
+    private static final boolean HAS_OPENTELEMETRY = hasClass("io.opentelemetry.api.GlobalOpenTelemetry");
 
     static Trace begin(String operation, String bucket) {
-        return TRACED ? Real.start(operation, bucket) : NONE;
+        return HAS_OPENTELEMETRY ? OpenTelemetryTrace.start(operation, bucket) : NONE;
     }
 
-    private static boolean has(String name) {
+    private static boolean hasClass(String name) {
         try {
             Class.forName(name);
             return true;
@@ -27,24 +27,24 @@ class Trace {
         }
     }
 
-    /** Tells the headers by which nodes know that their work belongs to this span. */
+    /** Sets the headers that propagate this span's context to the nodes. */
     void headers(BiConsumer<String, String> set) {}
 
-    /** The error is null after a success. */
+    /** Ends the span. {@code error} is null on success. */
     void end(Throwable error) {}
 
-    /** The names are those of https://opentelemetry.io/docs/specs/semconv/database/database-spans/. */
-    private static final class Real extends Trace {
-        private static volatile boolean old;
+    /** Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/database-spans/. */
+    private static final class OpenTelemetryTrace extends Trace {
+        private static volatile boolean isLegacyApi;
 
         private final Span span;
 
-        private Real(Span span) {
+        private OpenTelemetryTrace(Span span) {
             this.span = span;
         }
 
         static Trace start(String operation, String bucket) {
-            return new Real(global().getTracer("rs.dynamo.kv")
+            return new OpenTelemetryTrace(global().getTracer("rs.dynamo.kv")
                     .spanBuilder(operation + " " + bucket)
                     .setSpanKind(SpanKind.CLIENT)
                     .setAttribute("db.system.name", "dynamo-kubernetes")
@@ -53,12 +53,12 @@ class Trace {
                     .startSpan());
         }
 
-        /** After {@code get()} the program can no longer register its SDK, but old releases have nothing else. */
+        /** Prefers {@code getOrNoop()}, which older releases lack: {@code get()} prevents registering an SDK later. */
         private static OpenTelemetry global() {
             try {
-                return old ? GlobalOpenTelemetry.get() : GlobalOpenTelemetry.getOrNoop();
+                return isLegacyApi ? GlobalOpenTelemetry.get() : GlobalOpenTelemetry.getOrNoop();
             } catch (NoSuchMethodError missing) {
-                old = true;
+                isLegacyApi = true;
                 return GlobalOpenTelemetry.get();
             }
         }
@@ -71,7 +71,7 @@ class Trace {
         @Override
         void end(Throwable error) {
             if (error != null) {
-                String reason = error instanceof DynamoException ours ? ours.reason() : "";
+                String reason = error instanceof DynamoException dynamoError ? dynamoError.reason() : "";
                 span.setAttribute(
                         "error.type", reason.isEmpty() ? error.getClass().getName() : reason);
                 span.setStatus(StatusCode.ERROR, String.valueOf(error.getMessage()));

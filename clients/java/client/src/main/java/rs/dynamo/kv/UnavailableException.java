@@ -1,6 +1,6 @@
 package rs.dynamo.kv;
 
-/** No node could do it in time. Try again later. */
+/** No node completed the call within its timeout. A later retry may succeed. */
 public final class UnavailableException extends DynamoException {
     private static final long serialVersionUID = 1;
 

@@ -17,42 +17,40 @@ final class Updates {
     private static final int MERGE_ROUNDS_MAX = 8;
     /** Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds. */
     private static final int SWAP_ROUNDS_MAX = 32;
-    /** Any key returns the bucket's rules. An unused key avoids transferring a value. */
-    private static final ByteString RULES_KEY = ByteString.copyFrom(new byte[1]);
 
     private final Operation op;
     /** Pauses between rounds, so that concurrent writers spread out. */
     private final Backoff backoff = new Backoff(10, 500);
-    /** The expiry to keep, in Unix milliseconds; 0: none. */
-    private long expiry;
+    /** The expiry to keep, in Unix milliseconds, or 0 for none. */
+    private long expiresAtMs;
 
-    /** Computes a write from a read. Null ends a compare-and-swap loop without a write. */
+    /** Computes a write from a read. */
     private interface Plan extends Function<Found, Kv.PutRequest.Builder> {}
 
     private Updates(Operation op) {
         this.op = op;
     }
 
-    static Call<Found> update(String key, Function<Found, ByteString> merge, Duration ttl) {
+    static Call<Found> update(String key, Function<Found, ByteString> merge, Expiry expiry) {
         return Writes.call("update", key, op -> {
-            long ttlMs = Writes.millis(op, ttl);
-            return Reads.read(op).thenCompose(first -> new Updates(op).update(first, merge, ttlMs));
+            var millis = expiry.toMillis(op);
+            return Reads.read(op).thenCompose(first -> new Updates(op).update(first, merge, millis));
         });
     }
 
     static Call<Found> touch(Found seen, Duration ttl) {
-        return Writes.call("touch", seen.key(), op -> new Updates(op).touch(seen, Writes.millis(op, ttl)));
+        return Writes.call("touch", seen.key(), op -> new Updates(op).touch(seen, Expiry.toMillis(op, ttl)));
     }
 
     /** A concurrent write counts as the renewal; a concurrent delete wins. */
     static Call<Found> getAndTouch(String key, Duration ttl) {
         Objects.requireNonNull(ttl, "ttl");
         return Writes.call("get_and_touch", key, op -> {
-            long ttlMs = Writes.millis(op, ttl);
+            long ttlMs = Expiry.toMillis(op, ttl);
             return Reads.read(op)
                     .thenCompose(found -> {
                         if (found.reply.hasTyped()) {
-                            throw op.invalid("the key holds a value of a data type, which cannot be touched");
+                            throw op.invalid("the key holds a CRDT, which cannot be touched");
                         }
                         return found.deleted() ? completedFuture(found) : new Updates(op).touch(found, ttlMs);
                     })
@@ -68,58 +66,61 @@ final class Updates {
         });
     }
 
-    private CompletableFuture<Found> update(Found first, Function<Found, ByteString> merge, long ttlMs) {
-        // A bucket without a policy keeps siblings and has no default TTL.
+    private CompletableFuture<Found> update(Found first, Function<Found, ByteString> merge, Expiry.Millis millis) {
+        // A bucket without a policy keeps siblings.
         boolean hasPolicy = first.reply.getInfo().getBucketVersion() != 0;
-        return (hasPolicy ? isLww() : completedFuture(false))
-                .thenCompose(lww -> {
-                    Plan merged = there -> {
-                        if (there.reply.hasTyped()) {
-                            throw op.invalid("the key holds a value of a data type, which needs no merging");
-                        }
-                        expiry = ttlMs > 0 ? 0 : latestExpiry(lww ? there : first);
-                        ByteString value = merge.apply(there);
-                        op.renew();
-                        return Writes.putRequest(op, value, there.reply.getContext(), ttlMs)
-                                .setExpiresAtMs(!hasPolicy && there.isPresent() ? expiry : 0);
-                    };
-                    return lww ? swap(1, first, merged) : mergeSiblings(1, first, merged);
-                })
-                .thenCompose(written ->
-                        hasPolicy && written.expiresAt().isEmpty() ? restoreExpiry(written) : completedFuture(written));
+        return (hasPolicy ? isLww() : completedFuture(false)).thenCompose(lww -> {
+            Plan merged = found -> {
+                if (found.reply.hasTyped()) {
+                    throw op.invalid("the key holds a CRDT, which needs no merging");
+                }
+                // A concurrent sibling without an expiry must not erase the expiry that an earlier round read.
+                long latest = latestExpiry(found);
+                if (lww || latest > 0) {
+                    expiresAtMs = latest;
+                }
+                ByteString value = merge.apply(found);
+                op.restartTimeout();
+                var request = Writes.putRequest(op, value, found.reply.getContext(), millis.ttl());
+                if (millis.initialTtl() > 0) {
+                    return found.isAbsent()
+                            ? request.setTtlMs(millis.initialTtl())
+                            : request.setExpiresAtMs(expiresAtMs);
+                }
+                return millis.ttl() > 0 ? request : request.setDefaultExpiresAtMs(expiresAtMs);
+            };
+            return lww ? swap(1, first, merged) : mergeSiblings(1, first, merged);
+        });
     }
 
     private CompletableFuture<Found> touch(Found seen, long ttlMs) {
         if (seen.isAbsent()) {
             throw new ConflictException(seen, op.details("CONFLICT", ""));
         }
-        var request = Writes.putRequest(op, seen.only(), Writes.context(op, seen), ttlMs);
+        var request = Writes.putRequest(op, seen.singleValue(), Writes.context(op, seen), ttlMs);
         if (ttlMs > 0) {
             return Writes.putIf(op, request);
         }
         // The result of a write does not include the expiry.
-        return (seen.expiresAt().isPresent() ? completedFuture(seen) : Reads.read(op))
-                .thenCompose(read -> {
-                    expiry = latestExpiry(read);
-                    return Writes.putIf(op, request);
-                })
-                .thenCompose(this::restoreExpiry);
+        return (seen.isWriteResult ? Reads.read(op) : completedFuture(seen))
+                .thenCompose(read -> Writes.putIf(op, request.setDefaultExpiresAtMs(latestExpiry(read))));
     }
 
     private CompletableFuture<Boolean> isLww() {
+        // The response for any key includes the bucket's rules.
         var request = Kv.ReplicaGetRequest.newBuilder()
                 .setBucket(op.bucket.name())
-                .setKey(RULES_KEY)
-                .setBucketVersion(op.policy());
+                .setKey(Keys.toWire(Reads.PROBE_KEY))
+                .setBucketVersion(op.policyVersion());
         return op.send(Methods.REPLICA_GET, request.build())
                 .thenApply(reply -> reply.getRules().getLastWriteWins());
     }
 
     /** Writes the merged value and reads again, until one value is left. */
-    private CompletableFuture<Found> mergeSiblings(int round, Found there, Plan merged) {
-        return Writes.store(op, merged.apply(there))
+    private CompletableFuture<Found> mergeSiblings(int round, Found found, Plan merged) {
+        return Writes.store(op, merged.apply(found))
                 // Concurrent writers have reached the sibling limit. The next round replaces their values.
-                .exceptionallyCompose(error -> Writes.has(error, "TOO_MANY_SIBLINGS") && round < MERGE_ROUNDS_MAX
+                .exceptionallyCompose(error -> Writes.hasReason(error, "TOO_MANY_SIBLINGS") && round < MERGE_ROUNDS_MAX
                         ? completedFuture(null)
                         : failedFuture(error))
                 .thenCompose(written -> checkSiblings(round, written, merged));
@@ -127,30 +128,27 @@ final class Updates {
 
     /** {@code written} is null if the round's write was rejected. */
     private CompletableFuture<Found> checkSiblings(int round, Found written, Plan merged) {
-        op.renew();
+        op.restartTimeout();
         return Reads.read(op)
-                .handle((there, error) -> {
+                .handle((found, error) -> {
                     if (error != null) {
                         return written == null
                                 ? CompletableFuture.<Found>failedFuture(error)
                                 : completedFuture(written);
                     }
-                    if (written != null && (round == MERGE_ROUNDS_MAX || there.count() <= 1)) {
-                        return completedFuture(there);
+                    if (written != null && (round == MERGE_ROUNDS_MAX || found.count() <= 1)) {
+                        return completedFuture(found);
                     }
-                    return op.pause(backoff.nextNanos()).thenCompose(paused -> mergeSiblings(round + 1, there, merged));
+                    return op.pause(backoff.nextNanos()).thenCompose(paused -> mergeSiblings(round + 1, found, merged));
                 })
                 .thenCompose(next -> next);
     }
 
-    /** Runs a compare-and-swap loop. Completes with null if the plan makes no write. */
-    private CompletableFuture<Found> swap(int round, Found there, Plan plan) {
-        var request = plan.apply(there);
-        if (request == null) {
-            return completedFuture(null);
-        }
+    /** Runs a compare-and-swap loop. */
+    private CompletableFuture<Found> swap(int round, Found found, Plan plan) {
+        var request = plan.apply(found);
         // A conditional write with the context of a deleted or expired value would be rejected.
-        return Writes.putIf(op, there.isAbsent() ? request.clearContext() : request)
+        return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
                 .exceptionallyCompose(error -> {
                     if (!(Threads.cause(error) instanceof ConflictException) || round == SWAP_ROUNDS_MAX) {
                         return failedFuture(error);
@@ -161,26 +159,8 @@ final class Updates {
                 });
     }
 
-    /**
-     * Writes the expiry back if a write without a TTL has removed it, and returns the last write. The protocol does not
-     * report a bucket's default TTL, so only a read shows whether one was applied.
-     */
-    private CompletableFuture<Found> restoreExpiry(Found written) {
-        if (expiry == 0) {
-            return completedFuture(written);
-        }
-        Plan restored = there ->
-                there.reply.getVersionsCount() == 1 && there.expiresAt().isEmpty()
-                        ? Writes.putRequest(op, there.reply.getVersions(0).getValue(), there.reply.getContext(), 0)
-                                .setExpiresAtMs(expiry)
-                        : null;
-        return readAgain()
-                .thenCompose(there -> swap(1, there, restored))
-                .thenApply(last -> last == null ? written : last);
-    }
-
     private CompletableFuture<Found> readAgain() {
-        op.renew();
+        op.restartTimeout();
         return Reads.read(op);
     }
 

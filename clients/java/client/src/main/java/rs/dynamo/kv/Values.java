@@ -7,11 +7,11 @@ import java.util.function.Function;
 import rs.dynamo.kv.Bucket.Call;
 
 /**
- * The calls on plain values, which {@link Client} and {@link AsyncClient} share.
+ * The operations on plain values, shared by {@link Client} and {@link AsyncClient}.
  *
- * <p>A value is text or bytes. After {@code ttl} it is gone; without one, or with null, the bucket says how long it
- * stays. Each write returns what it has written, for a later {@code put}, {@code replace} or {@code delete} of just
- * that.
+ * <p>A value is text or bytes, and expires after {@code ttl}. If the TTL is omitted or null, the bucket's TTL applies.
+ * Each write returns the version that it wrote, which a later {@code put}, {@code replace} or {@code delete} can
+ * supersede.
  *
  * @param <R> a {@link Found}, or a future of one
  */
@@ -24,12 +24,12 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
 
     abstract R run(Call<Found> call);
 
-    /** What a key holds, which may be nothing. */
+    /** Reads a key, which may be absent. */
     public R get(String key) {
         return run(Reads.get(key));
     }
 
-    /** Replaces what is there. */
+    /** Replaces the key's current values. */
     public R put(String key, String value) {
         return run(Writes.put(key, ByteString.copyFromUtf8(value), null));
     }
@@ -46,7 +46,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.put(key, ByteString.copyFrom(value), ttl));
     }
 
-    /** Replaces exactly what was seen. What others have written since stays beside it. */
+    /** Replaces exactly the versions in {@code seen}. Versions written since then remain as siblings. */
     public R put(Found seen, String value) {
         return run(Writes.put(seen, ByteString.copyFromUtf8(value), null));
     }
@@ -63,7 +63,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.put(seen, ByteString.copyFrom(value), ttl));
     }
 
-    /** Adds a value beside those that are there, without a look at them: one trip less than {@code put}. */
+    /** Writes without reading first, which saves a round trip. Existing values remain as siblings. */
     public R add(String key, String value) {
         return run(Writes.add(key, ByteString.copyFromUtf8(value), null));
     }
@@ -100,7 +100,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.create(key, ByteString.copyFrom(value), ttl));
     }
 
-    /** Writes if nothing has changed since it was seen, else fails with {@link ConflictException}. */
+    /** Writes if the key is unchanged since {@code seen}, else fails with {@link ConflictException}. */
     public R replace(Found seen, String value) {
         return run(Writes.replace(seen, ByteString.copyFromUtf8(value), null));
     }
@@ -138,10 +138,10 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     }
 
     /**
-     * Reads all values of a key, has {@code merge} make one of them, and writes that.
+     * Reads all values of a key, combines them with {@code merge}, and writes the result.
      *
-     * <p>If others write at the same time, {@code merge} is called again with what is there then, its own result
-     * included. So it must be idempotent: a union is right, a sum is not. For sums there are counters.
+     * <p>After a concurrent write, {@code merge} is called again with the current values, which can include its own
+     * result. It must therefore be idempotent: a union is safe, a sum is not. Use a counter for sums.
      *
      * <p>In an {@link Policy#LWW} bucket the write is conditional, and fails with {@link ConflictException} after
      * losing 32 rounds to other writers. Without a TTL the bucket's TTL restarts; if the bucket has none, the value
@@ -152,24 +152,39 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     }
 
     public R update(String key, Function<List<byte[]>, byte[]> merge, Duration ttl) {
-        return run(Updates.update(key, there -> ByteString.copyFrom(merge.apply(there.values())), ttl));
+        return update(key, merge, ttl, null);
     }
 
-    /** As {@link #update(String, Function)}, for text. */
+    /**
+     * Like {@link #update(String, Function)}, with at most one of two TTLs. {@code ttl} restarts with every update.
+     * {@code initialTtl} applies only if the key is absent, and an existing value keeps its expiry. If that value has no
+     * expiry, the bucket's TTL applies.
+     */
+    public R update(String key, Function<List<byte[]>, byte[]> merge, Duration ttl, Duration initialTtl) {
+        return run(Updates.update(
+                key, found -> ByteString.copyFrom(merge.apply(found.values())), new Expiry(ttl, initialTtl)));
+    }
+
+    /** Like {@link #update(String, Function)}, for text. */
     public R updateText(String key, Function<List<String>, String> merge) {
         return updateText(key, merge, null);
     }
 
     public R updateText(String key, Function<List<String>, String> merge, Duration ttl) {
-        return run(Updates.update(key, there -> ByteString.copyFromUtf8(merge.apply(there.texts())), ttl));
+        return updateText(key, merge, ttl, null);
     }
 
-    /** Follows a key: first what it holds, also if that is nothing, then each change. Returns at once. */
+    public R updateText(String key, Function<List<String>, String> merge, Duration ttl, Duration initialTtl) {
+        return run(Updates.update(
+                key, found -> ByteString.copyFromUtf8(merge.apply(found.texts())), new Expiry(ttl, initialTtl)));
+    }
+
+    /** Watches a key: delivers its current state, even if absent, and then its changes. Does not block. */
     public Watch<Found> watch(String key) {
         return Watcher.ofKey(bucket, key);
     }
 
-    /** Follows all keys that begin so: first each that is there, then {@link Event.Ready}, then each change. */
+    /** Watches a prefix: delivers each existing key, then {@link Event.Ready}, then the changes. */
     public Watch<Event> watchPrefix(String prefix) {
         return Watcher.ofPrefix(bucket, prefix);
     }

@@ -2,7 +2,6 @@ package rs.dynamo.kv;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Iterator;
@@ -17,50 +16,50 @@ import java.util.concurrent.TimeoutException;
 import java.util.function.Consumer;
 
 /**
- * First what is there, then each change. An absent {@link Found} tells a deletion or an expiry. Changes that last are
- * told, perhaps twice; of several in quick succession perhaps only the last.
+ * A stream of the current state, followed by changes. An absent {@link Found} reports a deletion or an expiry. Each
+ * key's latest value is delivered at least once; intermediate values may be skipped.
  *
- * <p>A watch goes on at another node by itself, for ever. It ends when it is closed, or with a {@link DeniedException}
- * or an {@link InvalidException}. One thread takes its changes, or one listener; any thread may close it.
+ * <p>A watch fails over to another node automatically and retries indefinitely. It ends when it is closed, or with a
+ * {@link DeniedException} or an {@link InvalidException}. Only one thread or listener may consume it; any thread may
+ * close it.
  */
 public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable {
-    /** So much may wait for a slow caller. Then the node has to wait. */
-    private static final int WAITING_BYTES_MAX = 1 << 20;
-    /** About what an event takes besides its key and its values. */
+    /** The buffer limit for a slow consumer. Beyond it, the node is subject to backpressure. */
+    private static final int BUFFER_BYTES_MAX = 1 << 20;
+    /** The approximate size of an event, excluding its key and values. */
     private static final int EVENT_BYTES = 256;
 
-    static final System.Logger LOG = System.getLogger("rs.dynamo.kv");
-
-    private final Class<T> kind;
-    /** Completes at the end, however it comes. */
+    private final Class<T> eventType;
+    /** Completes when the watch is closed or fails. */
     final CompletableFuture<Void> ended = new CompletableFuture<>();
 
     volatile int followed;
     volatile int replicas;
 
-    private final Queue<T> waiting = new ArrayDeque<>();
-    private long waitingBytes;
+    private final Queue<T> buffer = new ArrayDeque<>();
+    private long bufferBytes;
     private CompletableFuture<Void> arrival = completedFuture(null);
-    private CompletableFuture<Void> room = completedFuture(null);
+    private CompletableFuture<Void> capacity = completedFuture(null);
 
-    Watch(Class<T> kind) {
-        this.kind = kind;
+    Watch(Class<T> eventType) {
+        this.eventType = eventType;
         ended.whenComplete((nothing, error) -> wake());
     }
 
     /**
-     * How many replicas the node hears now. With fewer than {@link #replicas}, changes may come late. 0 between nodes.
+     * Returns the number of replicas that the node receives changes from, or 0 during a failover. With fewer than
+     * {@link #replicas}, changes may be delayed.
      */
     public int followed() {
         return ended.isDone() ? 0 : followed;
     }
 
-    /** How many replicas a key has. 0 until a node has said it. */
+    /** Returns the bucket's replication factor, or 0 until a node has reported it. */
     public int replicas() {
         return replicas;
     }
 
-    /** Waits for each change. It ends when the watch is closed, or the thread is interrupted. */
+    /** Returns a blocking iterator, which ends when the watch is closed or the thread is interrupted. */
     @Override
     public Iterator<T> iterator() {
         return new Iterator<>() {
@@ -84,23 +83,23 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
         };
     }
 
-    /** The next change. Empty if none comes in time, the watch is closed, or the thread is interrupted. */
-    public Optional<T> poll(Duration patience) {
+    /** Waits for the next event. Returns empty on timeout, if the watch is closed, or on an interrupt. */
+    public Optional<T> poll(Duration timeout) {
         try {
-            arrival().get(TimeUnit.NANOSECONDS.convert(patience), TimeUnit.NANOSECONDS);
+            arrival().get(TimeUnit.NANOSECONDS.convert(timeout), TimeUnit.NANOSECONDS);
         } catch (InterruptedException interrupt) {
             Thread.currentThread().interrupt();
             return Optional.empty();
-        } catch (TimeoutException | ExecutionException late) {
+        } catch (TimeoutException | ExecutionException timedOut) {
             return Optional.empty();
         }
         return take();
     }
 
     /**
-     * Calls the listener for one change after the other, in threads of the client. The future completes when the watch
-     * ends. Cancelling it closes the watch, and so does an exception of the listener. Any exception that ends the watch
-     * fails the future and is logged to the {@link System.Logger} {@code rs.dynamo.kv}.
+     * Calls the listener for each event in order, on the client's threads. The future completes when the watch ends.
+     * Cancelling the future closes the watch, and so does an exception from the listener. Any exception that ends the
+     * watch fails the future and is logged to the {@link System.Logger} {@code rs.dynamo.kv}.
      */
     public CompletableFuture<Void> listen(Consumer<? super T> listener) {
         var done = new CompletableFuture<Void>();
@@ -125,10 +124,7 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
                 .whenComplete((nothing, error) -> {
                     if (error != null) {
                         // Callers often drop the future.
-                        LOG.log(
-                                Level.ERROR,
-                                "a watch has ended; its listener gets no more changes",
-                                Threads.cause(error));
+                        Log.error("a watch has ended; its listener gets no more changes", Threads.cause(error));
                         done.completeExceptionally(Threads.cause(error));
                     }
                 });
@@ -139,45 +135,45 @@ public final class Watch<T extends Event> implements Iterable<T>, AutoCloseable 
         ended.complete(null);
     }
 
-    /** Completes when there is something to take, or nothing will come any more. */
+    /** Completes when an event is available or the watch has ended. */
     private synchronized CompletableFuture<Void> arrival() {
-        if (arrival.isDone() && waiting.isEmpty() && !ended.isDone()) {
+        if (arrival.isDone() && buffer.isEmpty() && !ended.isDone()) {
             arrival = new CompletableFuture<>();
         }
         return arrival;
     }
 
-    /** An error comes after all that was told before it. */
+    /** Removes the next event. An error is thrown only after all earlier events have been delivered. */
     private synchronized Optional<T> take() {
-        if (ended.isDone() && (waiting.isEmpty() || !ended.isCompletedExceptionally())) {
+        if (ended.isDone() && (buffer.isEmpty() || !ended.isCompletedExceptionally())) {
             Threads.result(ended);
             return Optional.empty();
         }
-        var next = Optional.ofNullable(waiting.poll());
-        waitingBytes -= next.map(Watch::bytes).orElse(0);
-        if (waitingBytes < WAITING_BYTES_MAX) {
-            room.complete(null);
+        var next = Optional.ofNullable(buffer.poll());
+        bufferBytes -= next.map(Watch::bytes).orElse(0);
+        if (bufferBytes < BUFFER_BYTES_MAX) {
+            capacity.complete(null);
         }
         return next;
     }
 
-    synchronized void tell(Event event) {
-        waiting.add(kind.cast(event));
-        waitingBytes += bytes(event);
+    synchronized void publish(Event event) {
+        buffer.add(eventType.cast(event));
+        bufferBytes += bytes(event);
         arrival.complete(null);
     }
 
-    /** Completes when the caller has room for more, or the watch has ended. */
-    synchronized CompletableFuture<Void> room() {
-        if (room.isDone() && waitingBytes >= WAITING_BYTES_MAX && !ended.isDone()) {
-            room = new CompletableFuture<>();
+    /** Completes when the buffer has capacity or the watch has ended. */
+    synchronized CompletableFuture<Void> capacity() {
+        if (capacity.isDone() && bufferBytes >= BUFFER_BYTES_MAX && !ended.isDone()) {
+            capacity = new CompletableFuture<>();
         }
-        return room;
+        return capacity;
     }
 
     private synchronized void wake() {
         arrival.complete(null);
-        room.complete(null);
+        capacity.complete(null);
     }
 
     private static int bytes(Event event) {

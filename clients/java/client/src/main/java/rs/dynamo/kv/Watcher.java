@@ -9,7 +9,6 @@ import io.grpc.Context;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import io.grpc.Status.Code;
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -22,7 +21,7 @@ import java.util.function.Consumer;
 import rs.dynamo.kv.DynamoException.Details;
 import rs.dynamo.kv.internal.Kv;
 
-/** Feeds a {@link Watch} from one stream after the other. Each step names the next, so no two run at a time. */
+/** Feeds a {@link Watch} from successive streams. Each step schedules the next, so steps never overlap. */
 final class Watcher {
     /** The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys. */
     private static final long TOO_LARGE_PAUSE_MIN = Duration.ofMillis(250).toNanos();
@@ -35,16 +34,16 @@ final class Watcher {
     private final Kv.WatchRequest request;
     private final Watch<?> watch;
 
-    /** The digest of each key that was told as present. */
-    private final Map<String, Long> present = new LinkedHashMap<>();
+    /** The digest of each key that was delivered as present. */
+    private final Map<String, Long> digests = new LinkedHashMap<>();
 
-    private boolean toldAny;
-    private boolean toldReady;
+    private boolean hasDeliveredValue;
+    private boolean hasBeenReady;
 
-    /** Of this round over all nodes. */
-    private final Map<Node, Integer> asked = new HashMap<>();
-    /** Since the last Ready. */
-    private final Set<Node> tried = new HashSet<>();
+    /** The attempts in the current round over all nodes. */
+    private final Map<Node, Integer> attemptsByNode = new HashMap<>();
+    /** The nodes tried since the last Ready. */
+    private final Set<Node> triedNodes = new HashSet<>();
 
     private int attempts;
     private Backoff backoff = Backoff.betweenAttempts();
@@ -75,7 +74,7 @@ final class Watcher {
         bucket.cluster().watches.add(watch);
         watch.ended.whenComplete((nothing, error) -> {
             bucket.cluster().watches.remove(watch);
-            hangUp();
+            cancelStream();
         });
         connect();
     }
@@ -84,7 +83,7 @@ final class Watcher {
         wait.thenAcceptAsync(
                         value -> {
                             if (watch.ended.isDone()) {
-                                hangUp();
+                                cancelStream();
                             } else {
                                 step.accept(value);
                             }
@@ -97,7 +96,7 @@ final class Watcher {
                 });
     }
 
-    private void hangUp() {
+    private void cancelStream() {
         Stream last = stream;
         if (last != null) {
             last.scope.cancel(null);
@@ -105,17 +104,17 @@ final class Watcher {
     }
 
     private void connect() {
-        after(nodes.known(bucket.timeout().toNanos()), known -> {
+        after(nodes.refreshIfDue(bucket.timeout().toNanos()), refreshed -> {
             Metadata headers = bucket.cluster().headers(Trace.NONE);
-            Node node = nodes.choose(asked);
+            Node node = nodes.choose(attemptsByNode);
             if (node == null) {
-                again(nodes.whyNone());
+                reconnectOrThrow(nodes.noNodeFailure());
                 return;
             }
             attempts++;
-            tried.retainAll(nodes.all());
-            tried.add(node);
-            if (asked.keySet().containsAll(nodes.all())) {
+            triedNodes.retainAll(nodes.all());
+            triedNodes.add(node);
+            if (attemptsByNode.keySet().containsAll(nodes.all())) {
                 nextRound(node);
             }
             stream = new Stream(node);
@@ -125,93 +124,93 @@ final class Watcher {
     }
 
     private void nextRound(Node last) {
-        asked.clear();
-        asked.put(last, 1);
+        attemptsByNode.clear();
+        attemptsByNode.put(last, 1);
     }
 
-    /** Silence counts only while an event is asked for, so a slow caller is not taken for a silent node. */
+    /** Requests the next event. The idle timeout runs only during a request, so a slow consumer cannot trigger it. */
     private void pull() {
         after(
-                watch.room(),
-                room -> after(stream.next(), event -> {
+                watch.capacity(),
+                capacity -> after(stream.next(), event -> {
                     if (event == null) {
-                        Failure failure = stream.why();
-                        nodes.judge(stream.node, failure, stream.askedAt);
-                        again(failure);
+                        Failure failure = stream.failure();
+                        nodes.recordFailure(stream.node, failure, stream.requestedAt);
+                        reconnectOrThrow(failure);
                         return;
                     }
                     switch (event.getEventCase()) {
                         case CHANGED -> {
-                            changed(event.getChanged());
+                            onChanged(event.getChanged());
                             return;
                         }
-                        case READY -> ready();
+                        case READY -> onReady();
                         case ALIVE -> {
                             watch.replicas = event.getAlive().getReplicas();
                             watch.followed = event.getAlive().getFollowed();
                         }
                         default -> {
-                            // Of a later release.
+                            // Ignores events added by later releases.
                         }
                     }
                     pull();
                 }));
     }
 
-    private void changed(Kv.Changed changed) {
+    private void onChanged(Kv.Changed changed) {
         String key = Keys.fromWire(changed.getKey());
-        if (stream.named != null) {
-            stream.named.add(key);
+        if (stream.snapshotKeys != null) {
+            stream.snapshotKeys.add(key);
         }
         var found = new Found(bucket.name(), key, changed.getFound());
-        if (Long.valueOf(changed.getDigest()).equals(present.get(key))) {
+        if (Long.valueOf(changed.getDigest()).equals(digests.get(key))) {
             pull();
         } else if (found.reply.getLeftOut() == 0) {
-            tell(found, changed.getDigest());
+            publish(found, changed.getDigest());
             pull();
         } else {
-            var read = bucket.start(Reads.of(operation(), key, whole -> whole));
-            after(read.handle((whole, error) -> error), error -> {
+            var read = bucket.start(Reads.of(operation(), key, complete -> complete));
+            after(read.handle((complete, error) -> error), error -> {
                 if (error instanceof UnavailableException) {
-                    // The next stream names the key again.
-                    again(Failure.local(Code.UNAVAILABLE, error.getMessage()));
+                    // The next stream sends the key again.
+                    reconnectOrThrow(Failure.local(Code.UNAVAILABLE, error.getMessage()));
                 } else {
-                    tell(read.join(), changed.getDigest());
+                    publish(read.join(), changed.getDigest());
                     pull();
                 }
             });
         }
     }
 
-    private void tell(Found found, long digest) {
+    private void publish(Found found, long digest) {
         if (found.isPresent()) {
-            present.put(found.key(), digest);
-        } else if (present.remove(found.key()) == null) {
+            digests.put(found.key(), digest);
+        } else if (digests.remove(found.key()) == null) {
             return;
         }
-        toldAny = true;
-        watch.tell(found);
+        hasDeliveredValue = true;
+        watch.publish(found);
     }
 
-    private void ready() {
-        if (stream.named == null) {
+    private void onReady() {
+        if (stream.snapshotKeys == null) {
             return;
         }
-        for (String key : List.copyOf(present.keySet())) {
-            if (!stream.named.contains(key)) {
-                tell(absent(key), 0);
+        for (String key : List.copyOf(digests.keySet())) {
+            if (!stream.snapshotKeys.contains(key)) {
+                publish(absent(key), 0);
             }
         }
-        if (!toldReady && request.hasPrefix()) {
-            watch.tell(new Event.Ready());
-        } else if (!toldReady && !toldAny) {
-            watch.tell(absent(name));
+        if (!hasBeenReady && request.hasPrefix()) {
+            watch.publish(new Event.Ready());
+        } else if (!hasBeenReady && !hasDeliveredValue) {
+            watch.publish(absent(name));
         }
-        toldReady = true;
-        stream.named = null;
-        stream.node.answered();
+        hasBeenReady = true;
+        stream.snapshotKeys = null;
+        stream.node.markHealthy();
         nextRound(stream.node);
-        tried.clear();
+        triedNodes.clear();
         attempts = 1;
         tooLargePause = TOO_LARGE_PAUSE_MIN;
         backoff = Backoff.betweenAttempts();
@@ -221,22 +220,22 @@ final class Watcher {
         return new Found(bucket.name(), key, Kv.GetResponse.getDefaultInstance());
     }
 
-    /** Goes on at the next node, or throws what the caller is told. */
-    private void again(Failure failure) {
+    /** Reconnects at the next node, or throws if the failure is permanent. */
+    private void reconnectOrThrow(Failure failure) {
         watch.followed = 0;
-        hangUp();
+        cancelStream();
         // During an upgrade, some nodes can watch and others cannot.
-        boolean othersMay = failure.code() == Code.UNIMPLEMENTED && !tried.containsAll(nodes.all());
+        boolean canTryOtherNodes = failure.code() == Code.UNIMPLEMENTED && !triedNodes.containsAll(nodes.all());
         long pause = backoff.nextNanos();
-        if (!failure.isMomentary() && !othersMay) {
+        if (!failure.isRetryable() && !canTryOtherNodes) {
             var id = Details.NONE.id();
             var error = failure.exception(new Details(
                     operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id));
-            if (!toldReady || !failure.reason().equals("WATCH_TOO_LARGE")) {
+            if (!hasBeenReady || !failure.reason().equals("WATCH_TOO_LARGE")) {
                 throw error;
             }
-            // The watch has fitted before, so other clients' watches may be the cause.
-            Watch.LOG.log(Level.WARNING, error.getMessage() + "; the watch keeps trying");
+            // The watch was within the limit before, so other clients' watches may be the cause.
+            Log.warn(error.getMessage() + "; retrying the watch");
             pause = tooLargePause;
             tooLargePause = Math.min(2 * tooLargePause, TOO_LARGE_PAUSE_MAX);
         }
@@ -247,14 +246,14 @@ final class Watcher {
         return request.hasPrefix() ? "watch_prefix" : "watch";
     }
 
-    /** The watch at one node. */
+    /** The watch's stream from one node. */
     private final class Stream extends ClientCall.Listener<Kv.WatchEvent> {
         final Node node;
         final Context.CancellableContext scope = Context.ROOT.withCancellation();
-        /** The keys that it has named; null after Ready. */
-        Set<String> named = new HashSet<>();
+        /** The keys received in the initial snapshot; null after Ready. */
+        Set<String> snapshotKeys = new HashSet<>();
 
-        long askedAt;
+        long requestedAt;
         private final ClientCall<Kv.WatchRequest, Kv.WatchEvent> call;
         private volatile CompletableFuture<Kv.WatchEvent> next = completedFuture(null);
         private volatile Failure end;
@@ -270,11 +269,11 @@ final class Watcher {
             call.halfClose();
         }
 
-        /** Completes with null if the stream has ended or is silent. */
+        /** Requests the next event. Completes with null if the stream has ended or the idle timeout has passed. */
         CompletableFuture<Kv.WatchEvent> next() {
             var event = new CompletableFuture<Kv.WatchEvent>();
             next = event;
-            askedAt = System.nanoTime();
+            requestedAt = System.nanoTime();
             if (end != null) {
                 return completedFuture(null);
             }
@@ -282,8 +281,8 @@ final class Watcher {
             return event.completeOnTimeout(null, bucket.silence().toNanos(), NANOSECONDS);
         }
 
-        Failure why() {
-            return end != null ? end : Failure.local(Code.DEADLINE_EXCEEDED, "the node is silent");
+        Failure failure() {
+            return end != null ? end : Failure.local(Code.DEADLINE_EXCEEDED, "the node sent no heartbeat in time");
         }
 
         @Override

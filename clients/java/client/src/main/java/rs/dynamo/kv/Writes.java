@@ -6,17 +6,16 @@ import static java.util.concurrent.CompletableFuture.failedFuture;
 import com.google.protobuf.ByteString;
 import java.security.SecureRandom;
 import java.time.Duration;
-import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
-import java.util.stream.Stream;
 import rs.dynamo.kv.Bucket.Call;
 import rs.dynamo.kv.internal.Kv;
 
-/** The steps of the calls that write. A time to live of null is that of the bucket. */
+/** The calls that write plain values or bucket policies. A null TTL selects the bucket's TTL. */
 final class Writes {
-    private static final Duration TTL_MAX = Duration.ofSeconds(1_000_000_000_000L);
+    private static final String TTL_MISMATCH = "bucket %1$s keeps its TTL (%2$s), which differs from the requested TTL"
+            + " (%3$s); to change it, run `dynamoctl bucket set %1$s --ttl %3$s`";
     private static final SecureRandom RANDOM = new SecureRandom();
 
     private Writes() {}
@@ -28,23 +27,24 @@ final class Writes {
     // --- Plain values
 
     static Call<Found> put(String key, ByteString value, Duration ttl) {
-        return call("put", key, op -> overwrite(op, value, millis(op, ttl)));
+        return call("put", key, op -> overwrite(op, value, Expiry.toMillis(op, ttl)));
     }
 
-    private static CompletableFuture<Found> overwrite(Operation op, ByteString value, long ttl) {
+    /** Replaces all values of the operation's key. */
+    static CompletableFuture<Found> overwrite(Operation op, ByteString value, long ttl) {
         return Reads.read(op)
-                .thenCompose(there -> store(op, value, there.reply.getContext(), ttl)
-                        // What had no room in the reply is replaced in the next round.
+                .thenCompose(found -> store(op, value, found.reply.getContext(), ttl)
+                        // Siblings omitted from the response are replaced in the next round.
                         .thenCompose(written ->
-                                there.reply.getLeftOut() > 0 ? overwrite(op, value, ttl) : completedFuture(written)));
+                                found.reply.getLeftOut() > 0 ? overwrite(op, value, ttl) : completedFuture(written)));
     }
 
     static Call<Found> put(Found seen, ByteString value, Duration ttl) {
-        return call("put", seen.key(), op -> store(op, value, context(op, seen), millis(op, ttl)));
+        return call("put", seen.key(), op -> store(op, value, context(op, seen), Expiry.toMillis(op, ttl)));
     }
 
     static Call<Found> add(String key, ByteString value, Duration ttl) {
-        return call("add", key, op -> store(op, value, ByteString.EMPTY, millis(op, ttl)));
+        return call("add", key, op -> store(op, value, ByteString.EMPTY, Expiry.toMillis(op, ttl)));
     }
 
     private static CompletableFuture<Found> store(Operation op, ByteString value, ByteString context, long ttl) {
@@ -56,11 +56,15 @@ final class Writes {
     }
 
     static Kv.PutRequest.Builder putRequest(Operation op, ByteString value, ByteString context, long ttl) {
+        return putRequest(op, op.key, value, context, ttl);
+    }
+
+    static Kv.PutRequest.Builder putRequest(Operation op, String key, ByteString value, ByteString context, long ttl) {
         var request = Kv.PutRequest.newBuilder();
         op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
         return request.setBucket(op.bucket.name())
-                .setBucketVersion(op.policy())
-                .setKey(Keys.toWire(op.key))
+                .setBucketVersion(op.policyVersion())
+                .setKey(Keys.toWire(key))
                 .setValue(value)
                 .setContext(context)
                 .setTtlMs(ttl)
@@ -69,8 +73,9 @@ final class Writes {
 
     private static Found written(Operation op, ByteString value, Kv.PutResponse reply) {
         var version = Kv.Version.newBuilder().setValue(value);
-        var there = Kv.GetResponse.newBuilder().addVersions(version).setContext(reply.getContext());
-        return Reads.found(op, op.key, there.setInfo(reply.getInfo()).build());
+        var found = Kv.GetResponse.newBuilder().addVersions(version).setContext(reply.getContext());
+        op.recordPolicyVersion(reply.getInfo());
+        return new Found(op.bucket.name(), op.key, found.build(), true);
     }
 
     static Call<Void> delete(String key) {
@@ -78,36 +83,44 @@ final class Writes {
     }
 
     static Call<Void> delete(Found seen) {
-        // Without a context nothing was ever there.
+        // An empty context means that the key never existed.
         return call(
                 "delete",
                 seen.key(),
                 op -> context(op, seen).isEmpty() ? completedFuture(null) : remove(op, context(op, seen)));
     }
 
-    private static CompletableFuture<Void> remove(Operation op, ByteString context) {
+    /** Builds a delete request. An empty context deletes all current values. */
+    static Kv.DeleteRequest deleteRequest(Operation op, String key, ByteString context) {
         var request = Kv.DeleteRequest.newBuilder()
                 .setBucket(op.bucket.name())
-                .setBucketVersion(op.policy())
-                .setKey(Keys.toWire(op.key))
+                .setBucketVersion(op.policyVersion())
+                .setKey(Keys.toWire(key))
                 .setContext(context)
                 .setForce(context.isEmpty())
                 .setOpId(newId());
         op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
-        return op.write(Methods.DELETE, request.build())
-                .thenAccept(reply -> op.learn(reply.getInfo()))
-                .exceptionallyCompose(
-                        error -> has(error, "KEY_NOT_FOUND") ? completedFuture(null) : failedFuture(error));
+        return request.build();
     }
 
-    // --- Only if nothing else is there
+    private static CompletableFuture<Void> remove(Operation op, ByteString context) {
+        return op.write(Methods.DELETE, deleteRequest(op, op.key, context))
+                .thenAccept(reply -> op.recordPolicyVersion(reply.getInfo()))
+                .exceptionallyCompose(
+                        error -> hasReason(error, "KEY_NOT_FOUND") ? completedFuture(null) : failedFuture(error));
+    }
+
+    // --- Conditional writes
 
     static Call<Found> create(String key, ByteString value, Duration ttl) {
-        return call("create", key, op -> putIf(op, putRequest(op, value, ByteString.EMPTY, millis(op, ttl))));
+        return call("create", key, op -> putIf(op, putRequest(op, value, ByteString.EMPTY, Expiry.toMillis(op, ttl))));
     }
 
     static Call<Found> replace(Found seen, ByteString value, Duration ttl) {
-        return call("replace", seen.key(), op -> putIf(op, putRequest(op, value, context(op, seen), millis(op, ttl))));
+        return call(
+                "replace",
+                seen.key(),
+                op -> putIf(op, putRequest(op, value, context(op, seen), Expiry.toMillis(op, ttl))));
     }
 
     static CompletableFuture<Found> putIf(Operation op, Kv.PutRequest.Builder put) {
@@ -121,66 +134,7 @@ final class Writes {
                 });
     }
 
-    // --- Data types
-
-    /** {@code again} is the failure of the call that this one repeats, or null. */
-    static Call<Long> count(String key, long by, DynamoException again) {
-        return call("counter_add", key, op -> {
-            op.id = again == null || again.details.id().isEmpty() ? newId() : again.details.id();
-            // Nodes of older releases do not tell the value.
-            return change(op, updateRequest(op).setOpId(op.id).setIncrement(by).setReturnValue(true))
-                    .thenCompose(reply -> reply.hasTyped()
-                            ? completedFuture(reply.getTyped())
-                            : Reads.read(op).thenApply(there -> there.reply.getTyped()))
-                    .thenApply(Kv.TypedValue::getCounter);
-        });
-    }
-
-    static Call<Void> addMembers(String key, String... members) {
-        var set = Kv.SetUpdate.newBuilder().addAllAdd(toWire(members));
-        return call(
-                "set_add",
-                key,
-                op -> members.length == 0
-                        ? completedFuture(null)
-                        : change(op, updateRequest(op).setSet(set)).thenApply(reply -> null));
-    }
-
-    static Call<Void> removeMembers(String key, String... members) {
-        var set = Kv.SetUpdate.newBuilder().addAllRemove(toWire(members));
-        return call(
-                "set_remove",
-                key,
-                op -> members.length == 0
-                        ? completedFuture(null)
-                        : Reads.readTyped(op, Kv.TypedValue.ValueCase.SET).thenCompose(there -> {
-                            if (there.isAbsent()) {
-                                return completedFuture(null);
-                            }
-                            return change(op, updateRequest(op).setSet(set).setContext(there.reply.getContext()))
-                                    .thenApply(reply -> null);
-                        }));
-    }
-
-    private static List<ByteString> toWire(String... members) {
-        return Stream.of(members).map(Keys::toWire).toList();
-    }
-
-    private static Kv.UpdateRequest.Builder updateRequest(Operation op) {
-        var request = Kv.UpdateRequest.newBuilder();
-        op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
-        return request.setBucket(op.bucket.name())
-                .setBucketVersion(op.policy())
-                .setKey(Keys.toWire(op.key))
-                .setOpId(newId());
-    }
-
-    private static CompletableFuture<Kv.UpdateResponse> change(Operation op, Kv.UpdateRequest.Builder request) {
-        return op.write(Methods.UPDATE, request.build()).thenApply(reply -> {
-            op.learn(reply.getInfo());
-            return reply;
-        });
-    }
+    // --- Buckets
 
     static Call<Void> ensureBucket(Policy policy, Duration ttl) {
         var conflict = Kv.EnsureBucketRequest.Conflict.valueOf("CONFLICT_" + policy.name());
@@ -188,40 +142,39 @@ final class Writes {
             var request = Kv.EnsureBucketRequest.newBuilder()
                     .setBucket(op.bucket.name())
                     .setConflict(conflict)
-                    .setTtlMs(millis(op, ttl));
-            return op.write(Methods.ENSURE_BUCKET, request.build()).thenApply(reply -> null);
+                    .setTtlMs(Expiry.toMillis(op, ttl));
+            return op.write(Methods.ENSURE_BUCKET, request.build()).thenAccept(reply -> {
+                if (reply.hasTtlMs() && reply.getTtlMs() != request.getTtlMs()) {
+                    Log.warn(TTL_MISMATCH.formatted(
+                            op.bucket.name(), formatTtl(reply.getTtlMs()), formatTtl(request.getTtlMs())));
+                }
+            });
         });
     }
 
-    // --- What they share
+    /** Formats a TTL as an argument of dynamoctl's {@code --ttl}. */
+    private static String formatTtl(long millis) {
+        return millis == 0 ? "never" : millis % 1000 == 0 ? millis / 1000 + "s" : millis + "ms";
+    }
+
+    // --- Shared helpers
 
     static ByteString context(Operation op, Found seen) {
         if (!seen.bucket().equals(op.bucket.name())) {
-            throw op.invalid("this was found in another bucket, " + seen.bucket());
+            throw op.invalid("the value was read from another bucket: " + seen.bucket());
         }
         return seen.reply.getContext();
     }
 
-    static long millis(Operation op, Duration ttl) {
-        if (ttl == null) {
-            return 0;
-        }
-        if (ttl.isNegative() || ttl.isZero() || ttl.compareTo(TTL_MAX) > 0) {
-            throw op.invalid(
-                    "the time to live is " + ttl + "; it must be more than 0, and is left out for values that stay");
-        }
-        return Math.max(1, ttl.toMillis());
-    }
-
-    /** All attempts of a write repeat it, so that it counts once. */
-    private static ByteString newId() {
+    /** Returns a new idempotency key. All attempts of a write send the same key, so that nodes can deduplicate. */
+    static ByteString newId() {
         byte[] id = new byte[16];
         RANDOM.nextBytes(id);
         return ByteString.copyFrom(id);
     }
 
-    static boolean has(Throwable error, String reason) {
-        return Threads.cause(error) instanceof DynamoException ours
-                && ours.reason().equals(reason);
+    static boolean hasReason(Throwable error, String reason) {
+        return Threads.cause(error) instanceof DynamoException dynamoError
+                && dynamoError.reason().equals(reason);
     }
 }

@@ -6,22 +6,22 @@ import java.time.Duration;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
 
-/** Waits for what a test wants, for longer than a busy machine needs. */
+/** Waits for conditions, with a timeout that allows for a heavily loaded machine. */
 final class Eventually {
-    static final Duration PATIENCE = Duration.ofSeconds(30);
+    static final Duration TIMEOUT = Duration.ofSeconds(30);
 
     private Eventually() {}
 
     static void until(BooleanSupplier condition) {
-        long end = System.nanoTime() + PATIENCE.toNanos();
+        long end = System.nanoTime() + TIMEOUT.toNanos();
         while (!condition.getAsBoolean()) {
-            assertTrue(System.nanoTime() - end < 0, "it has not happened in time");
+            assertTrue(System.nanoTime() - end < 0, "timed out waiting for the condition");
             LockSupport.parkNanos(Duration.ofMillis(20).toNanos());
         }
     }
 
-    /** For tests that are not about time. */
-    static Client patient(Client kv) {
-        return kv.withTimeouts(PATIENCE, PATIENCE);
+    /** Returns a client for tests that do not depend on timing. */
+    static Client withLongTimeouts(Client kv) {
+        return kv.withTimeouts(TIMEOUT, TIMEOUT);
     }
 }

@@ -3,7 +3,7 @@ package rs.dynamo.kv;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
-import static rs.dynamo.kv.Eventually.PATIENCE;
+import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
 
 import java.io.IOException;
@@ -19,13 +19,13 @@ import org.junit.jupiter.api.Test;
 import rs.dynamo.kv.junit.LocalRing;
 import rs.dynamo.kv.junit.Ring;
 
-/** Nodes that freeze, crash and move. */
+/** Tests with nodes that freeze, crash or change their address. */
 @Ring(nodes = 3)
 class FaultsTest {
     @Test
-    void aFrozenNodeFailsNoCallAndNothingCountsTwice(Client client, LocalRing ring) {
-        Eventually.patient(client).ensureBucket(Policy.COUNTER);
-        var visits = client.withTimeouts(PATIENCE, Duration.ofMillis(500)).counter("visits");
+    void incrementsSucceedAndCountOnceWithFrozenNode(Client client, LocalRing ring) {
+        Eventually.withLongTimeouts(client).ensureBucket(Policy.COUNTER);
+        var visits = client.withTimeouts(TIMEOUT, Duration.ofMillis(500)).counter("visits");
         for (int i = 0; i < 30; i++) {
             if (i == 10) {
                 ring.pause("node-2");
@@ -37,14 +37,14 @@ class FaultsTest {
 
     @Test
     @Ring(tls = true)
-    void anInterruptEndsACallAndTellsWhatBecameOfIt(Client client, LocalRing ring) {
-        var kv = Eventually.patient(client);
+    void interruptEndsCallAndReportsOutcome(Client client, LocalRing ring) {
+        var kv = Eventually.withLongTimeouts(client);
         kv.ensureBucket(Policy.COUNTER);
         ring.pause("all");
         Thread caller = Thread.currentThread();
         var interrupter = CompletableFuture.runAsync(() -> {
             until(() -> caller.getState() == Thread.State.WAITING
-                    && kv.bucket.cluster().nodes.all().get(0).busy.get() > 0);
+                    && kv.bucket.cluster().nodes.all().get(0).inFlight.get() > 0);
             caller.interrupt();
         });
         var error =
@@ -58,7 +58,7 @@ class FaultsTest {
     }
 
     @Test
-    void aNameIsLookedUpAgain(LocalRing ring) throws IOException {
+    void hostNameIsResolvedAgainAfterFailure(LocalRing ring) throws IOException {
         var address = new AtomicReference<String>();
         String first = ring.endpoint().split(",")[0];
         int port = Integer.parseInt(first.substring(first.lastIndexOf(':') + 1));
@@ -70,19 +70,19 @@ class FaultsTest {
             return InetAddress.getAllByName(address.get());
         };
         try (var kv = builder.open();
-                var deaf = new Socket()) {
-            var hasty = kv.withTimeouts(Duration.ofMillis(300), PATIENCE);
-            until(() -> assertThrows(UnavailableException.class, () -> hasty.get("a"))
+                var unlistened = new Socket()) {
+            var shortTimeouts = kv.withTimeouts(Duration.ofMillis(300), TIMEOUT);
+            until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
                     .getMessage()
-                    .contains("cannot find my_nodes.test"));
-            // Bound, but nobody listens: connections are refused.
-            deaf.bind(new InetSocketAddress("127.0.0.2", port));
+                    .contains("cannot resolve my_nodes.test"));
+            // The socket is bound but not listening, so connections are refused.
+            unlistened.bind(new InetSocketAddress("127.0.0.2", port));
             address.set("127.0.0.2");
-            until(() -> assertThrows(UnavailableException.class, () -> hasty.get("a"))
+            until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
                     .node()
                     .startsWith("127.0.0.2:"));
             address.set("127.0.0.1");
-            assertTrue(Eventually.patient(kv).get("a").isAbsent());
+            assertTrue(Eventually.withLongTimeouts(kv).get("a").isAbsent());
         }
     }
 }

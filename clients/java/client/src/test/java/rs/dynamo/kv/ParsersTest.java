@@ -21,21 +21,21 @@ import java.util.Map;
 import java.util.Random;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
-import rs.dynamo.kv.Endpoints.Place;
+import rs.dynamo.kv.Endpoints.HostPort;
 
-/** What the client reads by itself: keys, endpoints and credentials. */
+/** Tests of the client's parsers for keys, endpoints and credentials. */
 class ParsersTest {
     @TempDir
-    Path folder;
+    Path directory;
 
     private Endpoints find(String endpoint) {
-        return Endpoints.find(endpoint, null, Map.of(), folder.resolve("absent"));
+        return Endpoints.find(endpoint, null, Map.of(), directory.resolve("absent"));
     }
 
     @Test
-    void everyKeySurvivesTheWayThereAndBack() {
+    void arbitraryKeyBytesRoundTrip() {
         var random = new Random(1);
-        // The bytes where UTF-8 has its rules.
+        // Boundary bytes of the UTF-8 encoding.
         int[] edges = {0, 'a', 0x80, 0x9F, 0xA0, 0xB2, 0xBF, 0xC0, 0xC3, 0xE0, 0xED, 0xF0, 0xF4, 0xFF};
         for (int round = 0; round < 20_000; round++) {
             byte[] bytes = new byte[random.nextInt(9)];
@@ -47,83 +47,86 @@ class ParsersTest {
         String text = "grün 💀";
         assertArrayEquals(text.getBytes(UTF_8), Keys.bytes(text));
         assertEquals(text, Keys.of(text.getBytes(UTF_8)));
-        var half = assertThrows(InvalidException.class, () -> Keys.bytes("a\n\uD83D"));
-        assertEquals("\"a\\u000a\\ud83d\" has half of a surrogate pair", half.getMessage());
+        var unpaired = assertThrows(InvalidException.class, () -> Keys.bytes("a\n\uD83D"));
+        assertEquals("\"a\\u000a\\ud83d\" contains an unpaired surrogate", unpaired.getMessage());
     }
 
     @Test
     void endpointsAreListsOfNamesWithPorts() {
-        var places = List.of(new Place("n_1.svc.", 7700), new Place("::1", 1), new Place("10.0.0.1", 65535));
+        var hostPorts =
+                List.of(new HostPort("n_1.svc.", 7700), new HostPort("::1", 1), new HostPort("10.0.0.1", 65535));
         assertEquals(
-                places,
-                find(" HTTP://n_1.svc.:7700/, [::1]:1,10.0.0.1:65535,[::1]:1,").places());
+                hostPorts,
+                find(" HTTP://n_1.svc.:7700/, [::1]:1,10.0.0.1:65535,[::1]:1,").hostPorts());
         for (String bad : List.of("", ",", "n1", "[::1]", "n1:0", "n1:65536", "n1:x", "dns:///n1:1", "https://n1:1")) {
             assertThrows(InvalidException.class, () -> find(bad), bad);
         }
     }
 
     @Test
-    void anEndpointIsRefusedOrMeansTheSameWhenPrinted() {
+    void acceptedEndpointsRoundTrip() {
         var random = new Random(2);
         String[] parts = {"a", "1", ":", ":77", "[", "]", "::1", ",", "/", "http://", ".", " ", "é", "99999999999"};
-        int good = 0;
+        int accepted = 0;
         for (int round = 0; round < 5000; round++) {
             var text = new StringBuilder();
             random.ints(random.nextInt(6), 0, parts.length).forEach(i -> text.append(parts[i]));
-            List<Place> places;
+            List<HostPort> hostPorts;
             try {
-                places = find(text.toString()).places();
+                hostPorts = find(text.toString()).hostPorts();
             } catch (InvalidException refused) {
                 continue;
             }
             assertEquals(
-                    places,
-                    find(String.join(",", places.stream().map(Place::toString).toList()))
-                            .places());
-            good++;
+                    hostPorts,
+                    find(String.join(
+                                    ",",
+                                    hostPorts.stream().map(HostPort::toString).toList()))
+                            .hostPorts());
+            accepted++;
         }
-        assertTrue(good > 10);
+        assertTrue(accepted > 10);
     }
 
     @Test
-    void argumentsComeBeforeTheEnvironmentAndThatBeforeThePodsFolder() throws IOException {
-        Files.writeString(folder.resolve("endpoint"), "https://pod:1\n");
+    void argumentsOverrideEnvironmentWhichOverridesPodDirectory() throws IOException {
+        Files.writeString(directory.resolve("endpoint"), "https://pod:1\n");
         assertEquals(
-                new Endpoints(List.of(new Place("pod", 1)), new Credentials(folder)),
-                Endpoints.find(null, null, Map.of(), folder));
+                new Endpoints(List.of(new HostPort("pod", 1)), new Credentials(directory)),
+                Endpoints.find(null, null, Map.of(), directory));
         var environment = Map.of("DYNAMO_ENDPOINT", "variable:1", "DYNAMO_CREDENTIALS", "named");
         assertEquals(
-                new Endpoints(List.of(new Place("variable", 1)), new Credentials(Path.of("named"))),
-                Endpoints.find(null, null, environment, folder));
+                new Endpoints(List.of(new HostPort("variable", 1)), new Credentials(Path.of("named"))),
+                Endpoints.find(null, null, environment, directory));
         assertEquals(
-                new Endpoints(List.of(new Place("argument", 1)), new Credentials(Path.of("given"))),
-                Endpoints.find("argument:1", Path.of("given"), environment, folder));
-        assertNull(
-                Endpoints.find("http://argument:1", null, environment, folder).credentials());
+                new Endpoints(List.of(new HostPort("argument", 1)), new Credentials(Path.of("given"))),
+                Endpoints.find("argument:1", Path.of("given"), environment, directory));
+        assertNull(Endpoints.find("http://argument:1", null, environment, directory)
+                .credentials());
     }
 
     @Test
-    void credentialsThatCannotBeUsedNameTheFileAndShowNoSecret() throws IOException {
-        var credentials = new Credentials(folder);
+    void credentialErrorsNameTheFileWithoutLeakingSecrets() throws IOException {
+        var credentials = new Credentials(directory);
         assertTrue(assertThrows(InvalidException.class, () -> credentials.tls(null))
                 .getMessage()
                 .contains("ca.crt is missing"));
-        Files.writeString(folder.resolve("ca.crt"), "no");
+        Files.writeString(directory.resolve("ca.crt"), "no");
         assertTrue(assertThrows(InvalidException.class, () -> credentials.tls(null))
                 .getMessage()
-                .contains("ca.crt: it holds no certificate"));
-        Files.writeString(folder.resolve("token"), "secret\r\n", UTF_16);
+                .contains("ca.crt: the file contains no PEM certificate"));
+        Files.writeString(directory.resolve("token"), "secret\r\n", UTF_16);
         assertEquals("secret", credentials.token());
-        Files.writeString(folder.resolve("token"), "secret\nsecret");
+        Files.writeString(directory.resolve("token"), "secret\nsecret");
         assertFalse(assertThrows(InvalidException.class, credentials::token)
                 .getMessage()
                 .contains("secret"));
     }
 
     @Test
-    void keysAreReadInAllUsualForms() throws GeneralSecurityException {
-        // Where the older form begins inside of the JDK's PKCS #8.
-        record Kind(String algorithm, int bits, int inside) {}
+    void privateKeysAreParsedInAllCommonFormats() throws GeneralSecurityException {
+        // The offset is the start of the PKCS #1 or SEC 1 key within the JDK's PKCS #8 encoding.
+        record Kind(String algorithm, int bits, int offset) {}
         for (var kind : List.of(
                 new Kind("RSA", 1024, 26),
                 new Kind("EC", 256, 28),
@@ -134,9 +137,9 @@ class ParsersTest {
             var pair = generator.generateKeyPair();
             byte[] der = pair.getPrivate().getEncoded();
             assertEquals(pair.getPrivate(), Pem.key(pem("PRIVATE KEY", der), pair.getPublic()));
-            if (kind.inside() > 0) {
+            if (kind.offset() > 0) {
                 String older =
-                        pem(kind.algorithm() + " PRIVATE KEY", Arrays.copyOfRange(der, kind.inside(), der.length));
+                        pem(kind.algorithm() + " PRIVATE KEY", Arrays.copyOfRange(der, kind.offset(), der.length));
                 assertEquals(pair.getPrivate(), Pem.key(pem("EC PARAMETERS", new byte[8]) + older, pair.getPublic()));
             }
             assertThrows(

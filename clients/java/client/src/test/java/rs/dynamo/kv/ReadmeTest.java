@@ -1,134 +1,138 @@
 package rs.dynamo.kv;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static rs.dynamo.kv.Eventually.TIMEOUT;
+import static rs.dynamo.kv.Eventually.until;
 
+import java.io.ByteArrayOutputStream;
 import java.io.IOException;
-import java.nio.file.Files;
+import java.io.PrintStream;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.UUID;
-import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.function.Predicate;
-import java.util.regex.Pattern;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.IntFunction;
 import java.util.stream.IntStream;
+import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
 import rs.dynamo.kv.junit.LocalRing;
 import rs.dynamo.kv.junit.Ring;
 
-/** The examples of README.md. `clients/java/test installed` runs the first one. */
-@Ring(tls = true)
+/** Runs the examples of README.md. `clients/java/test installed` also runs the first one with the built artifacts. */
+@Ring(nodes = 3)
 class ReadmeTest {
+    private static final int REQUESTS = 12;
+
+    private static Map<String, ReadmeExample> examples;
+
+    @BeforeAll
+    static void compile(@TempDir Path directory) throws IOException, ClassNotFoundException {
+        examples = ReadmeExample.compileAll(directory);
+    }
+
     @Test
-    void thisFileHasAllExamples() throws IOException {
-        String here = Files.readString(Path.of("src/test/java/rs/dynamo/kv/ReadmeTest.java"))
-                .replaceAll("\\s", "");
-        var examples = Pattern.compile("(?s)```java(.*?)```")
-                .matcher(Files.readString(Path.of("../README.md")))
-                .results()
-                .skip(1)
-                .map(match -> match.group(1))
+    void everyExampleRunsAndPrintsDocumentedOutput(Client kv, LocalRing ring) {
+        ReadmeExample.ring = ring;
+        assertFalse(examples.isEmpty());
+        examples.forEach((name, example) -> {
+            var tests = example.methods().stream()
+                    .filter(method -> method.isAnnotationPresent(Test.class))
+                    .toList();
+            if (tests.isEmpty()) {
+                assertEquals(example.expectedOutput(), runMain(example), name);
+            }
+            for (var test : tests) {
+                example.call(example.newInstance(), test.getName(), Eventually.withLongTimeouts(kv), ring);
+                ring.heal();
+            }
+        });
+    }
+
+    @Test
+    void recipesHandleParallelRequests(Client client) {
+        var kv = Eventually.withLongTimeouts(client);
+        checkRecipes(kv, () -> {});
+    }
+
+    @Test
+    void recipesHandleParallelRequestsWithFrozenNode(Client client, LocalRing ring) {
+        var kv = client.withTimeouts(TIMEOUT.multipliedBy(4), Duration.ofSeconds(2));
+        checkRecipes(kv, () -> {
+            ring.pause("node-3");
+            // Conditional writes can time out until the other nodes detect the failure.
+            until(() -> canWriteConditionally(kv));
+        });
+    }
+
+    private static boolean canWriteConditionally(Client kv) {
+        try {
+            return kv.create(UUID.randomUUID().toString(), "probe").isPresent();
+        } catch (UnavailableException | ConflictException error) {
+            return false;
+        }
+    }
+
+    private static void checkRecipes(Client kv, Runnable injectFault) {
+        String prefix = kv.bucket.name();
+        Object sessions = examples.get("Sessions").newInstance(kv.withBucket(prefix + "-sessions"));
+        Object carts = examples.get("Carts").newInstance(kv.withBucket(prefix + "-baskets"));
+        Client limits = kv.withBucket(prefix + "-limits");
+        Object limiter = examples.get("RateLimiter").newInstance(limits, 5, Duration.ofHours(1));
+        injectFault.run();
+        checkSessions(examples.get("Sessions"), sessions);
+        checkCarts(examples.get("Carts"), carts);
+        checkRateLimiter(examples.get("RateLimiter"), limiter, limits);
+    }
+
+    private static void checkSessions(ReadmeExample example, Object sessions) {
+        Object token = example.call(sessions, "login", "alice");
+        assertEquals(Collections.nCopies(REQUESTS, "alice"), inParallel(i -> example.call(sessions, "userOf", token)));
+        inParallel(i -> example.call(sessions, i == REQUESTS / 2 ? "logout" : "userOf", token));
+        inParallel(i -> example.call(sessions, "userOf", token)).forEach(user -> assertNull(user));
+        assertNull(example.call(sessions, "userOf", ""));
+    }
+
+    private static void checkCarts(ReadmeExample example, Object carts) {
+        inParallel(i -> example.call(carts, "add", "alice", "item-" + i, 2));
+        var expected = new HashMap<String, Long>();
+        IntStream.range(0, REQUESTS).forEach(i -> expected.put("item-" + i, 2L));
+        assertEquals(expected, example.call(carts, "items", "alice"));
+    }
+
+    private static void checkRateLimiter(ReadmeExample example, Object limiter, Client limits) {
+        // Concurrent requests may exceed the limit, but none is rejected below it.
+        assertTrue(Collections.frequency(inParallel(i -> example.call(limiter, "allow", "alice")), true) >= 5);
+        assertEquals(REQUESTS, limits.counter("alice").get());
+        assertTrue(limits.get("alice").expiresAt().isPresent());
+        until(() -> example.call(limiter, "allow", "alice").equals(false));
+        assertEquals(true, example.call(limiter, "allow", "bob"));
+    }
+
+    private static List<Object> inParallel(IntFunction<Object> request) {
+        var futures = IntStream.range(0, REQUESTS)
+                .mapToObj(i -> CompletableFuture.supplyAsync(() -> request.apply(i), Threads.POOL))
                 .toList();
-        assertEquals(6, examples.size());
-        examples.forEach(example -> assertTrue(here.contains(example.replaceAll("\\s", "")), example));
+        return futures.stream().map(CompletableFuture::join).toList();
     }
 
-    @Test
-    void aCart(Client client) {
-        var carts = Eventually.patient(client);
-        carts.ensureBucket(Policy.SET);
-        var cart = carts.set("alice");
-        cart.add("milk", "eggs");
-        cart.remove("eggs");
-
-        assertEquals(Set.of("milk"), cart.members());
-    }
-
-    record Sessions(Client kv) {
-        Sessions {
-            kv.ensureBucket(Policy.LWW, Duration.ofMinutes(30));
+    private static List<String> runMain(ReadmeExample example) {
+        var output = new ByteArrayOutputStream();
+        PrintStream original = System.out;
+        System.setOut(new PrintStream(output, true, UTF_8));
+        try {
+            example.call(null, "main", (Object) new String[0]);
+        } finally {
+            System.setOut(original);
         }
-
-        String login(String user) {
-            return kv.put(UUID.randomUUID().toString(), user).key();
-        }
-
-        String userOf(String token) {
-            if (token.isEmpty() || token.length() > 100) {
-                return null; // a cookie can hold anything
-            }
-            return kv.getAndTouch(token, Duration.ofMinutes(30)).textOr(null);
-        }
-
-        void logout(String token) {
-            kv.delete(token);
-        }
-    }
-
-    @Test
-    void aSessionStore(Client client) {
-        var sessions = new Sessions(Eventually.patient(client));
-        String token = sessions.login("alice");
-        assertEquals("alice", sessions.userOf(token));
-        assertTrue(IntStream.range(0, 20).parallel().allMatch(i -> "alice".equals(sessions.userOf(token))));
-        assertTrue(client.get(token).expiresAt().isPresent());
-        sessions.logout(token);
-        assertNull(sessions.userOf(token));
-    }
-
-    @Test
-    void aRateLimiter(Client client) {
-        var limits = Eventually.patient(client);
-        limits.ensureBucket(Policy.COUNTER, Duration.ofMinutes(2));
-        Predicate<String> allowed = user ->
-                limits.counter(user + ":" + System.currentTimeMillis() / 60_000).add(1) <= 100;
-
-        // A new minute may begin on the way.
-        assertTrue(IntStream.range(0, 201)
-                        .filter(i -> !allowed.test("alice"))
-                        .findFirst()
-                        .orElseThrow()
-                >= 100);
-    }
-
-    @Test
-    void aFlag(Client client) {
-        var flags = Eventually.patient(client);
-        var open = new AtomicBoolean();
-        flags.watch("shop").listen(now -> open.set(now.texts().contains("open")));
-
-        flags.add("shop", "closed");
-        flags.add("shop", "open");
-        Eventually.until(open::get);
-        flags.delete("shop");
-        Eventually.until(() -> !open.get());
-
-        flags.put("shop/north", "open");
-        var all = new HashMap<String, String>();
-        try (var watch = flags.watchPrefix("shop/")) {
-            for (Event event : watch) {
-                if (event instanceof Found found) {
-                    all.compute(
-                            found.key(),
-                            (key, before) -> found.isPresent() ? found.texts().get(0) : null);
-                } else {
-                    break; // Event.Ready: all that was there has been told. Changes would follow
-                }
-            }
-        }
-
-        assertEquals(Map.of("shop/north", "open"), all);
-    }
-
-    @Test
-    @Ring(nodes = 3)
-    void aCrash(Client kv, LocalRing ring) {
-        ring.kill("node-1"); // also pause, resume and restart
-        kv.put("alice", "milk");
-        assertEquals("milk", kv.get("alice").text());
+        return output.toString(UTF_8).lines().toList();
     }
 }

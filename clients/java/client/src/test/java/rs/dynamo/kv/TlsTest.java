@@ -19,24 +19,25 @@ import rs.dynamo.kv.junit.Ring;
 @Ring(tls = true)
 class TlsTest {
     @TempDir
-    Path folder;
+    Path directory;
 
     private void copy(LocalRing ring, String from, String to) throws IOException {
         Files.copy(
                 ring.credentials().orElseThrow().resolve(from),
-                folder.resolve(to),
+                directory.resolve(to),
                 StandardCopyOption.REPLACE_EXISTING);
     }
 
     @Test
     void theTokenIsReadForEachCall(LocalRing ring) throws IOException {
         copy(ring, "ca.crt", "ca.crt");
-        try (var client = ring.builder().credentials(folder).open()) {
-            var kv = Eventually.patient(client);
+        try (var client = ring.builder().credentials(directory).open()) {
+            var kv = Eventually.withLongTimeouts(client);
             assertEquals(
                     "NO_IDENTITY",
                     assertThrows(DeniedException.class, () -> kv.get("a")).reason());
-            Files.writeString(folder.resolve("token"), "no.such.token\n");
+            assertEquals("ping", assertThrows(DeniedException.class, kv::ping).operation());
+            Files.writeString(directory.resolve("token"), "no.such.token\n");
             assertEquals(
                     "INVALID_TOKEN",
                     assertThrows(DeniedException.class, () -> kv.get("a")).reason());
@@ -44,34 +45,34 @@ class TlsTest {
     }
 
     @Test
-    void newCertificatesGetNewConnections(LocalRing ring) throws IOException {
-        // It has signed nothing.
+    void rotatedCertificatesTriggerNewConnections(LocalRing ring) throws IOException {
+        // The client certificate is not the CA of the nodes' certificates.
         copy(ring, "tls.crt", "ca.crt");
-        try (var kv = ring.builder().credentials(folder).open()) {
-            refused(kv, "PKIX");
+        try (var kv = ring.builder().credentials(directory).open()) {
+            awaitConnectionError(kv, "PKIX");
             for (String name : new String[] {"tls.key", "tls.crt", "ca.crt"}) {
                 copy(ring, name, name);
             }
-            assertTrue(Eventually.patient(kv).get("a").isAbsent());
+            assertTrue(Eventually.withLongTimeouts(kv).get("a").isAbsent());
         }
     }
 
     @Test
-    void theCertificateMustHaveTheNameThatWasLookedUp(LocalRing ring) {
+    void certificateMustMatchResolvedHostName(LocalRing ring) {
         String port = ring.endpoint().substring(ring.endpoint().lastIndexOf(':'));
         var builder = ring.builder();
         builder.resolver = host -> InetAddress.getAllByName("127.0.0.1");
         try (var right = builder.endpoint("localhost." + port).open();
                 var wrong = builder.endpoint("elsewhere.test" + port).open()) {
-            assertTrue(Eventually.patient(right).get("a").isAbsent());
-            refused(wrong, "matching elsewhere.test");
+            assertTrue(Eventually.withLongTimeouts(right).get("a").isAbsent());
+            awaitConnectionError(wrong, "matching elsewhere.test");
         }
     }
 
-    private static void refused(Client kv, String words) {
-        var hasty = kv.withTimeouts(Duration.ofMillis(100), Duration.ofMillis(100));
-        until(() -> assertThrows(UnavailableException.class, () -> hasty.get("a"))
+    private static void awaitConnectionError(Client kv, String expectedText) {
+        var shortTimeouts = kv.withTimeouts(Duration.ofMillis(100), Duration.ofMillis(100));
+        until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
                 .getMessage()
-                .contains(words));
+                .contains(expectedText));
     }
 }

@@ -17,8 +17,8 @@ class TraceTest {
     static final OpenTelemetryExtension OTEL = OpenTelemetryExtension.create();
 
     @Test
-    void aCallIsASpanBelowThatOfTheProgram(Client client) {
-        var kv = Eventually.patient(client).withBucket("traced");
+    void callCreatesChildOfCurrentSpan(Client client) {
+        var kv = Eventually.withLongTimeouts(client).withBucket("traced");
         var request =
                 OTEL.getOpenTelemetry().getTracer("shop").spanBuilder("request").startSpan();
         var scope = request.makeCurrent();

@@ -9,6 +9,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import io.grpc.Context;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
 import java.util.NoSuchElementException;
@@ -16,21 +17,22 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.logging.Logger;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 import rs.dynamo.kv.junit.Ring;
 
-/** Calls on a ring that is well. The vectors have the rest. */
+/** Tests of plain values on a healthy cluster. The conformance vectors cover the wire protocol. */
 @Ring(tls = true)
 class ValuesTest {
     private final Client kv;
 
     ValuesTest(Client kv) {
-        this.kv = Eventually.patient(kv);
+        this.kv = Eventually.withLongTimeouts(kv);
     }
 
     @Test
-    void severalValuesAreMergedInTheCallersThread() {
+    void siblingsAreMergedInCallerThread() {
         assertThrows(NoSuchElementException.class, kv.get("cart")::text);
         kv.add("cart", "eggs");
         kv.add("cart", "tea");
@@ -65,10 +67,36 @@ class ValuesTest {
     }
 
     @Test
-    void bytesAndLargeValuesComeBackAsTheyWere() {
+    void updateAndTouchKeepExpirySetByInitialTtl() {
+        kv.updateText("a", values -> "x", null, Duration.ofHours(1));
+        var expiry = kv.get("a").expiresAt().orElseThrow();
+        kv.updateText("a", values -> "y", null, Duration.ofHours(5));
+        kv.touch(kv.touch(kv.updateText("a", values -> "z")));
+        assertEquals(Optional.of(expiry), kv.get("a").expiresAt());
+    }
+
+    @Test
+    void ensureBucketWarnsOnceIfTtlDiffers() {
+        var warnings = new ArrayList<String>();
+        var logger = Logger.getLogger("rs.dynamo.kv");
+        logger.setFilter(record -> !warnings.add(record.getMessage()));
+        try {
+            kv.ensureBucket(Policy.LWW, Duration.ofMinutes(30));
+            kv.ensureBucket(Policy.LWW, Duration.ofMinutes(30));
+            kv.ensureBucket(Policy.LWW, Duration.ofHours(1));
+        } finally {
+            logger.setFilter(null);
+        }
+        assertEquals(1, warnings.size());
+        assertTrue(warnings.get(0).contains("(1800s)"));
+        assertTrue(warnings.get(0).contains("dynamoctl bucket set " + kv.bucket.name() + " --ttl 3600s"));
+    }
+
+    @Test
+    void binaryKeysAndLargeValuesRoundTrip() {
         String key = Keys.of(new byte[] {(byte) 0xFF, 0, 'a'});
         byte[] large = new byte[1 << 20];
-        // Together more than gRPC takes unless it is told.
+        // In total, the siblings exceed gRPC's default message limit.
         for (byte i = 0; i < 5; i++) {
             large[0] = i;
             kv.add(key, large);
@@ -88,7 +116,7 @@ class ValuesTest {
     }
 
     @Test
-    void aCrowdOfFuturesIsServedInTurn() {
+    void burstOfAsyncCallsIsQueued() {
         var keys = IntStream.range(0, 500).mapToObj(i -> "k" + i).toList();
         keys.stream().map(key -> kv.async().add(key, key)).toList().forEach(CompletableFuture::join);
         assertEquals(
@@ -99,16 +127,16 @@ class ValuesTest {
         var listed = new HashSet<String>();
         kv.async().keys("k", listed::add).join();
         assertEquals(Set.copyOf(keys), listed);
-        var taken = assertThrows(CompletionException.class, kv.async().create("k1", "x")::join);
+        var conflict = assertThrows(CompletionException.class, kv.async().create("k1", "x")::join);
         assertEquals(
                 "k1",
-                assertInstanceOf(ConflictException.class, taken.getCause())
+                assertInstanceOf(ConflictException.class, conflict.getCause())
                         .there()
                         .text());
     }
 
     @Test
-    void aCallOutlivesTheGrpcCallThatTheProgramServes() {
+    void callIgnoresCancelledGrpcContextOfCaller() {
         var served = Context.current().withCancellation();
         served.cancel(null);
         served.run(() -> kv.put("a", "x"));
@@ -116,7 +144,7 @@ class ValuesTest {
     }
 
     @Test
-    void aClosedClientSaysSo() {
+    void closedClientRejectsCallsAndEndsWatches() {
         var listening = kv.watch("a").listen(found -> {});
         kv.close();
         assertTrue(assertThrows(InvalidException.class, () -> kv.get("a"))

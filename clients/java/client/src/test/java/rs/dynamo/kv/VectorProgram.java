@@ -2,7 +2,7 @@ package rs.dynamo.kv;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import com.google.gson.Gson;
+import com.google.gson.GsonBuilder;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -10,6 +10,7 @@ import java.io.PrintStream;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
@@ -17,7 +18,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.TreeSet;
 
-/** The program that clients/vectors/README.md describes. */
+/** The conformance test driver specified in clients/vectors/README.md. */
 final class VectorProgram {
     private static final Map<String, Object> DONE = Map.of("done", true);
 
@@ -32,7 +33,10 @@ final class VectorProgram {
             List<String> keys,
             String prefix,
             String value,
-            long ttl_ms,
+            Long ttl_ms,
+            Long initial_ttl_ms,
+            Map<String, String> items,
+            List<Change> changes,
             boolean seen,
             String item,
             long by,
@@ -42,56 +46,107 @@ final class VectorProgram {
             long pause_ms,
             Map<String, Object> quorum) {}
 
-    private final Map<String, Found> last = new HashMap<>();
-    private Client opened;
+    private record Change(
+            String field,
+            Long increment,
+            String[] add,
+            String[] discard,
+            Boolean flag,
+            String register,
+            boolean remove) {}
+
+    private final Map<String, Found> lastResults = new HashMap<>();
+    private Client client;
 
     public static void main(String[] arguments) throws IOException, InterruptedException {
-        var gson = new Gson();
+        var gson = new GsonBuilder().serializeNulls().create();
         var program = new VectorProgram();
         var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
         var out = new PrintStream(System.out, true, UTF_8);
         for (String line = in.readLine(); line != null; line = in.readLine()) {
             try {
-                out.println(gson.toJson(program.answer(gson.fromJson(line, Line.class))));
+                out.println(gson.toJson(program.execute(gson.fromJson(line, Line.class))));
             } catch (DynamoException error) {
-                out.println(gson.toJson(Map.of("error", plain(error))));
+                out.println(gson.toJson(Map.of("error", toJson(error))));
             }
         }
     }
 
-    private Map<String, ?> answer(Line line) throws InterruptedException {
-        Client kv = opened == null ? null : opened.withQuorum(quorum(line));
+    private Map<String, ?> execute(Line line) throws InterruptedException {
+        Client kv = client == null ? null : client.withQuorum(quorum(line));
         String key = line.key();
-        Duration ttl = line.ttl_ms() == 0 ? null : Duration.ofMillis(line.ttl_ms());
+        Duration ttl = duration(line.ttl_ms());
         return switch (line.call()) {
             case "open" -> done(() -> open(line));
             case "get" -> found(kv.get(key));
             case "get_many" -> {
                 var many = new HashMap<String, Object>();
-                kv.getMany(line.keys()).forEach((name, found) -> many.put(name, plain(found)));
+                kv.getMany(line.keys()).forEach((name, found) -> many.put(name, toJson(found)));
                 yield Map.of("many", many);
             }
             case "keys" -> Map.of("keys", kv.keys(line.prefix()).toList());
             case "put" ->
-                found(line.seen() ? kv.put(last.get(key), line.value(), ttl) : kv.put(key, line.value(), ttl));
+                found(line.seen() ? kv.put(lastResults.get(key), line.value(), ttl) : kv.put(key, line.value(), ttl));
             case "add" -> found(kv.add(key, line.value(), ttl));
-            case "delete" -> done(line.seen() ? () -> kv.delete(last.get(key)) : () -> kv.delete(key));
-            case "update" -> found(kv.updateText(key, values -> union(values, line.item()), ttl));
+            case "delete" -> done(line.seen() ? () -> kv.delete(lastResults.get(key)) : () -> kv.delete(key));
+            case "update" ->
+                found(kv.updateText(key, values -> union(values, line.item()), ttl, duration(line.initial_ttl_ms())));
             case "create" -> found(kv.create(key, line.value(), ttl));
-            case "replace" -> found(kv.replace(last.get(key), line.value(), ttl));
-            case "touch" -> found(kv.touch(last.get(key), ttl));
+            case "replace" -> found(kv.replace(lastResults.get(key), line.value(), ttl));
+            case "touch" -> found(kv.touch(lastResults.get(key), ttl));
             case "get_and_touch" -> found(kv.getAndTouch(key, ttl));
-            case "counter_add" -> Map.of("number", kv.counter(key).add(line.by()));
+            case "counter_add" ->
+                Map.of("number", withTtls(kv.counter(key), line).add(line.by()));
             case "counter_get" -> Map.of("number", kv.counter(key).get());
-            case "set_add" -> done(() -> kv.set(key).add(line.members()));
+            case "set_add" -> done(() -> withTtls(kv.set(key), line).add(line.members()));
             case "set_remove" -> done(() -> kv.set(key).remove(line.members()));
             case "set_members" -> Map.of("members", List.copyOf(kv.set(key).members()));
+            case "put_many" -> done(() -> kv.putMany(line.items(), ttl));
+            case "delete_many" -> done(() -> kv.deleteMany(line.keys()));
+            case "ping" -> done(kv::ping);
+            case "flag_enable" -> done(withTtls(kv.flag(key), line)::enable);
+            case "flag_disable" -> done(kv.flag(key)::disable);
+            case "flag_get" -> Map.of("flag", kv.flag(key).get());
+            case "register_set" -> done(() -> withTtls(kv.register(key), line).set(line.value()));
+            case "register_get" ->
+                Collections.singletonMap("register", kv.register(key).getText());
+            case "map_update" -> done(() -> withTtls(kv.map(key), line).update(changes(line)));
+            case "map_get" -> Map.of("map", toJson(kv.map(key).get()));
             case "ensure_bucket" ->
                 done(() -> kv.ensureBucket(Policy.valueOf(line.conflict().toUpperCase(Locale.ROOT)), ttl));
-            case "watch" -> follow(kv.watch(key), line);
-            case "watch_prefix" -> follow(kv.watchPrefix(line.prefix()), line);
+            case "watch" -> collectEvents(kv.watch(key), line);
+            case "watch_prefix" -> collectEvents(kv.watchPrefix(line.prefix()), line);
             default -> throw new IllegalArgumentException(line.call());
         };
+    }
+
+    private static Duration duration(Long millis) {
+        return millis == null ? null : Duration.ofMillis(millis);
+    }
+
+    private static <H extends Handle<H>> H withTtls(H handle, Line line) {
+        H result = line.ttl_ms() == null ? handle : handle.withTtl(duration(line.ttl_ms()));
+        return line.initial_ttl_ms() == null ? result : result.withInitialTtl(duration(line.initial_ttl_ms()));
+    }
+
+    private static MapChanges changes(Line line) {
+        var changes = new MapChanges();
+        for (Change change : line.changes()) {
+            if (change.increment() != null) {
+                changes.increment(change.field(), change.increment());
+            } else if (change.add() != null) {
+                changes.add(change.field(), change.add());
+            } else if (change.discard() != null) {
+                changes.discard(change.field(), change.discard());
+            } else if (change.flag() != null) {
+                changes.flag(change.field(), change.flag());
+            } else if (change.register() != null) {
+                changes.set(change.field(), change.register());
+            } else if (change.remove()) {
+                changes.remove(change.field());
+            }
+        }
+        return changes;
     }
 
     static String union(List<String> values, String item) {
@@ -101,8 +156,8 @@ final class VectorProgram {
     }
 
     private void open(Line line) {
-        if (opened != null) {
-            opened.close();
+        if (client != null) {
+            client.close();
         }
         var builder = Client.builder()
                 .endpoint("http://" + line.endpoint())
@@ -110,7 +165,7 @@ final class VectorProgram {
                 .timeout(Duration.ofMillis(line.operation_ms()))
                 .attemptTimeout(Duration.ofMillis(line.attempt_ms()));
         builder.silence = Duration.ofMillis(line.silence_ms());
-        opened = builder.quorum(quorum(line)).open();
+        client = builder.quorum(quorum(line)).open();
     }
 
     private static Quorum quorum(Line line) {
@@ -133,19 +188,19 @@ final class VectorProgram {
         return quorum;
     }
 
-    private static Map<String, ?> follow(Watch<?> watch, Line line) throws InterruptedException {
-        var told = new ArrayList<Object>();
+    private static Map<String, ?> collectEvents(Watch<?> watch, Line line) throws InterruptedException {
+        var events = new ArrayList<Object>();
         try (watch) {
             for (Event event : watch) {
-                told.add(event instanceof Found found ? plain(found) : Map.of("ready", true));
-                if (told.size() == line.take()) {
+                events.add(event instanceof Found found ? toJson(found) : Map.of("ready", true));
+                if (events.size() == line.take()) {
                     break;
                 }
                 Thread.sleep(line.pause_ms());
             }
-            return Map.of("told", told, "followed", watch.followed(), "replicas", watch.replicas());
+            return Map.of("told", events, "followed", watch.followed(), "replicas", watch.replicas());
         } catch (DynamoException error) {
-            return Map.of("told", told, "error", plain(error));
+            return Map.of("told", events, "error", toJson(error));
         }
     }
 
@@ -155,12 +210,18 @@ final class VectorProgram {
     }
 
     private Map<String, ?> found(Found found) {
-        last.put(found.key(), found);
-        return Map.of("found", plain(found));
+        lastResults.put(found.key(), found);
+        return Map.of("found", toJson(found));
     }
 
-    private static Map<String, ?> plain(Found found) {
-        return Map.of(
+    private static Map<String, ?> toJson(MapValue map) {
+        var registers = new HashMap<String, String>();
+        map.registers().keySet().forEach(field -> registers.put(field, map.text(field)));
+        return Map.of("counters", map.counters(), "sets", map.sets(), "flags", map.flags(), "registers", registers);
+    }
+
+    private static Map<String, ?> toJson(Found found) {
+        var json = new HashMap<String, Object>(Map.of(
                 "key",
                 found.key(),
                 "values",
@@ -170,12 +231,18 @@ final class VectorProgram {
                 "deleted",
                 found.deleted(),
                 "expires_at_ms",
-                found.expiresAt().map(Instant::toEpochMilli).orElse(0L));
+                found.expiresAt().map(Instant::toEpochMilli).orElse(0L)));
+        found.asCounter().ifPresent(value -> json.put("data", Map.of("counter", value)));
+        found.asSet().ifPresent(value -> json.put("data", Map.of("set", value)));
+        found.asFlag().ifPresent(value -> json.put("data", Map.of("flag", value)));
+        found.asRegister().ifPresent(value -> json.put("data", Map.of("register", new String(value, UTF_8))));
+        found.asMap().ifPresent(value -> json.put("data", Map.of("map", toJson(value))));
+        return json;
     }
 
-    private static Map<String, ?> plain(DynamoException error) {
+    private static Map<String, ?> toJson(DynamoException error) {
         String kind = error.getClass().getSimpleName().replace("Exception", "").toLowerCase(Locale.ROOT);
-        var plain = new HashMap<String, Object>(Map.of(
+        var json = new HashMap<String, Object>(Map.of(
                 "kind",
                 kind,
                 "message",
@@ -192,10 +259,10 @@ final class VectorProgram {
                 error.node(),
                 "attempts",
                 error.attempts()));
-        error.outcome().ifPresent(outcome -> plain.put("outcome", outcome.name().toLowerCase(Locale.ROOT)));
+        error.outcome().ifPresent(outcome -> json.put("outcome", outcome.name().toLowerCase(Locale.ROOT)));
         if (error instanceof ConflictException conflict) {
-            plain.put("there", plain(conflict.there()));
+            json.put("there", toJson(conflict.there()));
         }
-        return plain;
+        return json;
     }
 }

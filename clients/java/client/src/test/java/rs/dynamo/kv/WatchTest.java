@@ -4,7 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertTrue;
-import static rs.dynamo.kv.Eventually.PATIENCE;
+import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
 
 import java.time.Duration;
@@ -21,35 +21,35 @@ class WatchTest {
     private final Client kv;
 
     WatchTest(Client kv) {
-        this.kv = Eventually.patient(kv);
+        this.kv = Eventually.withLongTimeouts(kv);
     }
 
     @Test
-    void aWatchOutlivesItsNodeAndTellsOfAnExpiry(LocalRing ring) {
+    void watchSurvivesNodeRestartAndReportsExpiry(LocalRing ring) {
         kv.put("shop", "open");
         try (var watch = kv.watch("shop")) {
-            assertEquals("open", watch.poll(PATIENCE).orElseThrow().text());
+            assertEquals("open", watch.poll(TIMEOUT).orElseThrow().text());
             assertEquals(1, watch.replicas());
             ring.kill("all");
             until(() -> watch.followed() == 0);
             ring.restart("all");
             kv.put("shop", "closed");
-            var told = Stream.generate(() -> watch.poll(PATIENCE).orElseThrow().textOr("gone"));
-            assertTrue(told.anyMatch("closed"::equals));
+            var values = Stream.generate(() -> watch.poll(TIMEOUT).orElseThrow().textOr("gone"));
+            assertTrue(values.anyMatch("closed"::equals));
             kv.put("shop", "for a moment", Duration.ofMillis(200));
-            until(() -> watch.poll(PATIENCE).orElseThrow().isAbsent());
+            until(() -> watch.poll(TIMEOUT).orElseThrow().isAbsent());
         }
     }
 
     @Test
-    void whatWaitsForASlowCallerIsBounded() {
+    void bufferForSlowConsumerIsBounded() {
         for (int i = 0; i < 6; i++) {
             kv.add("k" + i, new byte[400_000]);
         }
         try (var watch = kv.watchPrefix("k")) {
-            until(() -> !watch.room().isDone());
+            until(() -> !watch.capacity().isDone());
             var keys = new HashSet<String>();
-            while (watch.poll(PATIENCE).orElseThrow() instanceof Found found) {
+            while (watch.poll(TIMEOUT).orElseThrow() instanceof Found found) {
                 keys.add(found.key());
             }
             assertEquals(6, keys.size());
@@ -57,7 +57,7 @@ class WatchTest {
     }
 
     @Test
-    void aListenerThatThrowsIsLoggedAndEndsItsWatch() {
+    void listenerExceptionIsLoggedAndEndsWatch() {
         var logged = new CompletableFuture<Throwable>();
         var logger = Logger.getLogger("rs.dynamo.kv");
         logger.setFilter(record -> !logged.complete(record.getThrown()));

@@ -18,22 +18,22 @@ import java.util.function.Predicate;
 import rs.dynamo.kv.Client;
 
 /**
- * Nodes on this machine, for tests. They are there after about a second, and gone with the JVM at the latest. It needs
- * the program {@code dynamo-local}, in {@code PATH} or named by {@code DYNAMO_LOCAL}, and no JUnit.
+ * A local cluster for tests. It starts in about a second and stops with the JVM at the latest. It requires the {@code
+ * dynamo-local} binary, in {@code PATH} or at {@code DYNAMO_LOCAL}, and does not depend on JUnit.
  */
 public final class LocalRing implements AutoCloseable {
-    /** A busy machine needs longer than the usual second. */
-    private static final Duration PATIENCE = Duration.ofMinutes(1);
-    /** However the JVM ends, its end of the pipe closes, and the nodes are told to stop. */
+    /** The timeout for commands, which allows for a heavily loaded machine. */
+    private static final Duration TIMEOUT = Duration.ofMinutes(1);
+    /** When the JVM exits for any reason, its end of the pipe closes and the script stops the nodes. */
     private static final String SCRIPT = "command -v \"$1\" >/dev/null || exit; { cat; echo quit; } | \"$@\" 2>&1";
 
     private final Process process;
     private final PrintWriter input;
-    /** An empty one is the end. */
+    /** The process's output. An empty element marks its end. */
     private final BlockingQueue<Optional<String>> lines = new LinkedBlockingQueue<>();
 
-    private final List<String> greeting;
-    private boolean touched;
+    private final List<String> startupOutput;
+    private boolean hasInjectedFaults;
 
     private LocalRing(Process process) {
         this.process = process;
@@ -50,17 +50,17 @@ public final class LocalRing implements AutoCloseable {
         reader.setDaemon(true);
         reader.start();
         try {
-            greeting = readUntil(line -> line.startsWith("Commands on standard input"));
+            startupOutput = readUntil(line -> line.startsWith("Commands on standard input"));
         } catch (IllegalStateException error) {
             close();
             throw error;
         }
     }
 
-    /** The options are more of those of {@code dynamo-local}, such as {@code --tls}. */
+    /** Starts a cluster. {@code options} are passed to {@code dynamo-local}, for example {@code --tls}. */
     public static LocalRing start(int nodes, String... options) {
-        String program = System.getenv().getOrDefault("DYNAMO_LOCAL", "");
-        var command = new ArrayList<>(List.of("sh", "-c", SCRIPT, "sh", program.isEmpty() ? "dynamo-local" : program));
+        String binary = System.getenv().getOrDefault("DYNAMO_LOCAL", "");
+        var command = new ArrayList<>(List.of("sh", "-c", SCRIPT, "sh", binary.isEmpty() ? "dynamo-local" : binary));
         command.addAll(List.of("--temporary", "--log-level", "error", "--nodes", Integer.toString(nodes)));
         command.addAll(List.of(options));
         try {
@@ -70,19 +70,19 @@ public final class LocalRing implements AutoCloseable {
         }
     }
 
-    /** Where the nodes are: what {@code DYNAMO_ENDPOINT} is for. */
+    /** Returns the nodes' addresses, in the format of {@code DYNAMO_ENDPOINT}. */
     public String endpoint() {
         return exported("DYNAMO_ENDPOINT").orElseThrow();
     }
 
-    /** With TLS: what {@code DYNAMO_CREDENTIALS} is for. */
+    /** Returns the credentials directory, as for {@code DYNAMO_CREDENTIALS}. Empty without TLS. */
     public Optional<Path> credentials() {
         return exported("DYNAMO_CREDENTIALS").map(Path::of);
     }
 
-    /** For a client of this ring, with a bucket that nobody else has. */
+    /** Returns a builder for a client of this cluster, with a unique bucket. */
     public Client.Builder builder() {
-        // With the scheme, credentials that the environment has for another cluster are not used.
+        // The explicit scheme disables any credentials that the environment has for another cluster.
         String endpoint = (credentials().isPresent() ? "" : "http://") + endpoint();
         return Client.builder()
                 .endpoint(endpoint)
@@ -90,40 +90,40 @@ public final class LocalRing implements AutoCloseable {
                 .bucket("test-" + UUID.randomUUID());
     }
 
-    /** Ends nodes as a crash would. They are {@code node-1}, {@code zone-a} or {@code all}, here and below. */
+    /** Kills nodes, as in a crash. All commands select nodes as {@code node-1}, {@code zone-a} or {@code all}. */
     public void kill(String nodes) {
-        tell("kill", nodes);
+        sendCommand("kill", nodes);
     }
 
-    /** Starts those that do not run, with their data, and waits until they serve. */
+    /** Starts stopped nodes with their data, and waits until they serve requests. */
     public void restart(String nodes) {
-        tell("start", nodes);
+        sendCommand("start", nodes);
     }
 
-    /** Freezes nodes: they are there, but answer nothing. */
+    /** Freezes nodes: their connections stay open, but they do not respond. */
     public void pause(String nodes) {
-        tell("pause", nodes);
+        sendCommand("pause", nodes);
     }
 
     public void resume(String nodes) {
-        tell("resume", nodes);
+        sendCommand("resume", nodes);
     }
 
-    /** Undoes what was done to nodes. */
+    /** Resumes all paused nodes and restarts all killed nodes. */
     public synchronized void heal() {
-        if (touched) {
+        if (hasInjectedFaults) {
             resume("all");
             restart("all");
-            touched = false;
+            hasInjectedFaults = false;
         }
     }
 
-    /** Ends all nodes. Their data are gone. */
+    /** Stops all nodes and deletes their data. */
     @Override
     public void close() {
         input.close();
         try {
-            if (!process.waitFor(PATIENCE.toSeconds(), TimeUnit.SECONDS)) {
+            if (!process.waitFor(TIMEOUT.toSeconds(), TimeUnit.SECONDS)) {
                 process.descendants().forEach(ProcessHandle::destroyForcibly);
             }
         } catch (InterruptedException interrupt) {
@@ -133,38 +133,38 @@ public final class LocalRing implements AutoCloseable {
 
     private Optional<String> exported(String name) {
         String start = "export " + name + "=";
-        return greeting.stream()
+        return startupOutput.stream()
                 .filter(line -> line.startsWith(start))
                 .map(line -> line.substring(start.length()))
                 .findFirst();
     }
 
-    private synchronized void tell(String verb, String nodes) {
-        touched = true;
+    private synchronized void sendCommand(String verb, String nodes) {
+        hasInjectedFaults = true;
         input.println(verb + " " + nodes);
         readUntil(
                 line -> verb.equals("start") ? line.equals(nodes + " runs and serves") : line.endsWith("ed " + nodes));
     }
 
-    private List<String> readUntil(Predicate<String> wanted) {
-        var read = new ArrayList<String>();
-        long end = System.nanoTime() + PATIENCE.toNanos();
+    private List<String> readUntil(Predicate<String> isLastLine) {
+        var output = new ArrayList<String>();
+        long end = System.nanoTime() + TIMEOUT.toNanos();
         try {
             while (true) {
                 Optional<String> next = lines.poll(end - System.nanoTime(), TimeUnit.NANOSECONDS);
                 if (next == null || next.isEmpty()) {
                     throw new IllegalStateException(
-                            next != null && read.isEmpty() && greeting == null
-                                    ? "tests need the program dynamo-local, in PATH or named by DYNAMO_LOCAL"
-                                    : "dynamo-local does not answer. It has said: " + String.join("\n", read));
+                            next != null && output.isEmpty() && startupOutput == null
+                                    ? "dynamo-local was not found: add it to PATH or set DYNAMO_LOCAL"
+                                    : "dynamo-local did not respond; its output was: " + String.join("\n", output));
                 }
                 String line = next.get().strip();
                 if (line.startsWith("error:") || line.startsWith("dynamo-local: error:")) {
                     throw new IllegalStateException(line);
                 }
-                read.add(line);
-                if (wanted.test(line)) {
-                    return read;
+                output.add(line);
+                if (isLastLine.test(line)) {
+                    return output;
                 }
             }
         } catch (InterruptedException interrupt) {

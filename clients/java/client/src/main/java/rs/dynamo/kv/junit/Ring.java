@@ -8,11 +8,11 @@ import java.lang.annotation.Target;
 import org.junit.jupiter.api.extension.ExtendWith;
 
 /**
- * Gives the tests of a class, or one test, a real ring. A parameter of the type {@link rs.dynamo.kv.Client} gets a
- * client with a bucket of its own, and one of the type {@link LocalRing} gets the ring.
+ * Provides a real cluster to a test class or method. A {@link rs.dynamo.kv.Client} parameter receives a client with a
+ * unique bucket, and a {@link LocalRing} parameter receives the cluster.
  *
- * <p>All tests that ask for the same kind of ring share one. After each, nodes that were killed or paused serve again.
- * So tests that do this to nodes must not run in parallel with others.
+ * <p>Tests with the same settings share one cluster. Killed and paused nodes are restored after each test, so tests
+ * that inject faults must not run in parallel with other tests.
  */
 @Target({ElementType.TYPE, ElementType.METHOD})
 @Retention(RetentionPolicy.RUNTIME)
@@ -21,6 +21,6 @@ import org.junit.jupiter.api.extension.ExtendWith;
 public @interface Ring {
     int nodes() default 1;
 
-    /** Whether the nodes speak TLS, and serve only who has {@link LocalRing#credentials}. */
+    /** Whether the nodes use TLS and require {@link LocalRing#credentials}. */
     boolean tls() default false;
 }

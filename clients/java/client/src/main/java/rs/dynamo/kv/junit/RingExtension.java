@@ -10,16 +10,17 @@ import org.junit.jupiter.api.extension.ParameterResolver;
 import org.junit.platform.commons.support.AnnotationSupport;
 import rs.dynamo.kv.Client;
 
-/** What {@link Ring} does. */
+/** The JUnit extension behind {@link Ring}. */
 final class RingExtension implements ParameterResolver, AfterEachCallback {
     private static final Namespace NAMESPACE = Namespace.create(RingExtension.class);
 
-    /** JUnit closes it with its store: up to 5.12 by the first interface, since then by the second. */
+    /** A value that JUnit closes with its store: through the first interface up to 5.12, then through the second. */
     @SuppressWarnings("deprecation")
-    private record Kept<T>(T value, Runnable end) implements ExtensionContext.Store.CloseableResource, AutoCloseable {
+    private record Resource<T>(T value, Runnable cleanup)
+            implements ExtensionContext.Store.CloseableResource, AutoCloseable {
         @Override
         public void close() {
-            end.run();
+            cleanup.run();
         }
     }
 
@@ -31,36 +32,39 @@ final class RingExtension implements ParameterResolver, AfterEachCallback {
 
     @Override
     public Object resolveParameter(ParameterContext parameter, ExtensionContext context) {
-        Ring wanted = wanted(context);
-        var kept =
-                context.getRoot().getStore(NAMESPACE).getOrComputeIfAbsent(wanted, same -> start(wanted), Kept.class);
-        var ring = (LocalRing) kept.value();
+        Ring settings = findSettings(context);
+        var resource = context.getRoot()
+                .getStore(NAMESPACE)
+                .getOrComputeIfAbsent(settings, key -> start(settings), Resource.class);
+        var ring = (LocalRing) resource.value();
         if (parameter.getParameter().getType() == LocalRing.class) {
             return ring;
         }
         Client client = ring.builder().open();
-        context.getStore(NAMESPACE).put(UUID.randomUUID(), new Kept<>(client, client::close));
+        context.getStore(NAMESPACE).put(UUID.randomUUID(), new Resource<>(client, client::close));
         return client;
     }
 
-    private static Kept<LocalRing> start(Ring wanted) {
-        var ring = wanted.tls() ? LocalRing.start(wanted.nodes(), "--tls") : LocalRing.start(wanted.nodes());
-        return new Kept<>(ring, ring::close);
+    private static Resource<LocalRing> start(Ring settings) {
+        var ring = settings.tls() ? LocalRing.start(settings.nodes(), "--tls") : LocalRing.start(settings.nodes());
+        return new Resource<>(ring, ring::close);
     }
 
     @Override
     public void afterEach(ExtensionContext context) {
-        // A test may also have got the ring of its class, through the constructor.
-        for (var at = Optional.of(context); at.isPresent(); at = at.get().getParent()) {
-            AnnotationSupport.findAnnotation(at.get().getElement(), Ring.class)
-                    .map(kind -> context.getRoot().getStore(NAMESPACE).get(kind, Kept.class))
-                    .ifPresent(kept -> ((LocalRing) kept.value()).heal());
+        // A test may also have received its class's cluster through the constructor.
+        for (var current = Optional.of(context);
+                current.isPresent();
+                current = current.get().getParent()) {
+            AnnotationSupport.findAnnotation(current.get().getElement(), Ring.class)
+                    .map(settings -> context.getRoot().getStore(NAMESPACE).get(settings, Resource.class))
+                    .ifPresent(resource -> ((LocalRing) resource.value()).heal());
         }
     }
 
-    /** That of the test, else of the nearest class around it. */
-    private static Ring wanted(ExtensionContext context) {
+    /** Returns the annotation of the test, or else of the nearest enclosing class. */
+    private static Ring findSettings(ExtensionContext context) {
         return AnnotationSupport.findAnnotation(context.getElement(), Ring.class)
-                .orElseGet(() -> wanted(context.getParent().orElseThrow()));
+                .orElseGet(() -> findSettings(context.getParent().orElseThrow()));
     }
 }

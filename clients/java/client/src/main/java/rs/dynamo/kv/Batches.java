@@ -1,0 +1,215 @@
+package rs.dynamo.kv;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import com.google.protobuf.ByteString;
+import io.grpc.Status.Code;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
+import java.util.function.IntFunction;
+import rs.dynamo.kv.Bucket.Call;
+import rs.dynamo.kv.internal.Kv;
+
+/** The calls that write many keys: {@code putMany} and {@code deleteMany}. */
+final class Batches {
+    /** The maximum size of the keys, values and contexts of a BatchPut request that has more than one entry. */
+    private static final int REQUEST_BYTES_MAX = 1 << 20;
+    /** The protocol's limit on the length of a key. */
+    private static final int KEY_BYTES_MAX = 4096;
+
+    /** The request for one key. Retries reuse it, and therefore its idempotency key. */
+    private record Entry<Q>(String key, Q request) {}
+
+    private Batches() {}
+
+    static Call<Void> putMany(Map<String, ?> items, Duration ttl) {
+        Objects.requireNonNull(items, "items");
+        // The first step runs in the caller's thread, so the items are copied before the call returns.
+        return Writes.call("put_many", "", op -> {
+            long ttlMs = Expiry.toMillis(op, ttl);
+            var values = new LinkedHashMap<String, ByteString>();
+            items.forEach((key, value) -> values.put(checkKey(op, key), encodeValue(op, value)));
+            return Reads.forEachChunk(op, List.copyOf(values.keySet()), keys -> putChunk(op, keys, values, ttlMs));
+        });
+    }
+
+    static Call<Void> deleteMany(Collection<String> keys) {
+        Objects.requireNonNull(keys, "keys");
+        return Writes.call("delete_many", "", op -> {
+            var distinct =
+                    keys.stream().map(key -> checkKey(op, key)).distinct().toList();
+            return Reads.forEachChunk(op, distinct, chunk -> {
+                op.key = "";
+                op.resetAttempts();
+                return sendDeletes(
+                        op,
+                        chunk.stream()
+                                .map(key -> new Entry<>(key, Writes.deleteRequest(op, key, ByteString.EMPTY)))
+                                .toList());
+            });
+        });
+    }
+
+    /** Validates a key and returns its canonical form, so that strings with the same bytes are equal. */
+    private static String checkKey(Operation op, String key) {
+        op.key = Objects.requireNonNull(key, "key");
+        byte[] bytes = Keys.bytes(key);
+        if (bytes.length == 0 || bytes.length > KEY_BYTES_MAX) {
+            throw op.invalid("a key must have 1 to " + KEY_BYTES_MAX + " bytes, but has " + bytes.length);
+        }
+        return Keys.of(bytes);
+    }
+
+    private static ByteString encodeValue(Operation op, Object value) {
+        if (value instanceof String text) {
+            return ByteString.copyFromUtf8(text);
+        }
+        if (value instanceof byte[] bytes) {
+            return ByteString.copyFrom(bytes);
+        }
+        throw op.invalid("a value must be a String or a byte[], but is "
+                + (value == null ? "null" : "a " + value.getClass().getName()));
+    }
+
+    private static CompletableFuture<Void> putChunk(
+            Operation op, List<String> keys, Map<String, ByteString> values, long ttlMs) {
+        var current = new HashMap<String, Found>();
+        return Reads.readBatch(op, keys, current).thenCompose(nothing -> {
+            var entries = new ArrayList<Entry<Kv.PutRequest>>();
+            var oversizedKeys = new ArrayList<String>();
+            for (String key : keys) {
+                var reply = current.get(key).reply;
+                if (reply.getLeftOut() > 0) {
+                    // The context does not cover all siblings, so one write cannot replace them.
+                    oversizedKeys.add(key);
+                } else {
+                    var request = Writes.putRequest(op, key, values.get(key), reply.getContext(), ttlMs);
+                    entries.add(new Entry<>(key, request.build()));
+                }
+            }
+            return Reads.forEach(op, splitBySize(entries), batch -> {
+                        op.key = "";
+                        op.resetAttempts();
+                        return sendPuts(op, batch);
+                    })
+                    .thenCompose(written -> Reads.forEach(op, oversizedKeys, key -> {
+                        op.key = key;
+                        return Writes.overwrite(op, values.get(key), ttlMs).thenApply(found -> null);
+                    }));
+        });
+    }
+
+    private static List<List<Entry<Kv.PutRequest>>> splitBySize(List<Entry<Kv.PutRequest>> entries) {
+        var batches = new ArrayList<List<Entry<Kv.PutRequest>>>();
+        long batchBytes = 0;
+        for (var entry : entries) {
+            var put = entry.request();
+            long bytes = (long) put.getKey().size()
+                    + put.getValue().size()
+                    + put.getContext().size();
+            if (batches.isEmpty() || batchBytes + bytes > REQUEST_BYTES_MAX) {
+                batches.add(new ArrayList<>());
+                batchBytes = 0;
+            }
+            batches.get(batches.size() - 1).add(entry);
+            batchBytes += bytes;
+        }
+        return batches;
+    }
+
+    private static CompletableFuture<Void> sendPuts(Operation op, List<Entry<Kv.PutRequest>> entries) {
+        var request = Kv.BatchPutRequest.newBuilder();
+        entries.forEach(entry -> request.addRequests(entry.request()));
+        return op.sendWithRetries(Methods.BATCH_PUT, request.build()).thenCompose(reply -> {
+            IntFunction<Failure> failureAt = index -> {
+                var result = index < reply.getResultsCount() ? reply.getResults(index) : null;
+                if (result == null) {
+                    return missingResponse(op);
+                }
+                op.recordPolicyVersion(result.getResponse().getInfo());
+                return result.hasResponse() ? null : Failure.ofEntry(result.getError(), op.node);
+            };
+            return retryFailed(op, entries, failureAt, remaining -> sendPuts(op, remaining));
+        });
+    }
+
+    private static CompletableFuture<Void> sendDeletes(Operation op, List<Entry<Kv.DeleteRequest>> entries) {
+        return op.attempt(Methods.SERVE, timeout -> deleteRequests(entries, timeout))
+                .thenCompose(result -> {
+                    var responses = new HashMap<Long, Kv.Response>();
+                    for (var message : result.replies()) {
+                        message.getResponsesList().forEach(response -> responses.put(response.getId(), response));
+                    }
+                    IntFunction<Failure> failureAt = index -> {
+                        var response = responses.get(index + 1L);
+                        if (response == null) {
+                            return result.failure() == null ? missingResponse(op) : result.failure();
+                        }
+                        op.recordPolicyVersion(response.getDelete().getInfo());
+                        return response.hasDelete()
+                                        || response.getError().getReason().equals("KEY_NOT_FOUND")
+                                ? null
+                                : Failure.ofEntry(response.getError(), op.node);
+                    };
+                    return retryFailed(op, entries, failureAt, remaining -> sendDeletes(op, remaining));
+                });
+    }
+
+    private static Kv.Requests deleteRequests(List<Entry<Kv.DeleteRequest>> entries, Duration timeout) {
+        var message = Kv.Requests.newBuilder();
+        for (int i = 0; i < entries.size(); i++) {
+            message.addRequestsBuilder()
+                    .setId(i + 1)
+                    .setTimeoutMs((int) Math.max(1, Math.min(timeout.toMillis(), Integer.MAX_VALUE)))
+                    .setDelete(entries.get(i).request());
+        }
+        return message.build();
+    }
+
+    private static Failure missingResponse(Operation op) {
+        return new Failure(Code.UNAVAILABLE, "the node sent no response for the key", "", Outcome.UNKNOWN, op.node);
+    }
+
+    /**
+     * Records the outcome of each entry and resends the entries that failed, or throws the first permanent failure.
+     *
+     * @param failureAt returns the failure of the entry with an index, or null if the entry succeeded
+     */
+    private static <Q> CompletableFuture<Void> retryFailed(
+            Operation op,
+            List<Entry<Q>> entries,
+            IntFunction<Failure> failureAt,
+            Function<List<Entry<Q>>, CompletableFuture<Void>> resend) {
+        var remaining = new ArrayList<Entry<Q>>();
+        Failure reported = null;
+        for (int i = 0; i < entries.size(); i++) {
+            Failure failure = failureAt.apply(i);
+            if (failure == null || failure.outcome() != Outcome.NOT_APPLIED) {
+                op.recordOutcome(Outcome.UNKNOWN);
+            }
+            if (failure != null) {
+                remaining.add(entries.get(i));
+                if (reported == null || priority(failure) > priority(reported)) {
+                    reported = failure;
+                    op.key = entries.get(i).key();
+                }
+            }
+        }
+        return reported == null
+                ? completedFuture(null)
+                : op.pauseOrThrow(reported).thenCompose(paused -> resend.apply(remaining));
+    }
+
+    /** Ranks failures: a permanent failure ends the call, and an overload is subject to the retry budget. */
+    private static int priority(Failure failure) {
+        return !failure.isRetryable() ? 2 : failure.isOverload() ? 1 : 0;
+    }
+}
