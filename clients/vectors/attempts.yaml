@@ -1,6 +1,6 @@
-# Which failures are repeated, where, and what the caller is told in the end.
+# Retries, failover, and the error that the caller receives.
 
-- name: a node's own word about the moment is no reason to avoid it
+- name: a transient error with a reason does not mark the node as failed
   nodes: 2
   steps:
     - call: {call: get, key: a}
@@ -13,7 +13,7 @@
       requests: [{is: Get, reply: {}}]
       reaches: [A]
 
-- name: a node that fails without a reason is put aside for a second
+- name: a node that fails without a reason is avoided for a second
   nodes: 3
   steps:
     - call: {call: get, key: a}
@@ -29,7 +29,7 @@
       requests: [{is: Get, reply: {}}]
       reaches: [A]
 
-- name: a silent node costs one attempt, and is put aside
+- name: an unresponsive node costs one attempt, and is then avoided
   nodes: 3
   options: {attempt_ms: 200}
   steps:
@@ -42,7 +42,7 @@
       times: 9
       requests: [{is: Get, not_at: A, reply: {}}]
 
-- name: the only node is asked again although it is put aside
+- name: the only node is retried although it is marked as failed
   steps:
     - call: {call: get, key: a}
       requests:
@@ -52,7 +52,7 @@
         - {is: Get, reply: {versions: [{value: x}], context: c}}
       answer: {found: {values: [x]}}
 
-- name: nodes that are down are passed over
+- name: nodes that are down are skipped
   nodes: 1
   down: 2
   steps:
@@ -61,7 +61,7 @@
       requests: [{is: Get, reply: {}}]
       took_ms: [0, 1000]
 
-- name: all attempts of a write have one op_id, and two writes have two
+- name: retries of a write reuse its op_id, and the next write gets a new one
   nodes: 3
   options: {attempt_ms: 200}
   steps:
@@ -74,7 +74,7 @@
     - call: {call: add, key: a, value: x}
       requests: [{is: Put, with: {op_id: =second}, reply: {context: c}}]
 
-- name: an operation ends with its time, and a write that may have arrived is unknown
+- name: a write that times out has an unknown outcome
   options: {operation_ms: 500, attempt_ms: 200}
   steps:
     - call: {call: add, key: a, value: x}
@@ -83,7 +83,7 @@
       answer: {error: {kind: unavailable, operation: add, bucket: b, key: a, outcome: unknown}}
       took_ms: [400, 1500]
 
-- name: a write that no attempt has applied is not applied
+- name: a write is not applied if every attempt reports not_applied
   steps:
     - call: {call: add, key: a, value: x}
       requests:
@@ -98,7 +98,7 @@
       requests: [{is: Get, fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}]
       answer: {error: {kind: denied, operation: put, key: a, reason: NOT_GRANTED, outcome: not_applied, attempts: 1}}
 
-- name: a put is unknown if only a part of it has succeeded
+- name: a put is unknown if only some of its requests succeeded
   steps:
     - call: {call: put, key: a, value: z}
       requests:
@@ -108,7 +108,7 @@
         - {is: Put, fail: {code: RESOURCE_EXHAUSTED, reason: TOO_MANY_SIBLINGS, outcome: not_applied}}
       answer: {error: {kind: invalid, operation: put, outcome: unknown, attempts: 1}}
 
-- name: a write is not applied if nobody listens
+- name: a write is not applied if the connection is refused
   nodes: 0
   down: 1
   options: {operation_ms: 300}
@@ -116,7 +116,7 @@
     - call: {call: add, key: a, value: x}
       answer: {error: {kind: unavailable, operation: add, outcome: not_applied}}
 
-- name: a write that may have arrived stays unknown when a later attempt is refused
+- name: a write that may have arrived stays unknown when a later attempt is rejected
   nodes: 2
   options: {attempt_ms: 200}
   steps:
@@ -126,7 +126,7 @@
         - {is: Put, at: B, fail: {code: INVALID_ARGUMENT, reason: INVALID_ARGUMENT}}
       answer: {error: {kind: invalid, reason: INVALID_ARGUMENT, node: B, attempts: 2, outcome: unknown}}
 
-- name: a write that some nodes may hold stays partial
+- name: a partial write stays partial when later attempts fail
   nodes: 2
   steps:
     - call: {call: add, key: a, value: x}
@@ -136,7 +136,7 @@
         - {is: Put, fail: {code: RESOURCE_EXHAUSTED, reason: TOO_MANY_SIBLINGS, outcome: not_applied}}
       answer: {error: {kind: invalid, reason: TOO_MANY_SIBLINGS, outcome: partial, attempts: 3}}
 
-- name: the caller is told what a node has said, not the silence after it
+- name: a node's error takes precedence over later timeouts
   nodes: 2
   options: {operation_ms: 500, attempt_ms: 200}
   steps:
@@ -145,7 +145,7 @@
       always: {silent: true}
       answer: {error: {kind: unavailable, reason: QUORUM_NOT_MET, node: A}}
 
-- name: the caller is told a refusal for good, whatever nodes have said before
+- name: a permanent error takes precedence over earlier transient errors
   steps:
     - call: {call: create, key: a, value: x}
       requests:
@@ -153,7 +153,7 @@
         - {is: PutIf, fail: {code: UNIMPLEMENTED}}
       answer: {error: {kind: invalid, reason: "", outcome: not_applied, attempts: 2}}
 
-- name: what cannot succeed is not repeated
+- name: permanent errors are not retried
   steps:
     - call: {call: get, key: a}
       requests: [{is: Get, fail: {code: UNAUTHENTICATED, reason: INVALID_TOKEN}}]
@@ -165,7 +165,7 @@
       requests: [{is: Put, fail: {code: INTERNAL, reason: STORAGE}}]
       answer: {error: {kind: unavailable, reason: STORAGE, outcome: unknown, attempts: 1}}
 
-- name: an overloaded node is passed over
+- name: a request that an overloaded node rejects is retried at another node
   nodes: 2
   steps:
     - call: {call: get, key: a}
@@ -173,7 +173,8 @@
         - {is: Get, at: A, fail: {code: RESOURCE_EXHAUSTED, reason: OVERLOADED}}
         - {is: Get, not_at: A, reply: {}}
 
-- name: a cluster that stays overloaded gets no storm of repetitions
+# The calls are sequential, so no other request is in flight and the budget applies.
+- name: the retry budget prevents a retry storm against an overloaded cluster
   nodes: 3
   options: {operation_ms: 400}
   steps:

@@ -136,20 +136,32 @@
         - {is: Get, optional: true, reply: *permanent}
         - {is: PutIf, with: {put: {context: c3, default_expires_at_ms: 0}}, reply: {written: {context: c4}}}
 
-- name: a CRDT write without a TTL leaves the expiry to the node
+- name: a CRDT write without a TTL keeps the expiry
   steps:
     - call: {call: counter_add, key: a, by: 1}
-      requests: [{is: Update, with: &none {ttl_ms: 0, initial_ttl_ms: 0, expires_at_ms: 0}, reply: {typed: {counter: 1}}}]
-    - {call: {call: set_add, key: a, members: [x]}, requests: [{is: Update, with: *none, reply: {}}]}
-    - {call: {call: flag_enable, key: a}, requests: [{is: Update, with: *none, reply: {}}]}
-    - {call: {call: register_set, key: a, value: x}, requests: [{is: Update, with: *none, reply: {}}]}
+      requests:
+        - {is: Update, with: &keep {keep_expiry: true, ttl_ms: 0, initial_ttl_ms: 0, expires_at_ms: 0}, reply: {typed: {counter: 1}}}
+    - {call: {call: set_add, key: a, members: [x]}, requests: [{is: Update, with: *keep, reply: {}}]}
+    - {call: {call: flag_enable, key: a}, requests: [{is: Update, with: *keep, reply: {}}]}
+    - {call: {call: register_set, key: a, value: x}, requests: [{is: Update, with: *keep, reply: {}}]}
     - call: {call: map_update, key: a, changes: [{field: f, increment: 1}]}
-      requests: [{is: Update, with: *none, reply: {}}]
+      requests: [{is: Update, with: *keep, reply: {}}]
+
+- name: a removal from a CRDT keeps the expiry
+  steps:
+    - call: {call: set_remove, key: a, members: [x]}
+      requests: [{is: Get, reply: {typed: {set: {members: [x]}}, context: c}}, {is: Update, with: *keep, reply: {}}]
+    - call: {call: flag_disable, key: a}
+      requests: [{is: Get, reply: {typed: {flag: true}, context: c}}, {is: Update, with: *keep, reply: {}}]
+    - call: {call: map_update, key: a, changes: [{field: f, remove: true}]}
+      requests:
+        - {is: Get, reply: {typed: {map: {fields: [{name: f, value: {counter: 1}}]}}, context: c}}
+        - {is: Update, with: *keep, reply: {}}
 
 - name: a CRDT write sends its TTL
   steps:
     - call: {call: counter_add, key: a, by: 1, ttl_ms: 3000}
-      requests: [{is: Update, with: &ttl {ttl_ms: 3000, initial_ttl_ms: 0, expires_at_ms: 0}, reply: {typed: {counter: 1}}}]
+      requests: [{is: Update, with: &ttl {<<: *keep, ttl_ms: 3000}, reply: {typed: {counter: 1}}}]
     - {call: {call: set_add, key: a, members: [x], ttl_ms: 3000}, requests: [{is: Update, with: *ttl, reply: {}}]}
     - {call: {call: flag_enable, key: a, ttl_ms: 3000}, requests: [{is: Update, with: *ttl, reply: {}}]}
     - {call: {call: register_set, key: a, value: x, ttl_ms: 3000}, requests: [{is: Update, with: *ttl, reply: {}}]}
@@ -159,7 +171,7 @@
 - name: a CRDT write sends its initial_ttl
   steps:
     - call: {call: counter_add, key: a, by: 1, initial_ttl_ms: 3000}
-      requests: [{is: Update, with: &initial {ttl_ms: 0, initial_ttl_ms: 3000, expires_at_ms: 0}, reply: {typed: {counter: 1}}}]
+      requests: [{is: Update, with: &initial {<<: *keep, initial_ttl_ms: 3000}, reply: {typed: {counter: 1}}}]
     - call: {call: set_add, key: a, members: [x], initial_ttl_ms: 3000}
       requests: [{is: Update, with: *initial, reply: {}}]
     - call: {call: flag_enable, key: a, initial_ttl_ms: 3000}

@@ -33,7 +33,7 @@
     - call: {call: delete_many, keys: [a]}
       requests: [{is: Serve, with: {delete: {<<: *write, key: a}}, reply: {delete: {}}}]
 
-- name: a call overrides only the quorums that it names, and only for itself
+- name: a call overrides only the quorums that it sets, and does not affect later calls
   needs: client-quorums
   options: {quorum: {w: 3, pw: 2, dw: 1}}
   steps:

@@ -1,6 +1,6 @@
-# What each call sends, and what it makes of the reply.
+# The requests and results of the basic calls.
 
-- name: get tells all that is there
+- name: get returns all siblings, the context and the earliest expiry
   steps:
     - call: {call: get, key: a}
       requests:
@@ -11,7 +11,7 @@
       requests: [{is: Get, reply: {context: c}}]
       answer: {found: {values: [], context: c, deleted: false, expires_at_ms: 0}}
 
-- name: put replaces what is there
+- name: put replaces the current values
   steps:
     - call: {call: put, key: a, value: z, ttl_ms: 1500}
       requests:
@@ -22,7 +22,7 @@
       requests: [{is: Put, with: {value: w, context: c2, ttl_ms: 0, op_id: =second}, reply: {context: c3}}]
       answer: {found: {values: [w], context: c3}}
 
-- name: put also replaces what had no room in a reply
+- name: put also replaces siblings that were omitted from the response
   steps:
     - call: {call: put, key: a, value: z}
       requests:
@@ -32,7 +32,7 @@
         - {is: Put, with: {value: z, context: c3, op_id: =second}, reply: {context: c4}}
       answer: {found: {values: [z], context: c4}}
 
-- name: delete takes away what was seen, or whatever is there
+- name: delete removes the versions that were read, or all versions
   steps:
     - call: {call: delete, key: a}
       requests: [{is: Delete, with: {bucket: b, key: a, force: true, op_id: =first}, reply: {context: c}}]
@@ -43,13 +43,13 @@
       requests: [{is: Delete, with: {key: a, context: c1, force: false, op_id: =second}, reply: {context: c2}}]
       answer: {done: true}
 
-- name: delete is done if nothing is there
+- name: delete of an absent key succeeds
   steps:
     - call: {call: delete, key: a}
       requests: [{is: Delete, fail: {code: NOT_FOUND, reason: KEY_NOT_FOUND}}]
       answer: {done: true}
 
-- name: get_many asks again for what had no room, and for what failed for the moment
+- name: get_many retries keys with REPLY_FULL or a transient error
   steps:
     - call: {call: get_many, keys: [a, b, c, d]}
       requests:
@@ -66,7 +66,7 @@
           reply: {results: [{response: {versions: [{value: y}], context: c2}}, {response: {}}]}
       answer: {many: {a: {values: [x]}, b: {values: [y], context: c2}, c: {values: []}, d: {values: []}}}
 
-- name: get_many reads alone what is too large for a part of a reply
+- name: get_many reads a key separately if it is too large for a batch
   steps:
     - call: {call: get_many, keys: [a, b, c]}
       requests:
@@ -88,7 +88,7 @@
           reply: {results: [{response: {}}, {error: {code: 7, reason: NOT_GRANTED, message: not yours}}]}
       answer: {error: {kind: denied, operation: get_many, key: c, reason: NOT_GRANTED}}
 
-- name: a listing goes on at another node where it broke off
+- name: an interrupted listing resumes at another node
   nodes: 2
   steps:
     - call: {call: keys, prefix: k}
@@ -101,7 +101,7 @@
         - {is: ListKeys, with: {prefix: k, page_token: t2}, not_at: A, replies: [{keys: [k3], next_page_token: t3}, {keys: [k4]}]}
       answer: {keys: [k1, k2, k3, k4]}
 
-- name: a listing has parts
+- name: a listing continues from the last page token
   steps:
     - call: {call: keys, prefix: k}
       requests:
@@ -120,7 +120,7 @@
         - {is: Get, reply: {versions: [{value: "eggs,jam,milk,tea"}], context: c4}}
       answer: {found: {values: ["eggs,jam,milk,tea"], context: c4}}
 
-- name: update makes room among too many siblings, and sees to what was left out
+- name: update recovers from TOO_MANY_SIBLINGS, and merges omitted siblings
   steps:
     - call: {call: update, key: a, item: milk}
       requests:
@@ -133,7 +133,7 @@
         - {is: Get, reply: {versions: [{value: "jam,milk,tea"}], context: c6}}
       answer: {found: {values: ["jam,milk,tea"], context: c6}}
 
-- name: create succeeds once, also if it is repeated
+- name: create is retried with the same op_id, and conflicts with an existing value
   nodes: 2
   options: {attempt_ms: 200}
   steps:
@@ -146,7 +146,7 @@
       requests: [{is: PutIf, with: {put: {value: y, context: ""}}, reply: {there: {versions: [{value: x}], context: c1}}}]
       answer: {error: {kind: conflict, operation: create, bucket: b, key: a, outcome: not_applied, there: {values: [x], context: c1}}}
 
-- name: a refusal does not say what became of an earlier attempt
+- name: a conflict after a timed-out attempt has an unknown outcome
   options: {attempt_ms: 200}
   steps:
     - call: {call: create, key: a, value: x}
@@ -169,13 +169,13 @@
       requests: [{is: PutIf, with: {put: {context: c3}}, reply: {there: {context: c4}}}]
       answer: {error: {kind: conflict, operation: touch, there: {values: [], context: c4}}}
 
-- name: a node of an older release is told apart from a conflict
+- name: UNIMPLEMENTED from an older node is not reported as a conflict
   steps:
     - call: {call: create, key: a, value: x}
       requests: [{is: PutIf, fail: {code: UNIMPLEMENTED}}]
       answer: {error: {kind: invalid, operation: create, outcome: not_applied, attempts: 1}}
 
-- name: counters tell the number after the update, also from nodes that leave it out
+- name: counter_add returns the new value, and reads it if an older node omits it
   steps:
     - call: {call: counter_add, key: a, by: 2}
       requests:
@@ -197,7 +197,7 @@
         - {is: Get, fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}
       answer: {error: {kind: denied, operation: counter_add, outcome: unknown}}
 
-- name: a removal from a set gets its own context
+- name: a removal from a set reads the context first
   steps:
     - call: {call: set_add, key: a, members: [x, y]}
       requests: [{is: Update, with: {bucket: b, key: a, set: {add: [x, y]}, op_id: =first}, reply: {context: c1}}]
@@ -214,7 +214,7 @@
       requests: [{is: Get, reply: {context: c3, typed: {set: {members: [y]}}}}]
       answer: {members: [y]}
 
-- name: ensure_bucket names a policy, and says if there is another
+- name: ensure_bucket sends the policy, and fails if the conflict rule differs
   steps:
     - call: {call: ensure_bucket, conflict: counter, ttl_ms: 60000}
       requests: [{is: EnsureBucket, with: {bucket: b, conflict: CONFLICT_COUNTER, ttl_ms: 60000}, reply: {}}]

@@ -1,6 +1,6 @@
-# What a watch tells its caller, and how it goes on at another node.
+# The events of a watch, and its failover.
 
-- name: a watch of a key tells what is there, then each change, and skips what it knows
+- name: a key watch delivers the current value and each change, without duplicates
   steps:
     - call: {call: watch, key: a, take: 4}
       requests:
@@ -10,7 +10,7 @@
           replies:
             - changed: {key: a, digest: 1, found: {versions: [{value: x, expires_at_ms: 5000}], context: c1}}
             - ready: {}
-            - {}  # of a kind that a later release has
+            - {}  # an unknown kind of event, from a later release
             - changed: {key: a, digest: 1, found: {versions: [{value: x, expires_at_ms: 5000}], context: c1}}
             - changed: {key: a, digest: 2, found: {versions: [{value: y}, {value: z}], context: c2}}
             - changed: {key: a, digest: 3, found: {context: c3}}
@@ -25,7 +25,7 @@
         followed: 2
         replicas: 3
 
-- name: a watch tells once that a key is absent, and later that it went while no node was heard
+- name: a watch reports an absent key once, and detects a delete during a reconnect
   nodes: 2
   steps:
     - call: {call: watch, key: a, take: 4}
@@ -33,7 +33,7 @@
         - {is: Watch, at: A, replies: [{ready: {}}], fail: {code: UNAVAILABLE}}
         - is: Watch
           not_at: A
-          # And ends without an error.
+          # This stream ends without an error.
           replies: [{ready: {}}, {changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}]
         - is: Watch
           alive: {followed: 3, replicas: 3}
@@ -41,7 +41,7 @@
       answer:
         told: [{key: a, values: []}, {key: a, values: [x]}, {key: a, values: []}, {key: a, values: [y]}]
 
-- name: a watch of a prefix tells only the difference at the next node
+- name: a prefix watch delivers only the differences after a failover
   nodes: 2
   steps:
     - call: {call: watch_prefix, prefix: p, take: 8}
@@ -50,7 +50,7 @@
           with: {bucket: b, prefix: p}
           at: A
           replies:
-            # These two are the same number in a double.
+            # This digest and p1's next one are equal when converted to a double.
             - changed: {key: p1, digest: 18446744073709551614, found: {versions: [{value: x}]}}
             - changed: {key: p2, digest: 0, found: {versions: [{value: x}]}}
             - ready: {}
@@ -60,7 +60,7 @@
         - is: Watch
           with: {bucket: b, prefix: p}
           not_at: A
-          # Without Ready: it says nothing of the others.
+          # This stream fails before Ready, so the keys that it omits do not count as deleted.
           replies: [{changed: {key: p3, digest: 3, found: {versions: [{value: x}]}}}]
           fail: {code: UNAVAILABLE}
         - is: Watch
@@ -82,7 +82,7 @@
           - {key: p3, values: []}
           - {key: p2, values: []}
 
-- name: a watch of an empty bucket is ready, however many attempts that takes
+- name: a watch keeps retrying beyond the operation timeout
   down: 1
   options: {operation_ms: 100}
   steps:
@@ -93,7 +93,7 @@
         - {is: Watch, alive: {followed: 1, replicas: 1}, replies: [{ready: {}}]}
       answer: {told: [{ready: true}]}
 
-- name: a watch leaves a silent node
+- name: a watch fails over if heartbeats stop
   nodes: 2
   options: {silence_ms: 500}
   steps:
@@ -107,7 +107,7 @@
       answer: {told: [{values: []}, {values: [x]}], followed: 2}
       took_ms: [490, 3000]
 
-- name: a watch stays with a node that is alive, also if its caller is slow
+- name: a slow consumer does not cause a failover
   options: {silence_ms: 500, operation_ms: 300, attempt_ms: 100}
   steps:
     - call: {call: watch, key: a, take: 2, pause_ms: 700}
@@ -117,7 +117,7 @@
           replies: [{ready: {}}, {wait_ms: 1400}, {changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}]
       answer: {told: [{values: []}, {values: [x]}]}
 
-- name: a watch reads values that were left out
+- name: a watch reads siblings that were omitted from an event
   steps:
     - call: {call: watch, key: a, take: 1}
       requests:
@@ -127,7 +127,7 @@
         - {is: Get, with: {bucket: b, key: a}, reply: {versions: [{value: x}, {value: y}], context: c2}}
       answer: {told: [{key: a, values: [x, y], context: c2}]}
 
-- name: a watch ends with what is not repeated
+- name: a permanent error ends a watch
   steps:
     - call: {call: watch, key: a, take: 2}
       requests: [{is: Watch, at: A, replies: [{ready: {}}], fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}]
@@ -135,7 +135,7 @@
         told: [{values: []}]
         error: {kind: denied, operation: watch, bucket: b, key: a, reason: NOT_GRANTED, node: A}
 
-- name: a watch asks each node once whether it can watch
+- name: UNIMPLEMENTED ends a watch after every node has been tried
   nodes: 2
   steps:
     - call: {call: watch_prefix, prefix: p, take: 1}
@@ -144,7 +144,7 @@
         - {is: Watch, at: B, fail: {code: UNIMPLEMENTED}}
       answer: {told: [], error: {kind: invalid, operation: watch_prefix}}
 
-- name: a running watch outlives a node that is out of memory for watches
+- name: a running watch survives a node that is out of memory for watches
   steps:
     - call: {call: watch, key: a, take: 2}
       requests:
