@@ -68,7 +68,7 @@ class Mismatch(Exception):
 class Exactly:
     """An expected mapping that allows no other fields."""
 
-    value: dict[str, Any]
+    value: dict[Any, Any]
 
     def __repr__(self) -> str:
         return repr(self.value)
@@ -82,13 +82,17 @@ def expand_range(loader: yaml.SafeLoader, node: Any) -> Any:
     return {key: value for copy in copies for key, value in copy.items()} if spec.get("mapping") else copies
 
 
+def construct_exactly(loader: yaml.SafeLoader, node: Any) -> Exactly:
+    return Exactly(loader.construct_mapping(node, deep=True))
+
+
 class VectorLoader(yaml.SafeLoader):
     """YAML with the tags that README.md describes."""
 
 
 VectorLoader.add_constructor("!range", expand_range)
 VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
-VectorLoader.add_constructor("!exactly", lambda loader, node: Exactly(loader.construct_mapping(node, deep=True)))
+VectorLoader.add_constructor("!exactly", construct_exactly)
 
 
 def to_dict(message: Message) -> dict[str, Any]:
