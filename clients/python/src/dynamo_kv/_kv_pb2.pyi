@@ -389,7 +389,7 @@ class RingMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms")
+    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
@@ -408,6 +408,7 @@ class UpdateRequest(_message.Message):
     RETURN_VALUE_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     increment: int
@@ -426,7 +427,8 @@ class UpdateRequest(_message.Message):
     return_value: bool
     ttl_ms: int
     initial_ttl_ms: int
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ...) -> None: ...
+    keep_expiry: bool
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: bool = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")
