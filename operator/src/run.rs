@@ -26,6 +26,7 @@ use kube::{
         events::{Recorder, Reporter},
         predicates,
         reflector::{self, ObjectRef, Store},
+        utils::Backoff,
         watcher,
     },
 };
@@ -60,6 +61,26 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 const BACKLOG: u32 = 128;
 /// Between looks for the CRD.
 const CRD_POLL: Duration = Duration::from_secs(2);
+/// The pause after a failed watch of a cluster or its resources.
+const WATCH_RETRY: Duration = Duration::from_secs(2);
+
+/// A constant backoff of [`WATCH_RETRY`].
+///
+/// Each error of any watch pauses all watches of a controller (`Controller::run` in kube-runtime 5.0.0). With the
+/// default backoff of up to a minute, eight watches need several minutes to recover from an API server outage.
+struct WatchRetry;
+
+impl Iterator for WatchRetry {
+    type Item = Duration;
+
+    fn next(&mut self) -> Option<Duration> {
+        Some(WATCH_RETRY)
+    }
+}
+
+impl Backoff for WatchRetry {
+    fn reset(&mut self) {}
+}
 
 /// Runs the operator.
 #[derive(Clone, Debug, clap::Args)]
@@ -382,6 +403,7 @@ pub async fn control_scope<A: Admin>(
         .predicate_filter(changed, PredicateConfig::default());
     let passes = Controller::for_stream(clusters, reader.clone())
         .with_config(config)
+        .trigger_backoff(WatchRetry)
         .watches(api::<StatefulSet>(client, scope), ours(), about(&context))
         .watches(api::<Service>(client, scope), ours(), about(&context))
         .watches(api::<ConfigMap>(client, scope), ours(), about(&context))

@@ -9,7 +9,10 @@ use dynamo_operator_sim::{
     world::{Operator, World},
 };
 use kube::Client;
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
@@ -91,6 +94,29 @@ async fn k34_any_watch_event_may_be_missed() {
         let (end, _) = told(&story, |_| true).await;
         assert_eq!(end, whole, "{}: all events were missed", story.name);
     }
+}
+
+/// After a restart of the API server, watches fail once more because their resource versions have expired.
+#[tokio::test(start_paused = true)]
+async fn reconciliation_resumes_soon_after_an_api_server_outage() {
+    const OUTAGE: Duration = Duration::from_mins(5);
+    let story = Story::scale_out().await;
+    let world = story.begun.fork().world;
+    story.happen(&world).await;
+    let (recovery, mut expired_watches) = (Instant::now() + OUTAGE, 0..7);
+    let operator = world.operator_with(Faults::new(move |call: &Call| {
+        let is_namespaced = call.what.contains("/namespaces/");
+        if is_namespaced && (Instant::now() < recovery || expired_watches.next().is_some()) {
+            Fate::Refused(503)
+        } else {
+            Fate::Answered
+        }
+    }));
+    let running = Running::start(&operator);
+    sleep(OUTAGE).await;
+    let turns = turns_until_settled(&world, &operator).await;
+    running.end().await;
+    assert!(turns < 90, "the scale-out finished {turns} s after the outage");
 }
 
 /// c2: for ten minutes three calls in ten fail, watches too. No hot loop; the end soon after; then not one write.
