@@ -141,7 +141,8 @@ async fn has_keys(node: &Arc<Node>, bucket: &str, deadline: Deadline) -> Result<
         page_token: Bytes::new(),
         page_size: 1,
         limit: 1,
-        with_contexts: false,
+        // Also finds the losers of last-write-wins, which another conflict rule would make visible.
+        with_contexts: true,
         connection: None,
     };
     let pages = list::stream(

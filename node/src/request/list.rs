@@ -9,6 +9,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dynamo_core::{
+    bucket::Conflict,
     listing::{ListingStep, Position, PrefixSet, RangeListing, ScannedKey},
     types::{ClusterId, PartitionId},
     version::Context,
@@ -255,6 +256,9 @@ async fn list_on_ring(
     let partitions = (first..ring.partitions()).map(PartitionId);
     let Listing { bucket, prefixes, .. } = &pager.listing;
     let policy = node.bucket(bucket);
+    // A value that lost against a concurrent delete is still stored. A listing with contexts includes its key,
+    // so that the caller can delete it.
+    let hides_lww_losers = policy.conflict == Conflict::Lww && !pager.listing.with_contexts;
     let needed = in_use.quorum_of(&policy)?.absence();
     let mut scanner = Scanner::new(node, in_use.me(), ring.members().len(), bucket, prefixes);
     let primaries = |scanner: &Scanner, partition| {
@@ -295,7 +299,8 @@ async fn list_on_ring(
                 return Ok(Some(current));
             }
             while let Some(found) = listing.next_key() {
-                if !pager.add(found).await {
+                let is_hidden = hides_lww_losers && found.state.lww_winner(wall_ms()).is_none();
+                if !is_hidden && !pager.add(found).await {
                     return Ok(None);
                 }
             }

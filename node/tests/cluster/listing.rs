@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dynamo_proto::{admin::CountBucketsRequest, v1};
+use dynamo_proto::{
+    admin::{Bucket, CountBucketsRequest, bucket::Conflict},
+    v1,
+};
 use tonic::Code;
 
 use crate::harness::{Cluster, Shape, apart, count, put, until};
@@ -283,4 +286,35 @@ async fn d14_a_replica_that_lost_its_disk_does_not_count_for_a_listing() {
     cluster.stop_node(2).await;
     let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
     assert_eq!((pages.len(), end.unwrap().code()), (0, Code::Unavailable));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lww_key_whose_delete_won_against_a_concurrent_value_is_not_listed() {
+    let cluster = Cluster::start(Shape::quick(1, 0).with_factor(1)).await;
+    // Under the default policy, one node can create the concurrent value and tombstone.
+    cluster.accepted(0, put("gone", "loser", &Bytes::new())).await;
+    let deleted = cluster.accepted(0, put("gone", "deleted", &Bytes::new())).await;
+    let delete = v1::DeleteRequest {
+        key: "gone".into(),
+        context: deleted.context,
+        ..v1::DeleteRequest::default()
+    };
+    cluster.kv(0).delete(delete).await.unwrap();
+    cluster.accepted(0, put("live", "value", &Bytes::new())).await;
+    let policy = Bucket {
+        name: "default".into(),
+        conflict: Conflict::Lww.into(),
+        ..Bucket::default()
+    };
+    cluster.set_bucket_at(0, policy).await;
+
+    for (with_contexts, expected) in [(false, &["live"][..]), (true, &["gone", "live"])] {
+        let request = v1::ListKeysRequest {
+            with_contexts,
+            ..v1::ListKeysRequest::default()
+        };
+        let mut listed = keys(&list(&cluster, request).await.0);
+        listed.sort();
+        assert_eq!(listed, expected);
+    }
 }
