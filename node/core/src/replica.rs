@@ -94,9 +94,8 @@ impl SiblingCaps {
                 siblings_max: self.siblings,
             });
         }
-        let size = |sibling: &Sibling| sibling.value().map_or(0, Bytes::len);
-        let bytes = stored.siblings().values().map(size).sum::<usize>();
-        if siblings > 0 && bytes + size(added) > self.bytes {
+        let bytes = stored.value_bytes();
+        if siblings > 0 && bytes + added.value().map_or(0, Bytes::len) > self.bytes {
             return Err(UpdateRefused::SiblingsTooLarge {
                 bytes,
                 bytes_max: self.bytes,

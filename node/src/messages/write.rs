@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
-    crdt::{self, DataType, INDIVIDUAL_FIELDS_MAX, OperationError, TypedOperation},
+    crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     types::{ClusterId, OpId},
     version::{Content, Context, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS},
@@ -27,8 +27,6 @@ pub(crate) struct Command {
     pub(crate) change: WriteEffect,
     /// None: the client sent no context.
     pub(crate) context: Option<Seen>,
-    /// The context comes from a read that found no value, or from a delete.
-    pub(crate) expects_absent: bool,
     pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
     /// In Unix milliseconds.
@@ -126,6 +124,16 @@ impl ClientWrite {
             Self::Update(update) => (&update.bucket, update.bucket_version),
         };
         Ok((convert::bucket_name(bucket)?, version))
+    }
+
+    /// Returns true if the context comes from a read that found no value, or from a delete.
+    pub(crate) fn expects_absent(&self, cluster: ClusterId, key: &DataKey) -> bool {
+        let context = match self {
+            Self::Put(put) => &put.context,
+            Self::Delete(delete) => &delete.context,
+            Self::Update(update) => &update.context,
+        };
+        Context::is_absent(context, cluster, key.hash())
     }
 
     pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
@@ -243,7 +251,6 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     let overrides = overrides(put.w, put.pw, put.dw, put.zones);
     Ok(Command {
         context: context(&put.context, rules.cluster, &key)?,
-        expects_absent: Context::is_absent(&put.context, rules.cluster, key.hash()),
         kind: WriteKind::Value,
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
@@ -273,7 +280,6 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
     };
     Ok(Command {
         context: Some(seen),
-        expects_absent: false,
         kind: if policy.conflict == Conflict::Lww && !delete.force {
             WriteKind::ObservedLwwDelete
         } else {
@@ -320,9 +326,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
         OperationError::WrongType(_) => wrong_kind(policy, key.bucket(), update),
         error => Failure::invalid(error.to_string()).at_limit(Limit::UpdateSize),
     })?;
-    if update.op_id.is_empty()
-        && matches!(&operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX)
-    {
+    if update.op_id.is_empty() && crdt::is_wide(&operation) {
         Limit::WideMapUpdate.record();
     }
     if operation.removes() && update.context.is_empty() {
@@ -335,7 +339,6 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.cluster, &key)?,
-        expects_absent: Context::is_absent(&update.context, rules.cluster, key.hash()),
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
         expires_at_ms,

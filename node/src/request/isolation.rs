@@ -5,13 +5,13 @@ use dynamo_core::{bucket::BucketPolicy, version::KeyState};
 use crate::{
     failure::{Failure, Reason},
     node::Node,
-    storage::{DataKey, records},
+    storage::DataKey,
 };
 
 /// Returns the bytes that reading a record has to decode: none in a bucket of plain values.
 pub(super) fn decode_cost(policy: &BucketPolicy, state: Option<&KeyState>) -> usize {
     let typed = state.filter(|_| policy.conflict.data_type().is_some());
-    typed.map_or(0, records::value_bytes)
+    typed.map_or(0, KeyState::value_bytes)
 }
 
 /// Runs `work`, which decodes values of the given [cost](decode_cost), on another thread if they are large.

@@ -30,7 +30,6 @@ use crate::{
     storage::{
         DataKey,
         hints::HintError,
-        records,
         writer::{Intent, WriteError},
     },
 };
@@ -403,7 +402,7 @@ async fn value_in(
     shown: Option<DataType>,
     delta: &KeyState,
 ) -> Option<ValueView> {
-    let (data_type, cost, delta) = (shown?, records::value_bytes(delta), delta.clone());
+    let (data_type, cost, delta) = (shown?, delta.value_bytes(), delta.clone());
     let view = move || crdt::resolve(data_type, &delta, clock::wall_ms()).view();
     isolation::decode(node, key, cost, view).await.ok()
 }

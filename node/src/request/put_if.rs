@@ -182,7 +182,11 @@ async fn coordinate(
     checked: CheckedWrite,
     deadline: Deadline,
 ) -> Result<ConditionalReply, Failure> {
-    let CheckedWrite { policy, command, .. } = checked;
+    let CheckedWrite {
+        write: request,
+        policy,
+        command,
+    } = checked;
     let turns = &node.turns;
     let key = command.key.clone();
     let turn = tokio::select! {
@@ -207,8 +211,19 @@ async fn coordinate(
     let (found, served) = looked.await.map_err(Failure::not_applied)?;
 
     let cost = isolation::decode_cost(&policy, found.as_ref());
+    let expects_absent = request.expects_absent(in_use.cluster_id(), &key);
     let (owner, rings) = (Arc::clone(node), Arc::clone(&in_use));
-    let decide = move || decide(&owner, &rings, &policy, command, (found, served), stamp);
+    let decide = move || {
+        decide(
+            &owner,
+            &rings,
+            &policy,
+            command,
+            expects_absent,
+            (found, served),
+            stamp,
+        )
+    };
     let decision = isolation::decode(node, &key, cost, decide).await.flatten();
     let (mut command, named) = match decision.map_err(Failure::not_applied)? {
         ControlFlow::Break(there) => return Ok(ConditionalReply::There(there)),
@@ -233,6 +248,7 @@ fn decide(
     in_use: &RingsInUse,
     policy: &BucketPolicy,
     mut command: Command,
+    expects_absent: bool,
     (found, served): (Option<KeyState>, ServedBy),
     stamp: Stamp,
 ) -> Result<ControlFlow<v1::GetResponse, (Command, Option<NamedWrite>)>, Failure> {
@@ -240,7 +256,7 @@ fn decide(
     let asked = ConditionalWrite {
         conflict: policy.conflict,
         context: command.context.as_ref().unwrap_or(&nothing),
-        expects_absent: command.expects_absent,
+        expects_absent,
         op_id: command.op_id,
         value: match &command.change {
             WriteEffect::Siblings(Content::Value(value)) | WriteEffect::Lww(Content::Value(value)) => {

@@ -13,7 +13,7 @@ use dynamo_proto::{peer, v1};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Deadline, info, put, put_if, read};
+use super::{Deadline, absent_context, info, put, put_if, read};
 use crate::{
     clock,
     failure::{self, Failure, Reason, relay},
@@ -199,8 +199,7 @@ pub(super) async fn coordinate(
         let seen = written.context;
         Context { seen }.encode(in_use.cluster_id(), key.hash())
     } else {
-        let seen = written.context.without(&overwritten);
-        Context { seen }.encode_absent(in_use.cluster_id(), key.hash())
+        absent_context(in_use, key.hash(), written.context.without(&overwritten))
     };
     let typed = match written.value {
         Some(value) => Some(data_types::typed_value(value)),

@@ -13,8 +13,6 @@ use dynamo_core::{
 use parking_lot::Mutex;
 
 use super::{
-    keys::RecordLocation,
-    records,
     trees::PartitionTrees,
     writer::{Follower, RecordChange},
 };
@@ -54,7 +52,7 @@ impl GarbageTracker {
     fn on_arrival(&self, state: &KeyState) {
         if reap::can_become_garbage(state, self.actors_max) {
             self.quiet.lock().on_arrival(state, clock::monotonic_ms());
-            let credit = reap::credit_for_write(records::value_bytes(state) as u64);
+            let credit = reap::credit_for_write(state.value_bytes() as u64);
             self.credit_earned.fetch_add(credit, Relaxed);
         }
     }
@@ -82,7 +80,7 @@ impl DataFollower {
 }
 
 impl Follower for DataFollower {
-    fn arrived(&self, _place: &RecordLocation, state: &KeyState) {
+    fn arrived(&self, state: &KeyState) {
         self.garbage.on_arrival(state);
     }
 

@@ -49,14 +49,6 @@ pub fn digest(stored: &[u8]) -> u64 {
     record_hash(&[], stored)
 }
 
-/// Returns the total size of a record's values.
-pub(crate) fn value_bytes(state: &KeyState) -> usize {
-    let siblings = state.siblings().values();
-    siblings
-        .map(|sibling| sibling.value().map_or(0, Bytes::len))
-        .sum()
-}
-
 /// A key state out of its stored bytes.
 ///
 /// # Errors

@@ -1,7 +1,5 @@
 //! How a coordinator applies an operation, and how a reader merges siblings.
 
-use bytes::Bytes;
-
 use super::counter::IncrementStorage;
 use super::fold::without_folds;
 use super::leaf::LeafWriter;
@@ -16,7 +14,12 @@ const REMOVAL_BYTES: usize = 1 << 10;
 
 /// The most fields that a map update without an op id may change and still have its increments stored
 /// individually. A full window of wider updates could exceed the limit on the value's size.
-pub const INDIVIDUAL_FIELDS_MAX: usize = 16;
+const INDIVIDUAL_FIELDS_MAX: usize = 16;
+
+/// Returns true for a map update that changes too many fields to store its increments individually.
+pub fn is_wide(operation: &TypedOperation) -> bool {
+    matches!(operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX)
+}
 
 /// A client's operation, as the coordinator carries it out.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -119,14 +122,12 @@ pub fn coordinate(
         known.max(context.counter_max(actor))
     });
     let dot = last_dot(&entry);
-    let is_wide =
-        matches!(&update.operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX);
     let writer = LeafWriter {
         dot,
         stamp: update.stamp,
         increments: match update.op_id {
             Some(_) => IncrementStorage::WithOpId,
-            None if is_wide => IncrementStorage::RunningTotal,
+            None if is_wide(&update.operation) => IncrementStorage::RunningTotal,
             None => IncrementStorage::Individual,
         },
         context: &context,
@@ -136,7 +137,7 @@ pub fn coordinate(
         .map_err(|_| TypedRefused::Overflow)?;
     let content = value.encode();
     let allowance = if update.operation.removes() {
-        bytes_of(record) + REMOVAL_BYTES
+        record.value_bytes() + REMOVAL_BYTES
     } else {
         0
     };
@@ -173,6 +174,7 @@ pub fn coordinate(
 fn kept_expiry(record: &KeyState, others: &[(Dot, Seen)], wall_ms: u64, initial: Option<u64>) -> Option<u64> {
     record
         .live(wall_ms)
+        .into_iter()
         .filter(|(dot, _)| others.iter().all(|(other, _)| other != dot))
         .map(|(_, sibling)| sibling.expires_at_ms)
         .max()
@@ -234,12 +236,6 @@ pub(crate) fn apply_deletes(value: &mut Value, state: &KeyState) {
             value.merge(&deletion);
         }
     }
-}
-
-/// Bytes of all values in a record.
-fn bytes_of(record: &KeyState) -> usize {
-    let values = record.siblings().values().filter_map(Sibling::value);
-    values.map(Bytes::len).sum()
 }
 
 /// The last write that an entry counts.

@@ -131,6 +131,15 @@ impl KeyState {
         self.siblings.values().any(Sibling::is_tombstone)
     }
 
+    /// Returns the total size of the siblings' values, in bytes. Tombstones count as 0.
+    pub fn value_bytes(&self) -> usize {
+        self.siblings
+            .values()
+            .filter_map(Sibling::value)
+            .map(Bytes::len)
+            .sum()
+    }
+
     /// What a reader of this state has seen: the context of a get, which covers every live sibling.
     pub fn context_seen(&self) -> Seen {
         self.seen.clone()

@@ -22,7 +22,7 @@ use crate::{
     background::{RECORDS_PER_OPERATION, Task},
     clock,
     node::{Node, RingsInUse},
-    storage::{DataKey, StoreError, records},
+    storage::{DataKey, StoreError},
 };
 
 /// Records per read.
@@ -127,11 +127,7 @@ impl Scan {
         loop {
             let page = self.node.page(partition, after.take(), PAGE_RECORDS).await?;
             after = page.entries.last().map(|(key, _)| key.clone());
-            let bytes: usize = page
-                .entries
-                .iter()
-                .map(|(_, state)| records::value_bytes(state))
-                .sum();
+            let bytes: usize = page.entries.iter().map(|(_, state)| state.value_bytes()).sum();
             let cost =
                 (page.entries.len() / RECORDS_PER_OPERATION) as u64 + bytes as u64 / BYTES_PER_OPERATION;
             self.pay(cost.max(PAGE_COST_MIN)).await;
@@ -172,7 +168,7 @@ impl Scan {
                 target,
                 replacement,
             };
-            Some((key, candidate, is_overdue, records::value_bytes(&state)))
+            Some((key, candidate, is_overdue, state.value_bytes()))
         });
         candidates.collect()
     }

@@ -479,7 +479,7 @@ impl Committer {
                 Some(computed.write)
             }
             (stage, Intent::Typed { .. }) => {
-                let bytes = state.map_or(0, records::value_bytes);
+                let bytes = state.map_or(0, KeyState::value_bytes);
                 let is_large = bytes >= OFFLOAD_BYTES;
                 if matches!(stage, UpdateStage::New)
                     && (is_large || record.decoded_bytes + bytes > KEY_SHARE_BYTES)
@@ -528,7 +528,7 @@ impl Committer {
             }
             None => self.count_unchanged(),
         }
-        self.arrived(place, record.state.as_ref());
+        self.arrived(record.state.as_ref());
         Ok(Coordination::Applied(
             Announced { dot, delta, replayed },
             group.add_waiter(),
@@ -541,16 +541,16 @@ impl Committer {
         record.state = Some(merged.state);
         record.changed |= merged.changed;
         record.mark = None;
-        self.arrived(place, record.state.as_ref());
+        self.arrived(record.state.as_ref());
         if !merged.changed {
             self.count_unchanged();
         }
         Ok(())
     }
 
-    fn arrived(&self, place: &RecordLocation, state: Option<&KeyState>) {
+    fn arrived(&self, state: Option<&KeyState>) {
         if let (Some(follower), Some(state)) = (&self.follower, state) {
-            follower.arrived(place, state);
+            follower.arrived(state);
         }
     }
 
@@ -577,7 +577,7 @@ impl Committer {
                 if state.is_none() || records::read_epoch(&*self.store, place).is_err() {
                     record.epoch = Epoch::Removed;
                 }
-                self.arrived(place, state.as_ref());
+                self.arrived(state.as_ref());
                 record.set(state);
                 group.records.insert(place.clone(), record);
                 self.shared.tally.repaired.fetch_add(1, Relaxed);

@@ -13,8 +13,8 @@ pub trait Follower: Send + Sync {
         true
     }
 
-    /// Something has arrived for this record, be it what it had already; this is its state now.
-    fn arrived(&self, _place: &RecordLocation, _state: &KeyState) {}
+    /// Called for every write or merge, even one that changed nothing, with the record's resulting state.
+    fn arrived(&self, _state: &KeyState) {}
 
     /// These records have changed; each is named once.
     fn committed(&self, changes: &[RecordChange]);

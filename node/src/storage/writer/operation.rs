@@ -14,7 +14,7 @@ use super::{
     Committed, WriteError, WriterShared,
     heavy::{UpdateSnapshot, UpdateStage},
 };
-use crate::storage::{Batch, Store, keys::RecordLocation, records::value_bytes};
+use crate::storage::{Batch, Store, keys::RecordLocation};
 
 /// The record that a [`Swap`] is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -166,14 +166,14 @@ impl WriterOperation {
                 place,
                 stage: UpdateStage::Computed(computed),
                 ..
-            } => place.as_bytes().len() + value_bytes(&computed.write.state),
+            } => place.as_bytes().len() + computed.write.state.value_bytes(),
             Self::Coordinate { place, intent, .. } => place.as_bytes().len() + intent.bytes(),
-            Self::Merge { place, delta, .. } => place.as_bytes().len() + value_bytes(delta),
+            Self::Merge { place, delta, .. } => place.as_bytes().len() + delta.value_bytes(),
             Self::Swap { swaps, .. } => {
                 let bytes = |(place, _, swap): &(RecordLocation, Expected, Swap)| {
                     let swap = match swap {
                         Swap::Mark(mark) => mark.len(),
-                        Swap::Replace(state) => value_bytes(state),
+                        Swap::Replace(state) => state.value_bytes(),
                         Swap::Unmark | Swap::Delete => 0,
                     };
                     OPERATION_BYTES + place.as_bytes().len() + swap
@@ -181,7 +181,7 @@ impl WriterOperation {
                 return swaps.iter().map(bytes).sum();
             }
             Self::Repair { place, state, .. } => {
-                place.as_bytes().len() + state.as_ref().map_or(0, value_bytes)
+                place.as_bytes().len() + state.as_ref().map_or(0, KeyState::value_bytes)
             }
             Self::Meta { batch, .. } => batch.bytes(),
             Self::Look(_) => 0,
