@@ -1,36 +1,99 @@
 package kv
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"log/slog"
+	"sync"
 	"time"
 
 	"dynamo.rs/kv/internal/pb"
 )
 
-// Conflicts says what becomes of writes that do not see each other.
+// Conflicts is a bucket's rule for resolving concurrent writes.
 type Conflicts int
 
-// What a bucket can hold.
+// The conflict rules.
 const (
-	// Siblings: all values stay, until [Client.Update] makes one of them.
+	// Siblings keeps all concurrent values until [Client.Update] merges them.
 	Siblings = Conflicts(pb.EnsureBucketRequest_CONFLICT_SIBLINGS)
-	// LastWriteWins: by the clocks of the nodes.
+	// LastWriteWins keeps the value with the latest timestamp, by the nodes' clocks.
 	LastWriteWins = Conflicts(pb.EnsureBucketRequest_CONFLICT_LWW)
-	// Counters: see [Client.Counter].
+	// Counters stores a [Counter] under each key.
 	Counters = Conflicts(pb.EnsureBucketRequest_CONFLICT_COUNTER)
-	// Sets: see [Client.Set].
+	// Sets stores a [Set] under each key.
 	Sets = Conflicts(pb.EnsureBucketRequest_CONFLICT_SET)
+	// Maps stores a [Map] under each key.
+	Maps = Conflicts(pb.EnsureBucketRequest_CONFLICT_MAP)
+	// Flags stores a [Flag] under each key.
+	Flags = Conflicts(pb.EnsureBucketRequest_CONFLICT_FLAG)
+	// Registers stores a [Register] under each key.
+	Registers = Conflicts(pb.EnsureBucketRequest_CONFLICT_REGISTER)
 )
 
-// EnsureBucket gives the client's bucket its policy if it has none, so that a program can make what it needs when it starts.
-// If the bucket has another policy, the error is [ErrInvalid]. Values without a time to live of their own get ttl; 0 means
-// that they stay.
+// EnsureBucket creates the bucket's policy if it has none, so that an application can create its buckets at startup.
+// The ttl applies to values written without a TTL; 0 means that they never expire.
+//
+// It fails with [ErrInvalid] if the bucket has another conflict rule. If only the TTL differs, the bucket keeps its
+// TTL, and the call succeeds and logs a warning with [slog].
 func (c *Client) EnsureBucket(ctx context.Context, conflicts Conflicts, ttl time.Duration) error {
 	w := &write{ttl: ttl}
 	return c.doWrite(ctx, "ensure_bucket", "", w, func(o *operation) error {
 		request := &pb.EnsureBucketRequest{
-			Bucket: c.bucket, Conflict: pb.EnsureBucketRequest_Conflict(conflicts), TtlMs: w.ttlMs(),
+			Bucket: c.bucket, Conflict: pb.EnsureBucketRequest_Conflict(conflicts), TtlMs: milliseconds(ttl),
 		}
-		return o.call("EnsureBucket", true, request, new(pb.EnsureBucketResponse))
+		reply := new(pb.EnsureBucketResponse)
+		if err := o.call("EnsureBucket", true, request, reply); err != nil {
+			return err
+		}
+		if reply.TtlMs != nil && reply.GetTtlMs() != request.GetTtlMs() {
+			bucket, requested := cmp.Or(c.bucket, "default"), formatTTL(request.GetTtlMs())
+			slog.WarnContext(ctx, "dynamo: the bucket already has a different TTL and keeps it",
+				"bucket", bucket, "ttl", formatTTL(reply.GetTtlMs()), "requested_ttl", requested,
+				"change_with", fmt.Sprintf("dynamoctl bucket set %s --ttl %s", bucket, requested))
+		}
+		return nil
 	})
+}
+
+// formatTTL formats milliseconds for dynamoctl, which does not accept the format of [time.Duration].
+func formatTTL(ms uint64) string {
+	switch {
+	case ms == 0:
+		return "never"
+	case ms%1000 == 0:
+		return fmt.Sprintf("%ds", ms/1000)
+	}
+	return fmt.Sprintf("%dms", ms)
+}
+
+// policyVersions records the highest policy version seen for each bucket. Requests carry that version, so that no
+// node applies an older policy.
+type policyVersions struct {
+	mu       sync.RWMutex
+	byBucket map[string]uint64
+}
+
+func (p *policyVersions) get(bucket string) uint64 {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	return p.byBucket[bucket]
+}
+
+func (p *policyVersions) observe(bucket string, info *pb.ResponseInfo) {
+	if version := info.GetBucketVersion(); version > p.get(bucket) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if p.byBucket == nil {
+			p.byBucket = map[string]uint64{}
+		}
+		p.byBucket[bucket] = max(version, p.byBucket[bucket])
+	}
+}
+
+func (o *operation) policyVersion() uint64 { return o.client.shared.policies.get(o.client.bucket) }
+
+func (o *operation) observePolicy(info *pb.ResponseInfo) {
+	o.client.shared.policies.observe(o.client.bucket, info)
 }

@@ -14,73 +14,74 @@ import (
 	"unicode/utf16"
 )
 
-// Who the client is, and whom it trusts: what a folder held when it was read.
+// identity is a snapshot of the credentials directory: the client's certificate and the CAs that it trusts.
 type identity struct {
-	folder      string
+	dir         string
 	ca          []byte
 	certificate []byte
 	key         []byte
 	config      *tls.Config
 }
 
-func readIdentity(folder string) (*identity, error) {
-	who := &identity{folder: folder}
-	for name, content := range map[string]*[]byte{"ca.crt": &who.ca, "tls.crt": &who.certificate, "tls.key": &who.key} {
-		read, err := readText(filepath.Join(folder, name))
+func readIdentity(dir string) (*identity, error) {
+	id := &identity{dir: dir}
+	for name, content := range map[string]*[]byte{"ca.crt": &id.ca, "tls.crt": &id.certificate, "tls.key": &id.key} {
+		text, err := readText(filepath.Join(dir, name))
 		if err != nil && !(errors.Is(err, fs.ErrNotExist) && name != "ca.crt") {
-			return nil, fmt.Errorf("the credentials cannot be read: %w", err)
+			return nil, fmt.Errorf("failed to read the credentials: %w", err)
 		}
-		*content = []byte(read)
+		*content = []byte(text)
 	}
-	trusted := x509.NewCertPool()
-	if !trusted.AppendCertsFromPEM(who.ca) {
-		return nil, fmt.Errorf("%s holds no certificate in PEM", filepath.Join(folder, "ca.crt"))
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(id.ca) {
+		return nil, fmt.Errorf("%s contains no certificate in PEM format", filepath.Join(dir, "ca.crt"))
 	}
-	who.config = &tls.Config{RootCAs: trusted, MinVersion: tls.VersionTLS12}
-	if len(who.certificate)+len(who.key) > 0 {
-		pair, err := tls.X509KeyPair(who.certificate, who.key)
+	id.config = &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
+	if len(id.certificate)+len(id.key) > 0 {
+		pair, err := tls.X509KeyPair(id.certificate, id.key)
 		if err != nil {
-			return nil, fmt.Errorf("tls.crt and tls.key in %s cannot be used: %w", folder, err)
+			return nil, fmt.Errorf("failed to load tls.crt and tls.key from %s: %w", dir, err)
 		}
-		who.config.Certificates = []tls.Certificate{pair}
+		id.config.Certificates = []tls.Certificate{pair}
 	}
-	return who, nil
+	return id, nil
 }
 
-// The same, or what the folder holds now if that is something else and whole.
-func (who *identity) refreshed() *identity {
-	if who == nil {
+// reload returns the directory's current credentials if they have changed and are valid, and otherwise id itself.
+func (id *identity) reload() *identity {
+	if id == nil {
 		return nil
 	}
-	now, err := readIdentity(who.folder)
-	if err != nil || bytes.Equal(now.ca, who.ca) && bytes.Equal(now.certificate, who.certificate) &&
-		bytes.Equal(now.key, who.key) {
-		return who
+	current, err := readIdentity(id.dir)
+	if err != nil || bytes.Equal(current.ca, id.ca) && bytes.Equal(current.certificate, id.certificate) &&
+		bytes.Equal(current.key, id.key) {
+		return id
 	}
-	return now
+	return current
 }
 
-// Read for each request, because Kubernetes exchanges it. Empty if there is none.
-func (who *identity) token() (string, error) {
-	if who == nil {
+// token returns the bearer token, or "" if there is none. It reads the file on every call, because Kubernetes rotates
+// the token.
+func (id *identity) token() (string, error) {
+	if id == nil {
 		return "", nil
 	}
-	token, err := readText(filepath.Join(who.folder, "token"))
+	token, err := readText(filepath.Join(id.dir, "token"))
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
 	}
 	if err == nil && strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		err = fmt.Errorf("%s: a token has no spaces and no special characters", filepath.Join(who.folder, "token"))
+		err = fmt.Errorf("%s: a token must be printable ASCII without spaces", filepath.Join(id.dir, "token"))
 	}
 	return token, err
 }
 
-// The text of a small file, however an editor or a shell has saved it.
+// readText reads a small UTF-8 or UTF-16 file, without its byte order mark and surrounding whitespace.
 func readText(path string) (string, error) {
 	content, err := os.ReadFile(path)
 	text := string(content)
-	for mark, order := range map[string]binary.ByteOrder{"\xff\xfe": binary.LittleEndian, "\xfe\xff": binary.BigEndian} {
-		if bytes.HasPrefix(content, []byte(mark)) {
+	for bom, order := range map[string]binary.ByteOrder{"\xff\xfe": binary.LittleEndian, "\xfe\xff": binary.BigEndian} {
+		if bytes.HasPrefix(content, []byte(bom)) {
 			units := make([]uint16, len(content)/2)
 			for i := range units {
 				units[i] = order.Uint16(content[2*i:])

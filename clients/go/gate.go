@@ -6,73 +6,78 @@ import (
 	"sync"
 )
 
+// Limits on concurrent requests. Even a slow node accepts the initial limit.
 const (
-	// As many as even a slow node takes at a time.
-	roomBegin = 64
-	roomMin   = 8
-	roomMax   = 8192
+	limitInitial = 64
+	limitMin     = 8
+	limitMax     = 8192
 )
 
-// Lets as many requests through at a time as the nodes take; the others wait for their turn. So a crowd of callers is served
-// one after the other, where the nodes would refuse most of it. Each request that a node refuses as too many takes its place
-// away; while all are taken and none is refused, one is added for each time that all were used.
+// gate is an adaptive concurrency limit with a queue, so that a burst waits in the client instead of being rejected
+// by the nodes. Each OVERLOADED rejection lowers the limit by one. While the limit is reached, it grows by one per
+// round trip.
 type gate struct {
-	mu      sync.Mutex
-	room    float64
-	inside  int
-	waiting list.List // of chan struct{}, which are closed when it is their turn
+	mu       sync.Mutex
+	limit    float64
+	inFlight int
+	queue    list.List // of chan struct{}, closed on admission
 }
 
-// Waits for a turn, and returns false if the context ends first. With first, the request goes to the head of the queue.
-func (g *gate) enter(ctx context.Context, first bool) bool {
+// enter waits for admission, and returns false if the context ends first. A request with priority goes to the head of
+// the queue. After admission the caller must call leave.
+func (g *gate) enter(ctx context.Context, hasPriority bool) bool {
 	g.mu.Lock()
-	if g.room == 0 {
-		g.room = roomBegin
+	if g.limit == 0 {
+		g.limit = limitInitial
 	}
-	if g.inside < int(g.room) && g.waiting.Len() == 0 {
-		g.inside++
+	if g.inFlight < int(g.limit) && g.queue.Len() == 0 {
+		g.inFlight++
 		g.mu.Unlock()
 		return true
 	}
-	turn := make(chan struct{})
-	place := g.waiting.PushBack(turn)
-	if first {
-		g.waiting.MoveToFront(place)
+	admission := make(chan struct{})
+	element := g.queue.PushBack(admission)
+	if hasPriority {
+		g.queue.MoveToFront(element)
 	}
 	g.mu.Unlock()
 	select {
-	case <-turn:
+	case <-admission:
 		return true
 	case <-ctx.Done():
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	select {
-	case <-turn:
-		// The turn came at the same moment. Somebody else takes it.
-		g.inside--
+	case <-admission:
+		// Admission raced with the end of the context. Pass the slot on.
+		g.inFlight--
 		g.admit()
 	default:
-		g.waiting.Remove(place)
+		g.queue.Remove(element)
 	}
 	return false
 }
 
-func (g *gate) leave(refused bool) {
+// leave releases a slot and adapts the limit. It returns true if a rejection lowered the limit while other requests
+// were in flight. The gate is then reducing the load, so the retry needs no budget.
+func (g *gate) leave(isOverloaded bool) (isThrottling bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !refused && g.inside >= int(g.room) {
-		g.room = min(g.room+1/g.room, roomMax)
-	} else if refused {
-		g.room = max(g.room-1, roomMin)
+	if isOverloaded {
+		isThrottling = g.limit > limitMin && g.inFlight > 1
+		g.limit = max(g.limit-1, limitMin)
+	} else if g.inFlight >= int(g.limit) {
+		g.limit = min(g.limit+1/g.limit, limitMax)
 	}
-	g.inside--
+	g.inFlight--
 	g.admit()
+	return isThrottling
 }
 
 func (g *gate) admit() {
-	for g.inside < int(g.room) && g.waiting.Len() > 0 {
-		g.inside++
-		close(g.waiting.Remove(g.waiting.Front()).(chan struct{}))
+	for g.inFlight < int(g.limit) && g.queue.Len() > 0 {
+		g.inFlight++
+		close(g.queue.Remove(g.queue.Front()).(chan struct{}))
 	}
 }

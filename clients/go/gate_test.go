@@ -8,19 +8,19 @@ import (
 	"time"
 )
 
-// A node that takes so many requests at a time, and refuses more.
-func TestACrowdIsLetInAsTheNodesTakeIt(t *testing.T) {
-	const takes, crowd, calls = 40, 400, 20
+// The simulated node serves a fixed number of concurrent requests and rejects the rest.
+func TestGateAdaptsToNodeCapacity(t *testing.T) {
+	const capacity, callers, calls = 40, 400, 20
 	var gate gate
 	var mu sync.Mutex
-	inside, refusals := 0, 0
+	inFlight, rejections := 0, 0
 	request := func() bool {
 		mu.Lock()
-		full := inside >= takes
+		full := inFlight >= capacity
 		if full {
-			refusals++
+			rejections++
 		} else {
-			inside++
+			inFlight++
 		}
 		mu.Unlock()
 		if full {
@@ -28,18 +28,18 @@ func TestACrowdIsLetInAsTheNodesTakeIt(t *testing.T) {
 		}
 		time.Sleep(time.Millisecond)
 		mu.Lock()
-		inside--
+		inFlight--
 		mu.Unlock()
 		return true
 	}
-	var all sync.WaitGroup
-	for range crowd {
-		all.Add(1)
+	var group sync.WaitGroup
+	for range callers {
+		group.Add(1)
 		go func() {
-			defer all.Done()
+			defer group.Done()
 			for served := 0; served < calls; {
 				if !gate.enter(context.Background(), false) {
-					t.Error("not let in")
+					t.Error("not admitted")
 					return
 				}
 				ok := request()
@@ -52,42 +52,42 @@ func TestACrowdIsLetInAsTheNodesTakeIt(t *testing.T) {
 			}
 		}()
 	}
-	all.Wait()
-	// Without the gate, nine of ten would be refused.
-	if refusals > crowd*calls/5 || gate.inside != 0 || gate.waiting.Len() != 0 {
-		t.Fatalf("%d refusals, %d inside, %d waiting", refusals, gate.inside, gate.waiting.Len())
+	group.Wait()
+	// Without the gate, nine of ten would be rejected.
+	if rejections > callers*calls/5 || gate.inFlight != 0 || gate.queue.Len() != 0 {
+		t.Fatalf("%d rejections, %d in flight, %d queued", rejections, gate.inFlight, gate.queue.Len())
 	}
-	t.Logf("%d requests, %d refusals, room for %.0f", crowd*calls, refusals, gate.room)
+	t.Logf("%d requests, %d rejections, limit %.0f", callers*calls, rejections, gate.limit)
 }
 
-func TestWhoGivesUpLeavesNoGap(t *testing.T) {
-	gate := gate{room: 1}
+func TestCanceledWaiterLeaksNoSlot(t *testing.T) {
+	gate := gate{limit: 1}
 	gate.enter(context.Background(), false)
 	soon, cancel := context.WithTimeout(context.Background(), time.Millisecond)
 	defer cancel()
 	if gate.enter(soon, false) {
-		t.Fatal("two are inside")
+		t.Fatal("the limit was exceeded")
 	}
 	gate.leave(false)
-	if !gate.enter(context.Background(), false) || gate.waiting.Len() != 0 {
-		t.Fatal("nobody can enter")
+	if !gate.enter(context.Background(), false) || gate.queue.Len() != 0 {
+		t.Fatal("the slot was not released")
 	}
 }
 
-func TestAnOperationThatHasBegunGoesFirst(t *testing.T) {
-	gate := gate{room: roomMin}
-	for range roomMin {
+func TestStartedOperationHasPriority(t *testing.T) {
+	gate := gate{limit: limitMin}
+	for range limitMin {
 		gate.enter(context.Background(), false)
 	}
 	admitted := make(chan bool, 2)
-	for queued, begun := range []bool{false, true} {
+	for queued, hasStarted := range []bool{false, true} {
 		go func() {
-			gate.enter(context.Background(), begun)
-			admitted <- begun
+			gate.enter(context.Background(), hasStarted)
+			admitted <- hasStarted
 		}()
 		for waiting := 0; waiting <= queued; runtime.Gosched() {
 			gate.mu.Lock()
-			waiting = gate.waiting.Len()
+			waiting = gate.queue.Len()
 			gate.mu.Unlock()
 		}
 	}

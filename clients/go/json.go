@@ -6,7 +6,7 @@ import (
 	"fmt"
 )
 
-// GetJSON reads a value that [PutJSON] or [UpdateJSON] has written. Of an absent key it is T's zero value.
+// GetJSON reads a value written by [PutJSON] or [UpdateJSON]. It returns T's zero value if the key is absent.
 func GetJSON[T any](ctx context.Context, c *Client, key string) (value T, found Found, err error) {
 	found, err = c.Get(ctx, key)
 	if err != nil || found.Absent() {
@@ -19,7 +19,7 @@ func GetJSON[T any](ctx context.Context, c *Client, key string) (value T, found 
 	return value, found, err
 }
 
-// PutJSON is [Client.Put] of a value as JSON.
+// PutJSON encodes a value as JSON and writes it with [Client.Put].
 func PutJSON[T any](ctx context.Context, c *Client, key string, value T, options ...WriteOption) (Found, error) {
 	text, err := json.Marshal(value)
 	if err != nil {
@@ -28,7 +28,7 @@ func PutJSON[T any](ctx context.Context, c *Client, key string, value T, options
 	return c.Put(ctx, key, text, options...)
 }
 
-// UpdateJSON is [Client.Update] of values as JSON. It returns the value that is there in the end.
+// UpdateJSON is [Client.Update] for JSON values. It returns the final value.
 func UpdateJSON[T any](
 	ctx context.Context, c *Client, key string, merge func(all []T) (T, error), options ...WriteOption,
 ) (merged T, err error) {
@@ -45,17 +45,17 @@ func UpdateJSON[T any](
 		return json.Marshal(merged)
 	}, options...)
 	if err == nil && len(found.Values) == 1 {
-		// Somebody else may have merged it with more.
-		var there T
-		err = decode(key, found.Values[0], &there)
-		return there, err
+		// A concurrent update may have merged further changes into the value.
+		var final T
+		err = decode(key, found.Values[0], &final)
+		return final, err
 	}
 	return merged, err
 }
 
 func decode(key string, text []byte, value any) error {
 	if err := json.Unmarshal(text, value); err != nil {
-		return fmt.Errorf("dynamo: the value of %q: %w", key, err)
+		return fmt.Errorf("dynamo: failed to decode the value of %q as JSON: %w", key, err)
 	}
 	return nil
 }

@@ -1,12 +1,12 @@
-// Package kv is a client of Dynamo for Kubernetes: a replicated, eventually consistent key-value store.
+// Package kv is the Go client for Dynamo for Kubernetes, a replicated, eventually consistent key-value store.
 //
 //	carts, err := kv.Open(kv.Bucket("carts"))
 //	_, err = carts.Put(ctx, "alice", []byte("milk"))
 //	found, err := carts.Get(ctx, "alice")
 //
-// A client finds nodes and credentials by itself, speaks with each node over one connection, and repeats what fails at
-// another node until the operation's time is over. Retries reuse the write's operation ID. It is safe for concurrent use:
-// open one for each program, and use [Client.Bucket] for further buckets.
+// A client discovers nodes and credentials, keeps one connection per node, and retries a failed request on another
+// node until the operation times out. Retries reuse the write's operation ID. A client is safe for concurrent use:
+// open one per process, and use [Client.Bucket] for other buckets.
 package kv
 
 import (
@@ -22,57 +22,66 @@ type Client struct {
 	shared *shared
 }
 
-// What clients of one Open share.
+// shared is the state common to all clients derived from one call to Open.
 type shared struct {
 	settings settings
-	nodes    *nodes
+	nodes    *nodePool
 	gate     gate
-	budget   budget
-	policies policies
+	budget   retryBudget
+	policies policyVersions
 }
 
-// Open makes a client. It connects when it is first used, so an error is one of the options, of the environment, or of the
-// credentials.
+// Open creates a client. The client connects on first use, so Open fails only if the options, the environment or the
+// credentials are invalid.
 //
-// The nodes are those of [Endpoint], else of the variable DYNAMO_ENDPOINT, else of the file `endpoint` in the credentials.
-// The credentials are the folder of [Credentials], else of the variable DYNAMO_CREDENTIALS, else /var/run/dynamo if it is
-// there, as in a pod.
+// The nodes come from [Endpoint], else from DYNAMO_ENDPOINT, else from the file `endpoint` in the credentials
+// directory. That directory comes from [Credentials], else from DYNAMO_CREDENTIALS, else it is /var/run/dynamo if
+// that exists, as in a pod.
 func Open(options ...Option) (*Client, error) {
-	settings := settings{operation: 2 * time.Second, attempt: 500 * time.Millisecond}
+	settings := settings{timeout: 2 * time.Second, attemptTimeout: 500 * time.Millisecond}
 	for _, option := range options {
 		option(&settings)
 	}
-	endpoints, identity, err := settings.find()
+	endpoints, identity, err := settings.resolve()
 	if err != nil {
 		return nil, &Error{Kind: ErrInvalid, Operation: "open", Bucket: settings.bucket, Message: err.Error()}
 	}
-	common := &Client{quorum: settings.quorum, shared: &shared{settings: settings, nodes: newNodes(endpoints, identity)}}
-	return common.Bucket(settings.bucket), nil
+	state := &shared{settings: settings, nodes: newNodePool(endpoints, identity)}
+	return (&Client{quorum: settings.quorum, shared: state}).Bucket(settings.bucket), nil
 }
 
-// Bucket is a client for another bucket. It shares this client's connections and quorums.
+// Bucket returns a client for another bucket, which shares this client's connections and quorums.
 func (c *Client) Bucket(name string) *Client {
-	// gRPC sends no other text. That such a name cannot be, the node says.
+	// Protobuf strings must be valid UTF-8. The node rejects the resulting name with a clear error.
 	return &Client{strings.ToValidUTF8(name, "?"), c.quorum, c.shared}
 }
 
-// Close ends all connections, also those of clients that share them. Operations under way fail.
+// Ping is a health check for readiness probes. It reads one reserved key with the client's quorum, timeout and
+// retries, which shows that the credentials work and that a read quorum for that key is reachable.
+func (c *Client) Ping(ctx context.Context) error {
+	return c.do(ctx, "ping", "", func(o *operation) error {
+		_, err := o.getKey(probeKey)
+		return err
+	})
+}
+
+// Close closes all connections, including those of clients that share them. Operations in progress fail.
 func (c *Client) Close() error {
 	c.shared.nodes.close()
 	return nil
 }
 
-// Gives an operation its deadline and its span, and carries it out.
-func (c *Client) do(ctx context.Context, name, key string, carry func(*operation) error) error {
+// do runs an operation with the client's timeout, inside a trace span.
+func (c *Client) do(ctx context.Context, name, key string, run func(*operation) error) error {
 	settings := &c.shared.settings
 	o := &operation{client: c, name: name, key: key, caller: ctx, cancel: func() {}}
-	ended := func(error) {}
+	endSpan := func(error) {}
 	if settings.trace != nil {
-		o.traceparent, ended = settings.trace(ctx, name, c.bucket)
+		o.traceparent, endSpan = settings.trace(ctx, name, c.bucket)
 	}
-	o.within(settings.operation, settings.attempt)
+	o.setTimeouts(settings.timeout, settings.attemptTimeout)
 	defer func() { o.cancel() }()
-	err := carry(o)
-	ended(err)
+	err := run(o)
+	endSpan(err)
 	return err
 }

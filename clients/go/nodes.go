@@ -19,120 +19,122 @@ import (
 )
 
 const (
-	// How often names and credentials are looked at again: at the next use after this time, sooner if a node is silent.
-	lookEvery  = 10 * time.Second
-	lookSooner = time.Second
-	// After this time without use, addresses are old: it is worth to wait so long for new ones.
-	lookFirst = time.Minute
-	lookWait  = 200 * time.Millisecond
-	// How long a node that is gone may still answer.
-	farewell = 10 * time.Second
-	// How long a silent node is put aside, first and at most.
-	asideMin = time.Second
-	asideMax = 8 * time.Second
-	// Who does not answer so many requests in a row gets a new connection: the old one may lead to a machine that is gone, and a new
-	// one to another node, as behind a Service of Kubernetes.
-	unheardMax = 2
+	// DNS names and credentials are refreshed on the first use after this interval, or after the shorter one if a
+	// node is unresponsive.
+	refreshInterval    = 10 * time.Second
+	refreshIntervalMin = time.Second
+	// Addresses older than staleAfter are suspect, so a request waits up to staleWait for the refresh.
+	staleAfter = time.Minute
+	staleWait  = 200 * time.Millisecond
+	// How long a retired connection stays open for its requests in flight.
+	drainTime = 10 * time.Second
+	// How long an unresponsive node is avoided, initially and at most.
+	ejectionMin = time.Second
+	ejectionMax = 8 * time.Second
+	// After this many consecutive timeouts the connection is replaced. It may lead to a machine that no longer
+	// exists, and behind a Kubernetes Service a new connection may reach another node.
+	timeoutsMax = 2
 )
 
-// One connection for each address of the endpoints.
-type nodes struct {
-	endpoints []endpoint
-	every     time.Duration
-	lookUp    func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	turn      atomic.Uint64
-	doubted   atomic.Bool
+// nodePool keeps one connection for each address that the endpoints resolve to.
+type nodePool struct {
+	endpoints    []endpoint
+	interval     time.Duration
+	resolve      func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	rotation     atomic.Uint64
+	needsRefresh atomic.Bool
 
-	mu       sync.Mutex
-	identity *identity
-	list     []*node // replaced as a whole
-	looked   time.Time
-	looking  chan struct{} // closed at the end of a look under way
-	problem  error         // of the last look
-	closed   bool
+	mu          sync.Mutex
+	identity    *identity
+	list        []*node // never modified in place
+	refreshedAt time.Time
+	refreshDone chan struct{} // closed when the refresh in progress ends
+	refreshErr  error
+	closed      bool
 }
 
-// A node by its address, and what this client thinks of it.
+// node is the connection to one address, with its health as seen by this client.
 type node struct {
 	endpoint endpoint
 	address  string
 	identity *identity
-	asked    atomic.Int64 // requests that it has not answered yet
+	inFlight atomic.Int64
 
-	mu      sync.Mutex
-	conn    *grpc.ClientConn
-	closed  bool
-	until   time.Time     // put aside
-	since   time.Time     // the last failure that counted
-	pause   time.Duration // 0: it answers
-	unheard int           // requests in a row without an answer in time
+	mu           sync.Mutex
+	conn         *grpc.ClientConn
+	closed       bool
+	ejectedUntil time.Time     // the node is avoided until then
+	failedAt     time.Time     // the last failure that counted
+	ejection     time.Duration // 0 while the node is healthy
+	timeouts     int           // consecutive
 }
 
-func newNodes(endpoints []endpoint, identity *identity) *nodes {
-	ns := &nodes{
-		endpoints: endpoints, identity: identity, every: lookEvery, lookUp: net.DefaultResolver.LookupNetIP,
+func newNodePool(endpoints []endpoint, identity *identity) *nodePool {
+	p := &nodePool{
+		endpoints: endpoints, identity: identity, interval: refreshInterval, resolve: net.DefaultResolver.LookupNetIP,
 	}
-	// So that many clients do not begin at the same node.
-	ns.turn.Store(rand.Uint64N(1 << 32))
-	return ns
+	// A random start keeps clients from all choosing the same node first.
+	p.rotation.Store(rand.Uint64N(1 << 32))
+	return p
 }
 
-// The nodes that are known, after a look if they are not or no longer.
-func (ns *nodes) known(ctx context.Context) ([]*node, *failure) {
-	ns.mu.Lock()
-	if ns.closed {
-		ns.mu.Unlock()
+// snapshot returns the current nodes. It starts a refresh if one is due, and waits for it if the list is empty or
+// stale.
+func (p *nodePool) snapshot(ctx context.Context) ([]*node, *failure) {
+	p.mu.Lock()
+	if p.closed {
+		p.mu.Unlock()
 		return nil, &failure{code: codes.FailedPrecondition, message: "the client is closed"}
 	}
-	age := time.Since(ns.looked)
-	if ns.looking == nil && (age > ns.every || age > lookSooner && ns.doubted.Load()) {
-		ns.looking = make(chan struct{})
-		go ns.look(ns.looking, ns.list, ns.identity)
+	age := time.Since(p.refreshedAt)
+	if p.refreshDone == nil && (age > p.interval || age > refreshIntervalMin && p.needsRefresh.Load()) {
+		p.refreshDone = make(chan struct{})
+		go p.refresh(p.refreshDone, p.list, p.identity)
 	}
-	list, looking := ns.list, ns.looking
-	ns.mu.Unlock()
-	if looking == nil || len(list) > 0 && age < lookFirst {
+	list, refreshDone := p.list, p.refreshDone
+	p.mu.Unlock()
+	if refreshDone == nil || len(list) > 0 && age < staleAfter {
 		return list, nil
 	}
-	var late <-chan time.Time
+	var timeout <-chan time.Time
 	if len(list) > 0 {
-		late = time.After(lookWait)
+		timeout = time.After(staleWait)
 	}
 	select {
-	case <-looking:
-	case <-late:
+	case <-refreshDone:
+	case <-timeout:
 	case <-ctx.Done():
 	}
-	ns.mu.Lock()
-	defer ns.mu.Unlock()
-	if len(ns.list) > 0 {
-		return ns.list, nil
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.list) > 0 {
+		return p.list, nil
 	}
-	message := "no node's address is known yet"
-	if ns.problem != nil {
-		message = ns.problem.Error()
+	message := "no endpoint has been resolved yet"
+	if p.refreshErr != nil {
+		message = p.refreshErr.Error()
 	}
 	return nil, &failure{code: codes.Unavailable, message: message}
 }
 
-// Looks all names up. Those of a name that cannot be looked up now stay.
-func (ns *nodes) look(done chan struct{}, list []*node, who *identity) {
-	ctx, cancel := context.WithTimeout(context.Background(), lookEvery)
+// refresh resolves all endpoints and reloads the credentials. An endpoint that fails to resolve keeps its addresses.
+func (p *nodePool) refresh(done chan struct{}, list []*node, id *identity) {
+	ctx, cancel := context.WithTimeout(context.Background(), refreshInterval)
 	defer cancel()
-	now := who.refreshed()
+	current := id.reload()
 	old := map[string]*node{}
-	if now == who {
+	if current == id {
 		for _, n := range list {
 			old[n.address] = n
 		}
 	}
-	var problem error
+	var refreshErr error
 	var next []*node
-	taken := map[string]bool{}
-	for _, e := range ns.endpoints {
-		addresses, err := ns.addresses(ctx, e)
+	isListed := map[string]bool{}
+	for _, e := range p.endpoints {
+		addresses, err := p.addresses(ctx, e)
 		if err != nil {
-			problem = err
+			refreshErr = err
 			for _, n := range list {
 				if n.endpoint == e {
 					addresses = append(addresses, n.address)
@@ -140,45 +142,45 @@ func (ns *nodes) look(done chan struct{}, list []*node, who *identity) {
 			}
 		}
 		for _, address := range addresses {
-			if taken[address] {
+			if isListed[address] {
 				continue
 			}
 			n := old[address]
 			if n == nil {
-				if n, err = newNode(e, address, now); err != nil {
-					problem = err
+				if n, err = newNode(e, address, current); err != nil {
+					refreshErr = err
 					continue
 				}
 			}
-			taken[address] = true
+			isListed[address] = true
 			next = append(next, n)
 		}
 	}
-	ns.mu.Lock()
-	defer ns.mu.Unlock()
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	defer close(done)
-	ns.looking, ns.problem, ns.identity = nil, problem, now
+	p.refreshDone, p.refreshErr, p.identity = nil, refreshErr, current
 	if len(next) > 0 {
-		ns.looked = time.Now()
-		ns.doubted.Store(false)
+		p.refreshedAt = time.Now()
+		p.needsRefresh.Store(false)
 	}
-	staying := map[*node]bool{}
+	isRetained := map[*node]bool{}
 	for _, n := range next {
-		staying[n] = true
+		isRetained[n] = true
 	}
-	for _, n := range ns.list {
-		if !staying[n] {
-			time.AfterFunc(farewell, n.close)
+	for _, n := range p.list {
+		if !isRetained[n] {
+			time.AfterFunc(drainTime, n.close)
 		}
 	}
-	ns.list = next
-	if ns.closed {
-		ns.end()
+	p.list = next
+	if p.closed {
+		p.closeNodes()
 	}
 }
 
-func (ns *nodes) addresses(ctx context.Context, e endpoint) ([]string, error) {
-	found, err := ns.lookUp(ctx, "ip", e.host)
+func (p *nodePool) addresses(ctx context.Context, e endpoint) ([]string, error) {
+	found, err := p.resolve(ctx, "ip", e.host)
 	addresses := make([]string, len(found))
 	for i, ip := range found {
 		addresses[i] = net.JoinHostPort(ip.Unmap().String(), e.port)
@@ -186,8 +188,8 @@ func (ns *nodes) addresses(ctx context.Context, e endpoint) ([]string, error) {
 	return addresses, err
 }
 
-func newNode(e endpoint, address string, who *identity) (*node, error) {
-	n := &node{endpoint: e, address: address, identity: who}
+func newNode(e endpoint, address string, id *identity) (*node, error) {
+	n := &node{endpoint: e, address: address, identity: id}
 	conn, err := n.dial()
 	n.conn = conn
 	return n, err
@@ -200,9 +202,9 @@ func (n *node) dial() (*grpc.ClientConn, error) {
 	}
 	conn, err := grpc.NewClient("passthrough:///"+n.address,
 		grpc.WithTransportCredentials(transport),
-		// What a certificate must name is what was looked up, not the address.
+		// The certificate must match the host name, not the resolved address.
 		grpc.WithAuthority(n.endpoint.String()),
-		// A dialer of one's own also keeps gRPC from asking a proxy.
+		// A custom dialer also keeps gRPC from using a proxy.
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", address)
 		}),
@@ -211,7 +213,7 @@ func (n *node) dial() (*grpc.ClientConn, error) {
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 800 * time.Millisecond},
 			MinConnectTimeout: 2 * time.Second,
 		}),
-		// Without it, a connection to a machine that is gone would seem whole for many minutes.
+		// Without keepalives, a connection to a dead machine would appear healthy for many minutes.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(replyBytesMax+1<<20)))
 	if err != nil {
@@ -221,7 +223,7 @@ func (n *node) dial() (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// The connection of the moment.
+// connection returns the current connection, which onUnresponsive may replace.
 func (n *node) connection() *grpc.ClientConn {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -235,24 +237,25 @@ func (n *node) close() {
 	_ = n.conn.Close()
 }
 
-// The best node for the next attempt of a request. One that has been tried, is not connected, or was put aside comes after the
-// others. Of these, the one with the fewest requests under way is taken, so that a slow node gets few, and equal ones in turn.
-func (ns *nodes) pick(ctx context.Context, tried map[*node]int) (*node, *failure) {
-	list, failed := ns.known(ctx)
+// pick returns the best node for a request's next attempt. Nodes that were already tried, are disconnected or are
+// ejected rank last. Among equals it picks the fewest requests in flight, so that a slow node gets less load, and
+// breaks ties round-robin.
+func (p *nodePool) pick(ctx context.Context, attemptsByNode map[*node]int) (*node, *failure) {
+	list, failed := p.snapshot(ctx)
 	if failed != nil {
 		return nil, failed
 	}
 	now := time.Now()
-	turn := ns.turn.Add(1)
+	rotation := p.rotation.Add(1)
 	var best *node
-	var least int64
+	var bestRank int64
 	for i := range list {
-		n := list[(turn+uint64(i))%uint64(len(list))]
-		if rank := int64(n.rank(now)+2*tried[n])<<32 + n.asked.Load(); best == nil || rank < least {
-			best, least = n, rank
+		n := list[(rotation+uint64(i))%uint64(len(list))]
+		if rank := int64(n.rank(now)+2*attemptsByNode[n])<<32 + n.inFlight.Load(); best == nil || rank < bestRank {
+			best, bestRank = n, rank
 		}
 	}
-	best.claim(now)
+	best.claimProbe(now)
 	return best, nil
 }
 
@@ -261,7 +264,7 @@ func (n *node) rank(now time.Time) int {
 	switch conn := n.connection(); conn.GetState() {
 	case connectivity.Ready:
 	case connectivity.Idle:
-		// The node has ended the connection, as it does now and then.
+		// Nodes close connections periodically.
 		conn.Connect()
 		rank = 1
 	case connectivity.Connecting:
@@ -271,65 +274,66 @@ func (n *node) rank(now time.Time) int {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if now.Before(n.until) {
+	if now.Before(n.ejectedUntil) {
 		rank += 4
 	}
 	return rank
 }
 
-// One request finds out whether a silent node answers again; the others wait for its result.
-func (n *node) claim(now time.Time) {
+// claimProbe lets a single request probe a node whose ejection has ended. Other requests avoid the node until the
+// probe succeeds.
+func (n *node) claimProbe(now time.Time) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.pause > 0 && now.After(n.until) {
-		n.until = now.Add(asideMin)
+	if n.ejection > 0 && now.After(n.ejectedUntil) {
+		n.ejectedUntil = now.Add(ejectionMin)
 	}
 }
 
-func (n *node) heard() {
+func (n *node) onResponse() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.until, n.pause, n.unheard = time.Time{}, 0, 0
+	n.ejectedUntil, n.ejection, n.timeouts = time.Time{}, 0, 0
 }
 
-// Puts the node aside, which may have left a request without an answer. Of requests that were under way together, one counts.
-func (n *node) silent(began time.Time, unheard bool) {
+// onUnresponsive ejects the node, with exponential backoff. Failures of concurrent requests count once.
+func (n *node) onUnresponsive(start time.Time, timedOut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if began.Before(n.since) {
+	if start.Before(n.failedAt) {
 		return
 	}
-	n.since = time.Now()
-	n.pause = min(max(2*n.pause, asideMin), asideMax)
-	n.until = n.since.Add(n.pause)
-	if !unheard {
-		n.unheard = 0
+	n.failedAt = time.Now()
+	n.ejection = min(max(2*n.ejection, ejectionMin), ejectionMax)
+	n.ejectedUntil = n.failedAt.Add(n.ejection)
+	if !timedOut {
+		n.timeouts = 0
 		return
 	}
-	if n.unheard++; n.unheard < unheardMax || n.closed {
+	if n.timeouts++; n.timeouts < timeoutsMax || n.closed {
 		return
 	}
-	n.unheard = 0
+	n.timeouts = 0
 	if conn, err := n.dial(); err == nil {
 		old := n.conn
 		n.conn = conn
-		time.AfterFunc(farewell, func() { _ = old.Close() })
+		time.AfterFunc(drainTime, func() { _ = old.Close() })
 	}
 }
 
-// A node is silent: it may be gone, and have another address now.
-func (ns *nodes) doubt() { ns.doubted.Store(true) }
+// requestRefresh brings the next refresh forward, because an unresponsive node may have a new address.
+func (p *nodePool) requestRefresh() { p.needsRefresh.Store(true) }
 
-func (ns *nodes) close() {
-	ns.mu.Lock()
-	defer ns.mu.Unlock()
-	ns.closed = true
-	ns.end()
+func (p *nodePool) close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.closed = true
+	p.closeNodes()
 }
 
-func (ns *nodes) end() {
-	for _, n := range ns.list {
+func (p *nodePool) closeNodes() {
+	for _, n := range p.list {
 		n.close()
 	}
-	ns.list = nil
+	p.list = nil
 }

@@ -1,12 +1,11 @@
 package kv
 
 import (
+	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"io"
-	mrand "math/rand/v2"
-	"sync"
+	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -14,152 +13,170 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-
-	"dynamo.rs/kv/internal/pb"
 )
 
 const (
 	service = "/dynamo.v1.KeyValue/"
-	// What a client takes in one message: a key with many large values.
+	// The largest response that the client accepts, enough for a key with many large siblings.
 	replyBytesMax = 64 << 20
-	// The longest pause after the first failure, and after many.
+	// The upper bound of the random backoff, after the first failure and after many.
 	pauseMin = 20 * time.Millisecond
 	pauseMax = 500 * time.Millisecond
-	// No node answers in less.
+	// An attempt with less time than this is not worth starting.
 	attemptMin = 5 * time.Millisecond
 )
 
-// One call of the user: some requests, each with its attempts.
+// operation is one API call. It consists of one or more requests, each with one or more attempts.
 type operation struct {
 	client      *Client
 	name, key   string
 	traceparent string
-	// The caller's context, and the same with the operation's deadline.
-	caller, ctx context.Context
-	cancel      context.CancelFunc
-	// How long all may take, and one attempt.
-	whole, limit time.Duration
-	// Whether the gate has admitted one of its requests.
-	begun bool
+	// The caller's context, and its child with the operation's deadline.
+	caller, ctx             context.Context
+	cancel                  context.CancelFunc
+	timeout, attemptTimeout time.Duration
+	// Whether the gate has admitted one of the operation's requests.
+	hasStarted bool
 
-	// Of the last request.
-	tried    map[*node]int
-	attempts int
-	last     *failure
-	lastNode string
-	// Of all writes.
+	// The state of the current request.
+	attemptsByNode map[*node]int
+	attempts       int
+	last           *failure
+	lastNode       string
+
+	// The worst outcome of all writes, and the operation ID of the last one.
 	outcome Outcome
 	id      []byte
 }
 
-// Gives the operation so much time from now on.
-func (o *operation) within(whole, attempt time.Duration) {
+// setTimeouts replaces the operation's deadline with one that is timeout from now.
+func (o *operation) setTimeouts(timeout, attemptTimeout time.Duration) {
 	o.cancel()
-	o.whole, o.limit = whole, attempt
-	o.ctx, o.cancel = context.WithTimeout(o.caller, whole)
+	o.timeout, o.attemptTimeout = timeout, attemptTimeout
+	o.ctx, o.cancel = context.WithTimeout(o.caller, timeout)
 }
 
-// Something was achieved: the time begins anew for what is left to do.
-func (o *operation) renew() { o.within(o.whole, o.limit) }
+// restartTimeout gives the rest of an operation the full timeout again, after it has made progress.
+func (o *operation) restartTimeout() { o.setTimeouts(o.timeout, o.attemptTimeout) }
 
-// Sends a request until a node answers it.
-func (o *operation) call(method string, write bool, request, reply proto.Message) error {
-	return o.try(write, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
+func (o *operation) timeLeft() time.Duration {
+	deadline, _ := o.ctx.Deadline()
+	return time.Until(deadline)
+}
+
+// call sends a unary request, with retries.
+func (o *operation) call(method string, isWrite bool, request, reply proto.Message) error {
+	return o.retry(isWrite, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
 		return conn.Invoke(ctx, service+method, request, reply, options...)
 	})
 }
 
-type send func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error
+// openStream starts a server-streaming call: it sends one message and half-closes the stream. The caller must cancel
+// ctx or read the stream to its end.
+func openStream(
+	ctx context.Context, conn *grpc.ClientConn, method string, request proto.Message, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+method, options...)
+	if err != nil {
+		return nil, err
+	}
+	// After io.EOF, RecvMsg returns the stream's status.
+	if err := errors.Join(stream.SendMsg(request), stream.CloseSend()); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	return stream, nil
+}
 
-// Makes attempts at one node after the other.
-func (o *operation) try(write bool, send send) error {
-	shared := o.client.shared
-	shared.budget.earn()
-	o.tried, o.attempts, o.last = map[*node]int{}, 0, nil
-	if write {
+// sendFunc makes one attempt. It returns a gRPC error, or a *failure for an error inside a successful response.
+type sendFunc func(context.Context, *grpc.ClientConn, ...grpc.CallOption) error
+
+// retry attempts a request on one node after another, until it succeeds, fails permanently or times out.
+func (o *operation) retry(isWrite bool, send sendFunc) error {
+	budget := &o.client.shared.budget
+	budget.earn()
+	o.attemptsByNode, o.attempts, o.last = map[*node]int{}, 0, nil
+	if isWrite {
 		o.outcome = o.outcome.worst(NotApplied)
 	}
-	for pause := pauseMin; ; pause = min(2*pause, pauseMax) {
-		node, failed := o.next(send)
+	for pauseLimit := pauseMin; ; pauseLimit = min(2*pauseLimit, pauseMax) {
+		node, failed, isThrottling := o.admitAndAttempt(send)
 		if failed == nil {
 			return nil
 		}
-		o.note(node, failed, write)
-		if !failed.again() || o.ctx.Err() != nil || failed.reason == overloaded && !shared.budget.spend() {
-			return o.error()
+		o.recordFailure(node, failed, isWrite)
+		if !failed.isRetryable() || o.ctx.Err() != nil {
+			return o.lastError()
 		}
-		rest := mrand.N(pause)
-		if deadline, _ := o.ctx.Deadline(); time.Until(deadline) < rest+attemptMin {
-			return o.error()
+		// While the gate reduces the load in response to rejections, they are expected and cost no budget.
+		if failed.reason == overloaded && !isThrottling && !budget.spend() {
+			return o.lastError()
+		}
+		pause := rand.N(pauseLimit)
+		if o.timeLeft() < pause+attemptMin {
+			return o.lastError()
 		}
 		select {
-		case <-time.After(rest):
+		case <-time.After(pause):
 		case <-o.ctx.Done():
-			return o.error()
+			return o.lastError()
 		}
 	}
 }
 
-// Waits for its turn, and makes an attempt at the best node.
-func (o *operation) next(send send) (*node, *failure) {
+// admitAndAttempt waits at the gate and makes one attempt on the best node. See gate.leave for isThrottling.
+func (o *operation) admitAndAttempt(send sendFunc) (node *node, failed *failure, isThrottling bool) {
 	shared := o.client.shared
-	// Operations that have begun go first. Otherwise, in a burst, every put would read and none would write in time.
-	if !shared.gate.enter(o.ctx, o.begun) {
-		message := "no time was left to ask a node"
-		return nil, &failure{code: codes.DeadlineExceeded, message: message, outcome: NotApplied}
+	// Started operations have priority. Otherwise, in a burst, every put would read and none would write in time.
+	if !shared.gate.enter(o.ctx, o.hasStarted) {
+		message := "timed out or was canceled while queued behind the client's other requests"
+		return nil, &failure{code: codes.DeadlineExceeded, message: message, outcome: NotApplied}, false
 	}
-	o.begun = true
-	node, failed := shared.nodes.pick(o.ctx, o.tried)
+	o.hasStarted = true
+	node, failed = shared.nodes.pick(o.ctx, o.attemptsByNode)
 	if failed == nil {
 		failed = o.attempt(node, send)
 	}
-	shared.gate.leave(failed != nil && failed.reason == overloaded)
-	return node, failed
+	return node, failed, shared.gate.leave(failed != nil && failed.reason == overloaded)
 }
 
-// One request to one node, and what its end says about the node.
-func (o *operation) attempt(node *node, send send) *failure {
-	o.tried[node]++
+// attempt sends one request to one node, and updates the node's health from the result.
+func (o *operation) attempt(node *node, send sendFunc) *failure {
+	o.attemptsByNode[node]++
 	o.attempts++
-	node.asked.Add(1)
-	defer node.asked.Add(-1)
-	began := time.Now()
-	ctx, cancel := context.WithTimeout(o.ctx, o.limit)
+	node.inFlight.Add(1)
+	defer node.inFlight.Add(-1)
+	start := time.Now()
+	ctx, cancel := context.WithTimeout(o.ctx, o.attemptTimeout)
 	defer cancel()
 	if o.traceparent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", o.traceparent)
 	}
-	ctx, failed := authorized(ctx, node)
+	ctx, failed := withToken(ctx, node)
 	if failed != nil {
 		return failed
 	}
 	var trailer metadata.MD
-	var reached peer.Peer
-	err := send(ctx, node.connection(), grpc.Trailer(&trailer), grpc.Peer(&reached))
-	switch {
-	case err == nil:
-		node.heard()
-		return nil
-	case errors.As(err, &failed):
-		node.heard()
+	var remote peer.Peer
+	err := send(ctx, node.connection(), grpc.Trailer(&trailer), grpc.Peer(&remote))
+	if err == nil || errors.As(err, &failed) {
+		node.onResponse()
 		return failed
 	}
-	failed = failureOf(err, trailer, reached.Addr != nil)
+	failed = failureOf(err, trailer, remote.Addr != nil)
 	switch {
-	case !failed.silent():
-		node.heard()
-	case o.ctx.Err() == nil || errors.Is(o.ctx.Err(), context.DeadlineExceeded) && time.Since(began) > o.limit/2:
-		// Else the caller did not wait, or too little time was left to blame the node.
-		node.silent(began, failed.code == codes.DeadlineExceeded)
-		o.client.shared.nodes.doubt()
+	case !failed.isUnresponsive():
+		node.onResponse()
+	case o.ctx.Err() == nil || errors.Is(o.ctx.Err(), context.DeadlineExceeded) && time.Since(start) > o.attemptTimeout/2:
+		// The node is not penalized if the caller canceled, or if the deadline left the attempt too little time.
+		node.onUnresponsive(start, failed.code == codes.DeadlineExceeded)
+		o.client.shared.nodes.requestRefresh()
 	}
 	return failed
 }
 
-// Adds the token of the moment, if there is one.
-func authorized(ctx context.Context, node *node) (context.Context, *failure) {
+// withToken adds the current bearer token to the request metadata, if there is a token.
+func withToken(ctx context.Context, node *node) (context.Context, *failure) {
 	token, err := node.identity.token()
 	if err != nil {
 		return ctx, &failure{code: codes.InvalidArgument, message: err.Error(), outcome: NotApplied}
@@ -170,112 +187,51 @@ func authorized(ctx context.Context, node *node) (context.Context, *failure) {
 	return ctx, nil
 }
 
-func failureOf(err error, trailer metadata.MD, reached bool) *failure {
-	if errors.Is(err, io.EOF) {
-		err = io.ErrUnexpectedEOF
-	}
-	told := status.Convert(err)
-	failed := &failure{code: told.Code(), message: told.Message(), reason: first(trailer, "dynamo-reason")}
-	if failed.code == codes.Unimplemented && failed.message == "" {
-		failed.message = "UNIMPLEMENTED: the node's release does not have this call"
-	}
-	switch outcome := first(trailer, "dynamo-outcome"); {
-	case outcome == "applied" || outcome == "partial":
-		failed.outcome = Partial
-	case outcome == "not_applied" || !reached:
-		failed.outcome = NotApplied
-	default:
-		failed.outcome = failed.guess()
-	}
-	return failed
-}
-
-func first(trailer metadata.MD, name string) string {
-	if values := trailer.Get(name); len(values) > 0 {
-		return values[0]
-	}
-	return ""
-}
-
-func (o *operation) note(node *node, failed *failure, write bool) {
-	if write {
+func (o *operation) recordFailure(node *node, failed *failure, isWrite bool) {
+	if isWrite {
 		o.outcome = o.outcome.worst(failed.outcome)
 	}
 	switch {
 	case node == nil && o.last == nil:
 		o.last, o.lastNode = failed, ""
-	case node != nil && (o.last == nil || !failed.silent() || o.last.reason == ""):
-		// A node's own word is worth more than a broken connection after it.
+	case node != nil && (o.last == nil || !failed.isUnresponsive() || o.last.reason == ""):
+		// An error with a reason from a node is more useful than a later connection failure.
 		o.last, o.lastNode = failed, node.address
 	}
 }
 
-// What the last failure means for the caller.
-func (o *operation) error() *Error {
-	return &Error{
-		Kind: o.last.kind(), Operation: o.name, Bucket: o.client.bucket, Key: o.key, Reason: o.last.reason,
-		Message: o.last.message, Node: o.lastNode, Attempts: o.attempts, Outcome: o.outcome, id: o.id,
-		cause: o.caller.Err(),
-	}
+// lastError converts the recorded failure to the error that the caller receives.
+func (o *operation) lastError() *Error {
+	err := o.newError(o.last.kind(), o.last.message)
+	err.Key, err.Reason, err.Node = cmp.Or(o.last.key, o.key), o.last.reason, o.lastNode
+	err.id, err.cause = o.id, o.caller.Err()
+	return err
 }
 
-// An error that the client itself finds.
-func (o *operation) refuse(kind error, message string) *Error {
+// newError returns an error with the operation's name, key and outcome.
+func (o *operation) newError(kind error, message string) *Error {
 	return &Error{
 		Kind: kind, Operation: o.name, Bucket: o.client.bucket, Key: o.key, Message: message, Attempts: o.attempts,
 		Outcome: o.outcome,
 	}
 }
 
-// An error that belongs to one key of many, or that a batch answers for it.
-func (f *failure) Error() string { return f.message }
+// retryBudget limits retries after OVERLOADED to a burst of 10 plus one for every five requests, so that retries do
+// not amplify an overload.
+type retryBudget struct{ spent atomic.Int64 }
 
-// 16 bytes that all attempts of a write repeat, so that it counts once.
-func newID() []byte {
-	id := make([]byte, 16)
-	_, _ = rand.Read(id)
-	return id
-}
+const budgetMax, retryCost = 50, 5
 
-// Repetitions of what nodes refuse because they are overloaded: 10 at once, and one for each five operations. More would
-// only add to the load.
-type budget struct{ spent atomic.Int64 }
-
-const budgetMax, budgetPrice = 50, 5
-
-func (b *budget) earn() {
+func (b *retryBudget) earn() {
 	if b.spent.Add(-1) < 0 {
 		b.spent.Add(1)
 	}
 }
 
-func (b *budget) spend() bool {
-	if b.spent.Add(budgetPrice) > budgetMax {
-		b.spent.Add(-budgetPrice)
+func (b *retryBudget) spend() bool {
+	if b.spent.Add(retryCost) > budgetMax {
+		b.spent.Add(-retryCost)
 		return false
 	}
 	return true
-}
-
-// The highest version of each bucket's policy that a node has told: no node may serve requests by an older one.
-type policies struct {
-	mu       sync.RWMutex
-	byBucket map[string]uint64
-}
-
-func (p *policies) version(bucket string) uint64 {
-	p.mu.RLock()
-	defer p.mu.RUnlock()
-	return p.byBucket[bucket]
-}
-
-func (p *policies) learn(bucket string, info *pb.ResponseInfo) {
-	if version := info.GetBucketVersion(); version > p.version(bucket) {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		if p.byBucket == nil {
-			p.byBucket = map[string]uint64{}
-		}
-		p.byBucket[bucket] = max(version, p.byBucket[bucket])
-	}
 }

@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,124 +14,117 @@ import (
 	"time"
 )
 
-// Where pods have their credentials.
+// podCredentials is the credentials directory inside a pod.
 const podCredentials = "/var/run/dynamo"
 
-// Option is a choice for [Open].
+// Option configures [Open].
 type Option func(*settings)
 
 type settings struct {
-	bucket      string
-	endpoints   []string
-	credentials string
-	operation   time.Duration
-	attempt     time.Duration
-	trace       TraceFunc
-	quorum      Quorum
+	bucket         string
+	endpoints      []string
+	credentials    string
+	timeout        time.Duration
+	attemptTimeout time.Duration
+	trace          TraceFunc
+	quorum         Quorum
 }
 
-// TraceFunc is called when an operation such as "get" begins. It returns the span's `traceparent`, as W3C spells it, which
-// goes to the node (empty: none), and what to call when the operation has ended.
-type TraceFunc func(ctx context.Context, operation, bucket string) (traceparent string, ended func(error))
+// TraceFunc is called at the start of an operation such as "get". It returns the span's W3C `traceparent`, which is
+// sent to the node unless it is empty, and a function that is called when the operation ends.
+type TraceFunc func(ctx context.Context, operation, bucket string) (traceparent string, end func(error))
 
-// Bucket says where the keys are: 1 to 63 characters of a-z, 0-9 and "-". Without it, they are in the bucket "default".
+// Bucket selects the bucket: 1 to 63 characters of a-z, 0-9 and "-". The default is "default".
 func Bucket(name string) Option {
 	return func(s *settings) { s.bucket = name }
 }
 
-// Endpoint names the nodes as host:port, in several arguments or with commas. A name may stand for many nodes, as that of a
-// headless Service does: each of its addresses gets a connection. With credentials, "http://" before it means plaintext.
+// Endpoint sets the nodes' addresses as host:port, in separate arguments or separated by commas. If a host name
+// resolves to several addresses, as a headless Service does, the client connects to each. The prefix "http://"
+// selects plaintext even if there are credentials.
 func Endpoint(endpoints ...string) Option {
 	return func(s *settings) { s.endpoints = endpoints }
 }
 
-// Credentials names a folder with ca.crt, and a token, or tls.crt and tls.key. The client then speaks TLS. The files may
-// change at any time.
-func Credentials(folder string) Option {
-	return func(s *settings) { s.credentials = folder }
+// Credentials enables TLS with a directory that contains ca.crt and either token, or tls.crt and tls.key. The client
+// reloads the files when they change.
+func Credentials(dir string) Option {
+	return func(s *settings) { s.credentials = dir }
 }
 
-// Timeout ends each operation with all its repetitions (2 s), and each attempt at one node (500 ms). A context may end an
-// operation sooner.
+// Timeout sets the timeout of an operation including its retries (default 2 s), and of each attempt on one node
+// (default 500 ms). A context can end an operation sooner.
 func Timeout(operation, attempt time.Duration) Option {
-	return func(s *settings) { s.operation, s.attempt = operation, attempt }
+	return func(s *settings) { s.timeout, s.attemptTimeout = operation, attempt }
 }
 
-// Trace has every operation reported, for spans.
+// Trace sets a hook that is called for every operation, for example to create spans.
 func Trace(trace TraceFunc) Option {
 	return func(s *settings) { s.trace = trace }
 }
 
-// Where the nodes are, and who the client is; no identity means plaintext.
-func (s *settings) find() ([]endpoint, *identity, error) {
-	if s.operation <= 0 || s.attempt <= 0 {
-		return nil, nil, errors.New("a timeout must be longer than nothing")
+// resolve determines the endpoints and the credentials. A nil identity means plaintext.
+func (s *settings) resolve() ([]endpoint, *identity, error) {
+	if s.timeout <= 0 || s.attemptTimeout <= 0 {
+		return nil, nil, errors.New("timeouts must be positive")
 	}
-	folder := firstOf(s.credentials, os.Getenv("DYNAMO_CREDENTIALS"))
-	if folder == "" {
+	dir := cmp.Or(s.credentials, os.Getenv("DYNAMO_CREDENTIALS"))
+	if dir == "" {
 		if _, err := os.Stat(podCredentials); err == nil {
-			folder = podCredentials
+			dir = podCredentials
 		}
 	}
-	named := strings.Join(s.endpoints, ",")
-	named = firstOf(named, os.Getenv("DYNAMO_ENDPOINT"))
-	if strings.TrimSpace(named) == "" && folder != "" {
-		content, err := readText(filepath.Join(folder, "endpoint"))
+	list := strings.Join(s.endpoints, ",")
+	list = cmp.Or(list, os.Getenv("DYNAMO_ENDPOINT"))
+	if strings.TrimSpace(list) == "" && dir != "" {
+		content, err := readText(filepath.Join(dir, "endpoint"))
 		if err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, nil, err
 		}
-		named = content
+		list = content
 	}
-	endpoints, scheme, err := parseEndpoints(named)
+	endpoints, scheme, err := parseEndpoints(list)
 	switch {
 	case err != nil:
 		return nil, nil, err
 	case scheme == "http":
 		return endpoints, nil, nil
-	case folder == "" && scheme == "https":
-		return nil, nil, errors.New("https:// needs credentials: a folder with the cluster's ca.crt")
-	case folder == "":
+	case dir == "" && scheme == "https":
+		return nil, nil, errors.New("https:// needs credentials: a directory with the cluster's ca.crt")
+	case dir == "":
 		return endpoints, nil, nil
 	}
-	identity, err := readIdentity(folder)
+	identity, err := readIdentity(dir)
 	return endpoints, identity, err
 }
 
-func firstOf(texts ...string) string {
-	for _, text := range texts {
-		if text != "" {
-			return text
-		}
-	}
-	return ""
-}
-
-// A node, or a name with an address for each node.
+// endpoint is the address of a node, or a host name that resolves to several nodes.
 type endpoint struct {
 	host, port string
 }
 
 func (e endpoint) String() string { return net.JoinHostPort(e.host, e.port) }
 
-// Reads a list as people write it, with commas or on lines of its own, and what all of it begins with, http or https.
+// parseEndpoints parses a list separated by commas or newlines. It also returns the list's common scheme: "http",
+// "https" or "".
 func parseEndpoints(list string) (endpoints []endpoint, scheme string, err error) {
 	for _, text := range strings.FieldsFunc(list, func(r rune) bool { return r == ',' || r == '\n' }) {
 		text = strings.TrimSpace(text)
 		if text == "" {
 			continue
 		}
-		endpoint, with, err := parseEndpoint(text)
+		endpoint, itemScheme, err := parseEndpoint(text)
 		if err != nil {
-			return nil, "", fmt.Errorf("the endpoint %q cannot be used: %w", text, err)
+			return nil, "", fmt.Errorf("invalid endpoint %q: %w", text, err)
 		}
-		if with != "" && scheme != "" && with != scheme {
-			return nil, "", errors.New("endpoints begin with http:// and with https://: a client speaks one of them")
+		if itemScheme != "" && scheme != "" && itemScheme != scheme {
+			return nil, "", errors.New("the endpoints mix http:// and https://; use one scheme")
 		}
-		scheme = firstOf(with, scheme)
+		scheme = cmp.Or(itemScheme, scheme)
 		endpoints = append(endpoints, endpoint)
 	}
 	if endpoints == nil {
-		return nil, "", errors.New("no endpoint is given: set DYNAMO_ENDPOINT, or pass kv.Endpoint, with host:port of a node")
+		return nil, "", errors.New("no endpoint is configured: set DYNAMO_ENDPOINT or kv.Endpoint to a node's host:port")
 	}
 	return endpoints, scheme, nil
 }
@@ -140,17 +134,17 @@ func parseEndpoint(text string) (e endpoint, scheme string, err error) {
 	if strings.Contains(text, "://") {
 		parsed, err := url.Parse(text)
 		if err != nil || parsed.Scheme != "http" && parsed.Scheme != "https" || strings.Trim(parsed.Path, "/") != "" {
-			return e, "", errors.New("it is not host:port")
+			return e, "", errors.New("expected host:port")
 		}
 		scheme, address = parsed.Scheme, parsed.Host
 	}
 	e.host, e.port, err = net.SplitHostPort(address)
 	if err != nil && strings.Contains(err.Error(), "missing port") {
-		return e, "", errors.New("the port is missing, as in 127.0.0.1:7700")
+		return e, "", errors.New("the port is missing; expected host:port, such as 127.0.0.1:7700")
 	}
-	port, notNumber := strconv.ParseUint(e.port, 10, 16)
-	if err != nil || notNumber != nil || port == 0 || e.host == "" || strings.ContainsAny(e.host, "/ ") {
-		return e, "", errors.New("it is not host:port")
+	port, portErr := strconv.ParseUint(e.port, 10, 16)
+	if err != nil || portErr != nil || port == 0 || e.host == "" || strings.ContainsAny(e.host, "/ ") {
+		return e, "", errors.New("expected host:port")
 	}
 	return e, scheme, nil
 }

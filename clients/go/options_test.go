@@ -14,21 +14,21 @@ import (
 	"dynamo.rs/kv/internal/pb"
 )
 
-func TestEndpointsAreReadAsPeopleWriteThem(t *testing.T) {
+func TestParseEndpoints(t *testing.T) {
 	for list, expected := range map[string]string{
 		"127.0.0.1:7700":                      "127.0.0.1:7700",
 		" a:1, b:2 ,\r\nc:3\n":                "a:1 b:2 c:3",
 		"https://n1.example:7700/,[::1]:7700": "n1.example:7700 [::1]:7700",
 		"http://n1.example:7700":              "n1.example:7700",
 		"localhost":                           "the port is missing",
-		"localhost:":                          "not host:port",
-		":7700":                               "not host:port",
-		"x:99999":                             "not host:port",
-		"x:0":                                 "not host:port",
-		"a/b:1":                               "not host:port",
-		"ftp://x:1":                           "not host:port",
-		"::1:7700":                            "not host:port",
-		"http://x:1,https://y:1":              "speaks one of them",
+		"localhost:":                          "expected host:port",
+		":7700":                               "expected host:port",
+		"x:99999":                             "expected host:port",
+		"x:0":                                 "expected host:port",
+		"a/b:1":                               "expected host:port",
+		"ftp://x:1":                           "expected host:port",
+		"::1:7700":                            "expected host:port",
+		"http://x:1,https://y:1":              "use one scheme",
 		" , ":                                 "no endpoint",
 		"":                                    "no endpoint",
 	} {
@@ -43,7 +43,7 @@ func TestEndpointsAreReadAsPeopleWriteThem(t *testing.T) {
 	}
 }
 
-func TestFilesAreReadAsShellsSaveThem(t *testing.T) {
+func TestReadTextHandlesEncodings(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "endpoint")
 	for _, saved := range []string{"x:1", "\ufeffx:1\r\n", "\xff\xfex\x00:\x001\x00\n\x00", "\xfe\xff\x00x\x00:\x001"} {
 		if err := os.WriteFile(path, []byte(saved), 0o600); err != nil {
@@ -55,44 +55,44 @@ func TestFilesAreReadAsShellsSaveThem(t *testing.T) {
 	}
 }
 
-func TestOptionsThatCannotWorkAreRefused(t *testing.T) {
+func TestInvalidOptionsAreRejected(t *testing.T) {
 	t.Setenv("DYNAMO_ENDPOINT", "")
-	folder := t.TempDir()
+	dir := t.TempDir()
 	write := func(name, text string) {
-		if err := os.WriteFile(filepath.Join(folder, name), []byte(text), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	for name, of := range map[string]struct {
+	for name, test := range map[string]struct {
 		options []Option
-		says    string
+		message string
 	}{
-		"nowhere":       {nil, "no endpoint"},
-		"no folder":     {[]Option{Endpoint("x:1"), Credentials("/nowhere")}, "ca.crt"},
-		"no trust":      {[]Option{Endpoint("https://x:1")}, "needs credentials"},
-		"no time":       {[]Option{Endpoint("x:1"), Timeout(0, 0)}, "timeout"},
-		"no PEM":        {[]Option{Endpoint("x:1"), Credentials(folder)}, "no certificate"},
-		"named by file": {[]Option{Credentials(folder)}, "no certificate"},
+		"no endpoint":          {nil, "no endpoint"},
+		"missing directory":    {[]Option{Endpoint("x:1"), Credentials("/nowhere")}, "ca.crt"},
+		"https without a CA":   {[]Option{Endpoint("https://x:1")}, "needs credentials"},
+		"zero timeout":         {[]Option{Endpoint("x:1"), Timeout(0, 0)}, "timeout"},
+		"no PEM":               {[]Option{Endpoint("x:1"), Credentials(dir)}, "no certificate"},
+		"endpoint from a file": {[]Option{Credentials(dir)}, "no certificate"},
 	} {
 		write("ca.crt", "secret")
 		write("endpoint", "\ufeffx:1\r\n")
-		_, err := Open(of.options...)
-		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), of.says) || strings.Contains(err.Error(), "secret") {
+		_, err := Open(test.options...)
+		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), test.message) || strings.Contains(err.Error(), "secret") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-// A program that has generated code from the project's kv.proto registers these names.
-func TestTheProtocolHasNamesOfItsOwn(t *testing.T) {
-	theirs := protodesc.ToFileDescriptorProto(pb.File_dynamo_rs_kv_internal_pb_kv_proto)
-	for _, message := range theirs.MessageType {
+// An application with code generated from the project's kv.proto registers these names.
+func TestProtobufNamesDoNotCollideWithUserCode(t *testing.T) {
+	descriptor := protodesc.ToFileDescriptorProto(pb.File_dynamo_rs_kv_internal_pb_kv_proto)
+	for _, message := range descriptor.MessageType {
 		full := protoreflect.FullName("dynamo.v1").Append(protoreflect.Name(message.GetName()))
 		if _, err := protoregistry.GlobalFiles.FindDescriptorByName(full); err == nil {
-			t.Errorf("%s is taken", full)
+			t.Errorf("%s is already registered", full)
 		}
 	}
 	if _, err := protoregistry.GlobalFiles.FindFileByPath("dynamo/v1/kv.proto"); err == nil {
-		t.Error("the file's name is taken")
+		t.Error("the file name is already registered")
 	}
 }

@@ -37,8 +37,8 @@ func Quorums(quorum Quorum) Option {
 	return func(s *settings) { s.quorum = quorum }
 }
 
-// WithQuorum returns a client that shares these connections, with the non-zero fields of quorum in place of this client's. It is
-// cheap enough for a single call.
+// WithQuorum returns a client that shares this client's connections and overrides its quorums with the non-zero
+// fields of quorum. It is cheap enough to use for a single call.
 func (c *Client) WithQuorum(quorum Quorum) *Client {
 	other := *c
 	other.quorum = Quorum{
@@ -48,11 +48,13 @@ func (c *Client) WithQuorum(quorum Quorum) *Client {
 	return &other
 }
 
-func (q Quorum) ofRead() (r, pr *pb.Replicas) { return q.R.wire(), q.PR.wire() }
+func (q Quorum) forRead() (r, pr *pb.Replicas) { return q.R.toProto(), q.PR.toProto() }
 
-func (q Quorum) ofWrite() (w, pw, dw *pb.Replicas) { return q.W.wire(), q.PW.wire(), q.DW.wire() }
+func (q Quorum) forWrite() (w, pw, dw *pb.Replicas) {
+	return q.W.toProto(), q.PW.toProto(), q.DW.toProto()
+}
 
-func (r Replicas) wire() *pb.Replicas {
+func (r Replicas) toProto() *pb.Replicas {
 	level := func(level pb.Replicas_Level) *pb.Replicas {
 		return &pb.Replicas{Amount: &pb.Replicas_Level_{Level: level}}
 	}

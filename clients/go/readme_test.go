@@ -1,55 +1,112 @@
 package kv_test
 
 import (
+	"context"
 	"fmt"
 	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
+
+	"dynamo.rs/kv"
+	"dynamo.rs/kv/dynamotest"
 )
 
-// The README's examples are functions of example_test.go, so that they are compiled and run; its table counts their lines.
-func TestTheREADMEShowsTheExamples(t *testing.T) {
-	read := func(name string) string {
-		content, err := os.ReadFile(name)
-		check(t, err)
-		return string(content)
+// The module that the examples are built in. Only the tracing example needs OpenTelemetry.
+const examplesModule = `module examples
+
+go 1.23.0
+
+require (
+	dynamo.rs/kv v0.0.0
+	go.opentelemetry.io/otel v1.37.0
+	go.opentelemetry.io/otel/trace v1.37.0
+)
+
+replace dynamo.rs/kv => %q
+`
+
+// The sections whose examples also run under load, driven by testdata/readme/NAME_test.go.
+var recipes = []string{"session-store", "shopping-cart", "rate-limiter"}
+
+func runCommand(t *testing.T, command *exec.Cmd) string {
+	t.Helper()
+	output, err := command.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %v\n%s", command.Args, err, output)
 	}
-	ours, redis := read("example_test.go"), read("testdata/goredis.go")
-	functions := func(source string, names ...string) (text string, lines int) {
-		var all []string
-		for _, name := range names {
-			_, rest, found := strings.Cut(source, "\nfunc "+name+"(")
-			body, _, ended := strings.Cut(rest, "\n}\n")
-			if !found || !ended {
-				t.Fatalf("there is no function %s", name)
+	return string(output)
+}
+
+// extractExamples writes each Go block of the README to its own package below dir, and returns the packages' names,
+// which are derived from the headings. A program gets a test that runs it and expects the output given in its
+// `// prints:` comments.
+func extractExamples(t *testing.T, dir string) (names []string) {
+	read := func(path string) string { return string(must[[]byte](t)(os.ReadFile(path))) }
+	write := func(path, content string) { check(t, os.WriteFile(filepath.Join(dir, path), []byte(content), 0o600)) }
+	write("go.mod", fmt.Sprintf(examplesModule, must[string](t)(os.Getwd())))
+	write("go.sum", read("go.sum"))
+	for _, section := range strings.Split(read("README.md"), "\n## ") {
+		heading, _, _ := strings.Cut(section, "\n")
+		name := strings.ReplaceAll(strings.ToLower(strings.Trim(heading, "# ")), " ", "-")
+		for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(section, -1) {
+			// This fails if a section has two examples.
+			check(t, os.Mkdir(filepath.Join(dir, name), 0o700))
+			names = append(names, name)
+			if !strings.HasPrefix(block[1], "package main\n") {
+				write(name+"/example_test.go", block[1])
+				continue
 			}
-			all = append(all, "func "+name+"("+body+"\n}\n")
-		}
-		text = strings.Join(all, "\n")
-		return text, strings.Count(text, "\n") - (len(all) - 1)
-	}
-	readme := read("README.md")
-	var rows []string
-	for _, of := range []struct {
-		title string
-		names []string
-	}{
-		{"", []string{"openBuckets"}},
-		{"a cart", []string{"addToCart"}},
-		{"a session store", []string{"logIn", "whoIs", "logOut"}},
-		{"a rate limiter", []string{"allowed"}},
-		{"feature flags", []string{"turn", "follow"}},
-	} {
-		text, lines := functions(ours, of.names...)
-		if !strings.Contains(readme, "```go\n"+text+"```\n") {
-			t.Errorf("README.md does not show %v as it is in example_test.go:\n%s", of.names, text)
-		}
-		if of.title != "" {
-			_, others := functions(redis, of.names...)
-			rows = append(rows, fmt.Sprintf("| %s | %d | %d |\n", of.title, lines, others))
+			// The only change to a program: the default timeout is too short for a heavily loaded machine.
+			write(name+"/main.go", strings.ReplaceAll(block[1], "kv.Open(", "kv.Open(kv.Timeout(60e9, 20e9), "))
+			example := "package main\n\nfunc Example() {\n\tmain()\n\t// Output:\n"
+			for _, line := range regexp.MustCompile(`// prints: (.*)`).FindAllStringSubmatch(block[1], -1) {
+				example += "\t// " + line[1] + "\n"
+			}
+			write(name+"/main_test.go", example+"}\n")
 		}
 	}
-	if table := strings.Join(rows, ""); !strings.Contains(readme, table) {
-		t.Errorf("README.md does not have these lines:\n%s", table)
+	for _, name := range recipes {
+		write(name+"/parallel_test.go", read("testdata/readme/"+name+"_test.go"))
+		write(name+"/helpers_test.go", read("testdata/readme/helpers_test.go"))
 	}
+	return names
+}
+
+func TestREADMEExamples(t *testing.T) {
+	dir := t.TempDir()
+	names := extractExamples(t, dir)
+	build := exec.Command("go", "test", "-c", "-ldflags=-s -w", "-o", "bin/", "./...")
+	build.Dir, build.Env = dir, append(os.Environ(), "GOFLAGS=-mod=mod", "GOWORK=off")
+	runCommand(t, build)
+
+	ring := dynamotest.StartRing(t, "--nodes", "3")
+	runAll := func(prefix, pattern string, names []string) {
+		for _, name := range names {
+			t.Run(prefix+name, func(t *testing.T) {
+				command := exec.Command(filepath.Join(dir, "bin", name+".test"), "-test.v", "-test.run", pattern)
+				command.Env = append(os.Environ(), "DYNAMO_ENDPOINT="+ring.Endpoint)
+				if output := runCommand(t, command); !strings.Contains(output, "--- PASS") {
+					t.Fatalf("no test ran:\n%s", output)
+				}
+			})
+		}
+	}
+	runAll("healthy/", ".", names)
+
+	ring.Do(t, "pause node-2")
+	defer ring.Do(t, "resume node-2")
+	// Conditional writes time out until the other nodes detect the frozen node. It is the first primary of some keys.
+	probe, ctx := ring.Client(t, kv.Timeout(10*time.Second, time.Second)), context.Background()
+	for attempt, successes, deadline := 0, 0, time.Now().Add(2*time.Minute); successes < 20; attempt++ {
+		if _, err := probe.Create(ctx, fmt.Sprint(attempt), nil); err == nil {
+			successes++
+		} else if time.Now().After(deadline) {
+			t.Fatal(err)
+		}
+	}
+	runAll("frozen/", "TestParallel", recipes)
 }

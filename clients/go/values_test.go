@@ -18,7 +18,22 @@ import (
 
 func TestMain(m *testing.M) { dynamotest.Main(m) }
 
-// The result of a call that must succeed.
+// generousTimeout keeps tests independent of the machine's load.
+var generousTimeout = kv.Timeout(time.Minute, 20*time.Second)
+
+func newClient(t testing.TB, options ...kv.Option) *kv.Client {
+	t.Helper()
+	return dynamotest.Start(t, append([]kv.Option{generousTimeout}, options...)...)
+}
+
+func newBucket(t testing.TB, conflicts kv.Conflicts, ttl time.Duration) *kv.Client {
+	t.Helper()
+	c := newClient(t)
+	check(t, c.EnsureBucket(context.Background(), conflicts, ttl))
+	return c
+}
+
+// must returns a function that unwraps the result of a call, and fails the test on an error.
 func must[T any](t testing.TB) func(T, error) T {
 	return func(value T, err error) T {
 		t.Helper()
@@ -52,8 +67,8 @@ func expect(t testing.TB, found kv.Found, values ...string) {
 	}
 }
 
-func TestAPutTakesThePlaceOfWhatIsThere(t *testing.T) {
-	c, ctx, found := dynamotest.Start(t), context.Background(), must[kv.Found](t)
+func TestPutReplacesValues(t *testing.T) {
+	c, ctx, found := newClient(t), context.Background(), must[kv.Found](t)
 	if absent := found(c.Get(ctx, "a")); !absent.Absent() {
 		t.Fatal(absent)
 	}
@@ -67,7 +82,7 @@ func TestAPutTakesThePlaceOfWhatIsThere(t *testing.T) {
 	if _, err := several.Value(); !errors.Is(err, kv.ErrSeveral) {
 		t.Fatal(err)
 	}
-	// Only what was seen goes.
+	// Only the values that were read are superseded.
 	found(c.Put(ctx, "a", []byte("4"), kv.Seen(seen)))
 	expect(t, found(c.Get(ctx, "a")), "3", "4")
 	check(t, c.Delete(ctx, "a", kv.Seen(several)))
@@ -75,18 +90,18 @@ func TestAPutTakesThePlaceOfWhatIsThere(t *testing.T) {
 	check(t, c.Delete(ctx, "a"))
 	expect(t, found(c.Get(ctx, "a")))
 
-	// An empty value is one.
+	// An empty value is present.
 	found(c.Put(ctx, "empty", nil))
 	if empty := found(c.Get(ctx, "empty")); empty.Absent() {
 		t.Fatal("an empty value is absent")
 	}
-	// Keys and values are any bytes.
+	// Keys and values are arbitrary bytes.
 	found(c.Put(ctx, "\x00\xff", []byte("\xfe\x00")))
 	expect(t, found(c.Get(ctx, "\x00\xff")), "\xfe\x00")
 }
 
-func TestUpdatesMergeWhatSeveralHaveWritten(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
+func TestUpdateMergesConcurrentWrites(t *testing.T) {
+	c, ctx := newClient(t), context.Background()
 	var all sync.WaitGroup
 	for i := range 10 {
 		all.Add(1)
@@ -103,7 +118,7 @@ func TestUpdatesMergeWhatSeveralHaveWritten(t *testing.T) {
 		}()
 	}
 	all.Wait()
-	// Whoever was last may have left something to merge.
+	// The last writer may have left siblings.
 	merged, err := kv.UpdateJSON(ctx, c, "cart", func(carts [][]int) ([]int, error) {
 		merged := slices.Concat(carts...)
 		slices.Sort(merged)
@@ -122,14 +137,14 @@ func TestUpdatesMergeWhatSeveralHaveWritten(t *testing.T) {
 	if _, _, err := kv.GetJSON[[]int](ctx, c, "cart"); err == nil || !strings.Contains(err.Error(), `"cart"`) {
 		t.Fatal(err)
 	}
-	mine := errors.New("mine")
-	if _, err := c.Update(ctx, "cart", func([][]byte) ([]byte, error) { return nil, mine }); !errors.Is(err, mine) {
+	errMerge := errors.New("mine")
+	if _, err := c.Update(ctx, "cart", func([][]byte) ([]byte, error) { return nil, errMerge }); !errors.Is(err, errMerge) {
 		t.Fatal(err)
 	}
 }
 
-func TestOfManyWhoCreateAKeyOneSucceeds(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
+func TestOneConcurrentCreateSucceeds(t *testing.T) {
+	c, ctx := newClient(t), context.Background()
 	var winners, losers atomic.Int32
 	var all sync.WaitGroup
 	for i := range 100 {
@@ -159,8 +174,8 @@ func TestOfManyWhoCreateAKeyOneSucceeds(t *testing.T) {
 	}
 }
 
-func TestWhoLogsOutStaysSo(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
+func TestDeleteWinsAgainstConcurrentTouch(t *testing.T) {
+	c, ctx := newClient(t), context.Background()
 	check(t, c.EnsureBucket(ctx, kv.LastWriteWins, time.Hour))
 	var touched atomic.Int32
 	for i := range 150 {
@@ -184,31 +199,14 @@ func TestWhoLogsOutStaysSo(t *testing.T) {
 		}()
 		both.Wait()
 		if left := must[kv.Found](t)(c.Get(ctx, id)); !left.Absent() {
-			t.Fatalf("session %d is back: %+v", i, left)
+			t.Fatalf("session %d was revived: %+v", i, left)
 		}
 	}
 	t.Logf("%d of 150 were touched before they were deleted", touched.Load())
 }
 
-func TestParallelRequestsStayLoggedIn(t *testing.T) {
-	sessions, ctx := dynamotest.Start(t, kv.Timeout(30*time.Second, 10*time.Second)), context.Background()
-	check(t, sessions.EnsureBucket(ctx, kv.LastWriteWins, time.Hour))
-	id := must[string](t)(logIn(ctx, sessions, "alice"))
-	var all sync.WaitGroup
-	for range 20 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
-			if user, err := whoIs(ctx, sessions, id); user != "alice" || err != nil {
-				t.Errorf("got %q, %v", user, err)
-			}
-		}()
-	}
-	all.Wait()
-}
-
 func TestConcurrentUpdatesInAnLWWBucketLoseNothing(t *testing.T) {
-	c, ctx, found := dynamotest.Start(t, kv.Timeout(30*time.Second, 10*time.Second)), context.Background(), must[kv.Found](t)
+	c, ctx, found := newClient(t), context.Background(), must[kv.Found](t)
 	check(t, c.EnsureBucket(ctx, kv.LastWriteWins, 0))
 	found(c.Put(ctx, "cart", []byte("a"), kv.TTL(time.Hour)))
 	before := found(c.Get(ctx, "cart"))
@@ -235,17 +233,17 @@ func TestConcurrentUpdatesInAnLWWBucketLoseNothing(t *testing.T) {
 	}
 }
 
-func TestValuesEnd(t *testing.T) {
-	c, ctx, found := dynamotest.Start(t), context.Background(), must[kv.Found](t)
+func TestValuesExpire(t *testing.T) {
+	c, ctx, found := newClient(t), context.Background(), must[kv.Found](t)
 	found(c.Put(ctx, "a", []byte("x"), kv.TTL(time.Hour)))
 	seen := found(c.Get(ctx, "a"))
 	if left := time.Until(seen.Expires); left < 59*time.Minute || left > time.Hour {
 		t.Fatal(left)
 	}
 	found(c.Touch(ctx, seen, 50*time.Millisecond))
-	for until := time.Now().Add(5 * time.Second); !found(c.Get(ctx, "a")).Absent(); {
-		if time.Now().After(until) {
-			t.Fatal("the value does not end")
+	for deadline := time.Now().Add(5 * time.Second); !found(c.Get(ctx, "a")).Absent(); {
+		if time.Now().After(deadline) {
+			t.Fatal("the value did not expire")
 		}
 	}
 	if _, err := c.Touch(ctx, found(c.Get(ctx, "a")), time.Hour); !errors.Is(err, kv.ErrConflict) {
@@ -254,7 +252,7 @@ func TestValuesEnd(t *testing.T) {
 }
 
 func TestManyKeys(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
+	c, ctx := newClient(t), context.Background()
 	var names []string
 	var all sync.WaitGroup
 	for i := range 1100 {
@@ -282,19 +280,19 @@ func TestManyKeys(t *testing.T) {
 	if !slices.Equal(listed, sorted) {
 		t.Fatalf("%d keys are listed, not %d", len(listed), len(sorted))
 	}
-	asked := append(names[:250:250], "none")
+	requested := append(names[:250:250], "none")
 	at := 0
-	for found, err := range c.GetMany(ctx, asked...) {
+	for found, err := range c.GetMany(ctx, requested...) {
 		check(t, err)
-		if found.Key != asked[at] || found.Absent() != (found.Key == "none") {
+		if found.Key != requested[at] || found.Absent() != (found.Key == "none") {
 			t.Fatalf("%d: %+v", at, found)
 		}
 		at++
 	}
-	if at != len(asked) {
+	if at != len(requested) {
 		t.Fatal(at)
 	}
-	// More than one reply has room for.
+	// These values do not fit into one response.
 	large := bytes.Repeat([]byte("x"), 1<<20)
 	for i := range 6 {
 		must[kv.Found](t)(c.Add(ctx, fmt.Sprintf("large%d", i), large))
@@ -317,43 +315,8 @@ func TestManyKeys(t *testing.T) {
 	}
 }
 
-func TestCountersAndSets(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
-	number := must[int64](t)
-	check(t, c.EnsureBucket(ctx, kv.Counters, time.Hour))
-	check(t, c.EnsureBucket(ctx, kv.Counters, time.Hour))
-	if err := c.EnsureBucket(ctx, kv.Sets, 0); !errors.Is(err, kv.ErrInvalid) || !strings.Contains(err.Error(), "OTHER_POLICY") {
-		t.Fatal(err)
-	}
-	visits := c.Counter("home")
-	if n := number(visits.Get(ctx)); n != 0 {
-		t.Fatal(n)
-	}
-	number(visits.Add(ctx, 5))
-	if n := number(visits.Add(ctx, -2)); n != 3 {
-		t.Fatal(n)
-	}
-	if n := number(visits.Get(ctx)); n != 3 {
-		t.Fatal(n)
-	}
-	if _, err := c.Get(ctx, "home"); !errors.Is(err, kv.ErrInvalid) || !strings.Contains(err.Error(), "Counter") {
-		t.Fatal(err)
-	}
-
-	sets := c.Bucket(strings.Replace("sets-"+fmt.Sprint(time.Now().UnixNano()), " ", "", -1))
-	check(t, sets.EnsureBucket(ctx, kv.Sets, 0))
-	cart := sets.Set("alice")
-	check(t, cart.Remove(ctx, "none"))
-	check(t, cart.Add(ctx, "milk", "eggs"))
-	check(t, cart.Add(ctx, "bread"))
-	check(t, cart.Remove(ctx, "milk"))
-	if members := must[[]string](t)(cart.Members(ctx)); !slices.Equal(members, []string{"bread", "eggs"}) {
-		t.Fatal(members)
-	}
-}
-
-func TestErrorsSayWhatHappened(t *testing.T) {
-	c, ctx := dynamotest.Start(t), context.Background()
+func TestErrorsDescribeTheFailure(t *testing.T) {
+	c, ctx := newClient(t), context.Background()
 	_, err := c.Put(ctx, "", []byte("x"))
 	var failed *kv.Error
 	if !errors.As(err, &failed) || !errors.Is(err, kv.ErrInvalid) || failed.Operation != "put" || failed.Outcome != kv.NotApplied {
@@ -386,21 +349,27 @@ func TestErrorsSayWhatHappened(t *testing.T) {
 	}
 }
 
-func TestEveryOperationIsReported(t *testing.T) {
-	var told []string
-	c := dynamotest.Start(t, kv.Trace(func(_ context.Context, operation, bucket string) (string, func(error)) {
+func TestEveryOperationIsTraced(t *testing.T) {
+	var spans []string
+	c := newClient(t, kv.Trace(func(_ context.Context, operation, bucket string) (string, func(error)) {
 		if !strings.HasPrefix(bucket, "testeveryoperation") {
 			t.Error(bucket)
 		}
 		return "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", func(err error) {
-			told = append(told, fmt.Sprint(operation, " ", err == nil))
+			spans = append(spans, fmt.Sprint(operation, " ", err == nil))
 		}
 	}))
 	must[kv.Found](t)(c.Put(context.Background(), "a", nil))
 	if _, err := c.Get(context.Background(), ""); err == nil {
-		t.Fatal("a key without a name was read")
+		t.Fatal("an empty key was accepted")
 	}
-	if !slices.Equal(told, []string{"put true", "get false"}) {
-		t.Fatal(told)
+	if !slices.Equal(spans, []string{"put true", "get false"}) {
+		t.Fatal(spans)
 	}
+}
+
+func TestPingReportsWhetherTheClientCanRead(t *testing.T) {
+	ctx, c := context.Background(), newClient(t)
+	check(t, c.Ping(ctx))
+	expectInvalid(t, c.WithQuorum(kv.Quorum{R: 100}).Ping(ctx))
 }

@@ -17,35 +17,38 @@ import (
 	"dynamo.rs/kv/internal/pb"
 )
 
-// WatchOption is a choice for one watch. Its functions are called by the goroutine of the loop, between two turns.
+// WatchOption configures one watch. Callbacks run on the goroutine of the range loop, between iterations.
 type WatchOption func(*watch)
 
-// OnReady calls the function once, when the loop has got all that was there at the start.
+// OnReady sets a function that is called once, after the initial snapshot has been delivered.
 func OnReady(ready func()) WatchOption {
 	return func(w *watch) { w.onReady = ready }
 }
 
-// OnAlive is told every two seconds how many of the replicas the node hears. It is told 0 and the cause each time that a
-// node fails, while the watch keeps trying.
+// OnAlive sets a function that is called every two seconds with the number of replicas that the node receives changes
+// from. Whenever a node fails and the watch retries, the function is called with 0 and the cause.
 func OnAlive(alive func(followed, replicas int, cause error)) WatchOption {
 	return func(w *watch) { w.onAlive = alive }
 }
 
-// Silence is how long a node may say nothing before the watch leaves it (6 s). Nodes speak every two seconds.
+// Silence sets how long the watch waits for an event before it fails over to another node (default 6 s). Nodes send a
+// heartbeat every two seconds.
 func Silence(limit time.Duration) WatchOption {
 	return func(w *watch) { w.silence = limit }
 }
 
-// Watch gives what a key holds, and then each change. The Found is absent while the key is absent, deleted or expired. Of
-// changes in quick succession perhaps only the last is given.
+// Watch yields a key's current state and then each change, for plain values and all data types. The Found is absent
+// while the key is absent, deleted or expired. The latest value is delivered at least once; intermediate values may
+// be skipped.
 //
-// A watch that loses its node goes on at another one, and keeps trying for ever. An error is the last turn of the loop: the
-// context has ended, the client is closed, or no node will ever allow it.
+// If its node fails, the watch resumes on another node, and retries indefinitely. An error ends the iteration: the
+// context has ended, the client is closed, or the nodes have rejected the watch permanently.
 func (c *Client) Watch(ctx context.Context, key string, options ...WatchOption) iter.Seq2[Found, error] {
 	return c.watch(ctx, "watch", key, &pb.WatchRequest{What: &pb.WatchRequest_Key{Key: []byte(key)}}, options)
 }
 
-// WatchPrefix gives each key that begins so, and then each change, as [Client.Watch] does. An absent key is gone.
+// WatchPrefix yields each key with the prefix and then each change, like [Client.Watch]. An absent Found means that
+// the key was deleted or has expired.
 func (c *Client) WatchPrefix(ctx context.Context, prefix string, options ...WatchOption) iter.Seq2[Found, error] {
 	return c.watch(ctx, "watch_prefix", prefix, &pb.WatchRequest{What: &pb.WatchRequest_Prefix{Prefix: []byte(prefix)}}, options)
 }
@@ -54,14 +57,14 @@ func (c *Client) watch(ctx context.Context, name, key string, request *pb.WatchR
 	request.Bucket, request.ReplyBytesMax = c.bucket, replyBytesMax
 	return func(yield func(Found, error) bool) {
 		w := &watch{
-			o:       &operation{client: c, name: name, key: key, caller: ctx, tried: map[*node]int{}},
+			o:       &operation{client: c, name: name, key: key, caller: ctx, attemptsByNode: map[*node]int{}},
 			request: request, yield: yield, digests: map[string]uint64{}, pause: pauseMin, tooLargePause: tooLargePauseMin,
 			silence: 6 * time.Second, onReady: func() {}, onAlive: func(int, int, error) {},
 		}
 		for _, option := range options {
 			option(w)
 		}
-		if err := w.run(); err != errLeft {
+		if err := w.run(); err != errStopped {
 			yield(Found{Key: key}, err)
 		}
 	}
@@ -70,12 +73,13 @@ func (c *Client) watch(ctx context.Context, name, key string, request *pb.WatchR
 // The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
 const tooLargePauseMin, tooLargePauseMax = 250 * time.Millisecond, 30 * time.Second
 
-// The caller has left the loop.
-var errLeft = errors.New("left")
+// errStopped means that the caller has broken out of the range loop.
+var errStopped = errors.New("iteration stopped")
 
-// One watch. It reads only between two turns of the loop, so gRPC's flow control bounds what waits for a slow caller.
+// watch is the state of one watch. It receives only between iterations of the caller's loop, so gRPC flow control
+// bounds the events buffered for a slow caller.
 type watch struct {
-	// Its attempts are those since the last Ready.
+	// The operation counts the attempts since the last Ready.
 	o       *operation
 	request *pb.WatchRequest
 	yield   func(Found, error) bool
@@ -83,25 +87,25 @@ type watch struct {
 	onReady func()
 	onAlive func(followed, replicas int, cause error)
 
-	// Of the keys that the caller knows as present.
-	digests       map[string]uint64
-	told, ready   bool
-	replicas      int
-	pause         time.Duration
-	tooLargePause time.Duration
+	// The digests of the keys that were last delivered as present.
+	digests             map[string]uint64
+	hasEmitted, isReady bool
+	replicas            int
+	pause               time.Duration
+	tooLargePause       time.Duration
 }
 
-// Follows one node after the other. Returns what ends the watch.
+// run streams from one node after another, and returns the error that ends the watch.
 func (w *watch) run() error {
 	o := w.o
 	if w.silence <= 0 {
-		return o.refuse(ErrInvalid, "a timeout must be longer than nothing")
+		return o.newError(ErrInvalid, "the Silence timeout must be positive")
 	}
 	for {
-		node, failed := o.client.shared.nodes.pick(o.caller, o.tried)
+		node, failed := o.client.shared.nodes.pick(o.caller, o.attemptsByNode)
 		o.lastNode = ""
 		if failed == nil {
-			o.tried[node]++
+			o.attemptsByNode[node]++
 			o.attempts++
 			o.lastNode = node.address
 			if err := w.follow(node); !errors.As(err, &failed) {
@@ -112,99 +116,96 @@ func (w *watch) run() error {
 		pause := rand.N(w.pause)
 		switch {
 		case o.caller.Err() != nil:
-			return o.error()
-		case failed.reason == watchTooLarge && w.ready:
+			return o.lastError()
+		case failed.reason == watchTooLarge && w.isReady:
 			// The watch has fitted before, so other clients' watches may be the cause.
-			slog.WarnContext(o.caller, "dynamo: the watch keeps trying", "error", o.error())
+			slog.WarnContext(o.caller, "dynamo: the node has no memory left for the watch; retrying", "error", o.lastError())
 			pause, w.tooLargePause = w.tooLargePause, min(2*w.tooLargePause, tooLargePauseMax)
-		case !failed.again() && !w.othersMayWatch(failed):
-			return o.error()
+		case !failed.isRetryable() && !w.canTryOtherNode(failed):
+			return o.lastError()
 		}
-		w.onAlive(0, w.replicas, o.error())
+		w.onAlive(0, w.replicas, o.lastError())
 		select {
 		case <-time.After(pause):
 		case <-o.caller.Done():
-			return o.error()
+			return o.lastError()
 		}
 		w.pause = min(2*w.pause, pauseMax)
 	}
 }
 
-// During an upgrade only some nodes can watch.
-func (w *watch) othersMayWatch(failed *failure) bool {
-	list, _ := w.o.client.shared.nodes.known(w.o.caller)
-	return failed.code == codes.Unimplemented && slices.ContainsFunc(list, func(n *node) bool { return w.o.tried[n] == 0 })
+// canTryOtherNode reports whether an untried node may support watches, as during a rolling upgrade.
+func (w *watch) canTryOtherNode(failed *failure) bool {
+	list, _ := w.o.client.shared.nodes.snapshot(w.o.caller)
+	return failed.code == codes.Unimplemented && slices.ContainsFunc(list, func(n *node) bool { return w.o.attemptsByNode[n] == 0 })
 }
 
-// Takes the events of one stream. Returns its *failure, or what ends the watch.
+// follow processes the events of one stream. It returns the stream's *failure, or an error that ends the watch.
 func (w *watch) follow(n *node) error {
 	ctx, cancel := context.WithCancel(w.o.caller)
 	defer cancel()
-	ctx, failed := authorized(ctx, n)
+	ctx, failed := withToken(ctx, n)
 	if failed != nil {
 		return failed
 	}
-	began := time.Now()
-	// It runs only while the node is waited for.
+	start := time.Now()
+	// The timer runs only while waiting for the node, not while the caller handles an event.
 	silence := time.AfterFunc(w.silence, cancel)
 	defer silence.Stop()
 	stream, err := n.connection().NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+"Watch")
 	if err != nil {
-		return w.broken(ctx, n, began, failureOf(err, nil, false))
+		return w.onStreamFailure(ctx, n, start, failureOf(err, nil, false))
 	}
-	// What goes wrong here, RecvMsg tells.
+	// RecvMsg reports any error.
 	_ = stream.SendMsg(w.request)
-	unnamed := maps.Clone(w.digests)
+	unconfirmed := maps.Clone(w.digests)
 	for err == nil {
 		event := new(pb.WatchEvent)
-		began = time.Now()
+		start = time.Now()
 		silence.Reset(w.silence)
 		if err := stream.RecvMsg(event); errors.Is(err, io.EOF) {
-			return w.broken(ctx, n, began, &failure{code: codes.Unavailable, message: "the stream has ended"})
+			return w.onStreamFailure(ctx, n, start, &failure{code: codes.Unavailable, message: "the stream has ended"})
 		} else if err != nil {
-			return w.broken(ctx, n, began, failureOf(err, stream.Trailer(), true))
+			return w.onStreamFailure(ctx, n, start, failureOf(err, stream.Trailer(), true))
 		}
 		silence.Stop()
 		switch event := event.GetEvent().(type) {
 		case *pb.WatchEvent_Alive:
-			n.heard()
+			n.onResponse()
 			w.replicas = int(event.Alive.GetReplicas())
 			w.onAlive(int(event.Alive.GetFollowed()), w.replicas, nil)
 		case *pb.WatchEvent_Changed:
-			delete(unnamed, string(event.Changed.GetKey()))
-			err = w.changed(event.Changed)
+			delete(unconfirmed, string(event.Changed.GetKey()))
+			err = w.onChanged(event.Changed)
 		case *pb.WatchEvent_Ready:
-			// Of nodes that do equally well, this one comes last when it has failed.
-			w.o.tried, w.o.attempts, w.pause = map[*node]int{n: 1}, 1, pauseMin
+			// If this node fails later, prefer the others.
+			w.o.attemptsByNode, w.o.attempts, w.pause = map[*node]int{n: 1}, 1, pauseMin
 			w.tooLargePause = tooLargePauseMin
-			err = w.complete(slices.Sorted(maps.Keys(unnamed)))
+			err = w.onSnapshotEnd(slices.Sorted(maps.Keys(unconfirmed)))
 		}
 	}
 	return err
 }
 
-// What the end of a stream says about its node.
-func (w *watch) broken(stream context.Context, n *node, began time.Time, failed *failure) *failure {
-	if !failed.silent() || w.o.caller.Err() != nil {
+// onStreamFailure updates the node's health after its stream has failed.
+func (w *watch) onStreamFailure(stream context.Context, n *node, start time.Time, failed *failure) *failure {
+	if !failed.isUnresponsive() || w.o.caller.Err() != nil {
 		return failed
 	}
-	unheard := stream.Err() != nil
-	if unheard {
-		failed = &failure{code: codes.DeadlineExceeded, message: "the node is silent"}
+	timedOut := stream.Err() != nil
+	if timedOut {
+		failed = &failure{code: codes.DeadlineExceeded, message: "timed out waiting for a heartbeat from the node"}
 	}
-	n.silent(began, unheard)
-	w.o.client.shared.nodes.doubt()
+	n.onUnresponsive(start, timedOut)
+	w.o.client.shared.nodes.requestRefresh()
 	return failed
 }
 
-func (w *watch) changed(changed *pb.Changed) error {
+func (w *watch) onChanged(changed *pb.Changed) error {
 	key := string(changed.GetKey())
-	digest, had := w.digests[key]
-	if had && digest == changed.GetDigest() {
+	digest, wasPresent := w.digests[key]
+	if wasPresent && digest == changed.GetDigest() {
 		return nil
-	}
-	if isTyped(changed.GetFound()) {
-		return withKey(w.o.refuse(ErrInvalid, isTypedMessage), key)
 	}
 	found := foundOf(key, changed.GetFound())
 	if changed.GetFound().GetLeftOut() > 0 {
@@ -217,36 +218,36 @@ func (w *watch) changed(changed *pb.Changed) error {
 	}
 	if !found.Absent() {
 		w.digests[key] = changed.GetDigest()
-	} else if !had {
+	} else if !wasPresent {
 		return nil
 	}
-	return w.tell(found)
+	return w.emit(found)
 }
 
-// A stream has named all that is there.
-func (w *watch) complete(gone []string) error {
-	if _, one := w.request.GetWhat().(*pb.WatchRequest_Key); one && !w.told {
-		gone = []string{w.o.key}
+// onSnapshotEnd delivers the keys that were missing from a stream's snapshot as absent.
+func (w *watch) onSnapshotEnd(deleted []string) error {
+	if _, isSingleKey := w.request.GetWhat().(*pb.WatchRequest_Key); isSingleKey && !w.hasEmitted {
+		deleted = []string{w.o.key}
 	}
-	for _, key := range gone {
-		if err := w.tell(Found{Key: key}); err != nil {
+	for _, key := range deleted {
+		if err := w.emit(Found{Key: key}); err != nil {
 			return err
 		}
 	}
-	if !w.ready {
-		w.ready = true
+	if !w.isReady {
+		w.isReady = true
 		w.onReady()
 	}
 	return nil
 }
 
-func (w *watch) tell(found Found) error {
+func (w *watch) emit(found Found) error {
 	if found.Absent() {
 		delete(w.digests, found.Key)
 	}
-	w.told = true
+	w.hasEmitted = true
 	if !w.yield(found, nil) {
-		return errLeft
+		return errStopped
 	}
 	return nil
 }

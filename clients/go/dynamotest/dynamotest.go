@@ -1,11 +1,12 @@
-// Package dynamotest gives tests a real ring, in about a second:
+// Package dynamotest starts a real cluster for tests, in about a second:
 //
 //	func TestCheckout(t *testing.T) {
 //		carts := dynamotest.Start(t)
 //		...
 //
-// It needs the program dynamo-local, in PATH or named by DYNAMO_LOCAL. All tests of a package share one ring, and each has a
-// bucket of its own. If DYNAMO_ENDPOINT is set, as by `dynamo-local --temporary -- go test ./...`, they use that ring.
+// It needs the dynamo-local binary, in PATH or at the path in DYNAMO_LOCAL. All tests of a package share one cluster,
+// and each test has its own bucket. If DYNAMO_ENDPOINT is set, as by `dynamo-local --temporary -- go test ./...`, the
+// tests use that cluster.
 package dynamotest
 
 import (
@@ -21,28 +22,28 @@ import (
 )
 
 var (
-	once   sync.Once
-	common *Ring
-	failed error
+	once       sync.Once
+	sharedRing *Ring
+	startErr   error
 )
 
-// Start returns a client whose bucket no other test has. The options come after those that name the ring.
+// Start returns a client with a bucket that no other test uses. The options override the cluster's defaults.
 func Start(t testing.TB, options ...kv.Option) *kv.Client {
 	t.Helper()
 	if os.Getenv("DYNAMO_ENDPOINT") != "" {
 		return open(t, options)
 	}
-	// It ends with the program of the tests.
-	once.Do(func() { common, failed = start("--nodes", "1") })
-	if failed != nil {
-		t.Fatal(failed)
+	// The cluster stops when the test process exits.
+	once.Do(func() { sharedRing, startErr = start("--nodes", "1") })
+	if startErr != nil {
+		t.Fatal(startErr)
 	}
-	return common.Client(t, options...)
+	return sharedRing.Client(t, options...)
 }
 
 func open(t testing.TB, options []kv.Option) *kv.Client {
 	t.Helper()
-	client, err := kv.Open(append([]kv.Option{kv.Bucket(bucket(t.Name()))}, options...)...)
+	client, err := kv.Open(append([]kv.Option{kv.Bucket(uniqueBucket(t.Name()))}, options...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,8 +51,8 @@ func open(t testing.TB, options []kv.Option) *kv.Client {
 	return client
 }
 
-// A bucket's name that says whose it is, and that no other run has.
-func bucket(test string) string {
+// uniqueBucket returns a bucket name made of the test's name and a random suffix.
+func uniqueBucket(test string) string {
 	name := strings.Map(func(r rune) rune {
 		if r >= 'a' && r <= 'z' || r >= '0' && r <= '9' {
 			return r
@@ -63,7 +64,7 @@ func bucket(test string) string {
 	return name[:min(len(name), 50)] + "-" + hex.EncodeToString(random)
 }
 
-// Main is for packages whose tests or examples open clients by themselves. It sets DYNAMO_ENDPOINT while they run:
+// Main is for packages whose tests or examples open their own clients. It sets DYNAMO_ENDPOINT while they run:
 //
 //	func TestMain(m *testing.M) { dynamotest.Main(m) }
 func Main(m *testing.M) {

@@ -7,10 +7,10 @@ import (
 	"dynamo.rs/kv/dynamotest"
 )
 
-func TestEachTestHasABucketOfItsOwn(t *testing.T) {
+func TestEachTestGetsItsOwnBucket(t *testing.T) {
 	ctx := context.Background()
 	for range 2 {
-		t.Run("Of a name, with: anything (and very long, too long for the name of a bucket)", func(t *testing.T) {
+		t.Run("A name with: punctuation (and more characters than a bucket name allows)", func(t *testing.T) {
 			c := dynamotest.Start(t)
 			found, err := c.Get(ctx, "a")
 			if err != nil || !found.Absent() {

@@ -14,25 +14,26 @@ import (
 	"dynamo.rs/kv"
 )
 
-// Starting a ring, or a node, takes a second, and longer on a busy machine.
-const patience = time.Minute
+// Starting a cluster or a node takes about a second, and longer on a busy machine.
+const commandTimeout = time.Minute
 
-// Keeps the ring no longer than the tests: however they end, the kernel closes their end of the pipe, and `quit` follows.
+// script ties the cluster's lifetime to the test process. However that process exits, the kernel closes its end of
+// the pipe, and dynamo-local receives `quit`.
 const script = `{ cat; echo quit; } | "$@" 2>&1`
 
-// Ring is a ring of one test, which can take its nodes away.
+// Ring is a cluster that belongs to one test, which can stop and pause its nodes.
 type Ring struct {
-	// Endpoint has the addresses of all nodes, with commas.
+	// Endpoint is the comma-separated list of the nodes' addresses.
 	Endpoint string
-	// Credentials is the folder for [kv.Credentials], if the ring was started with --tls.
+	// Credentials is the directory for [kv.Credentials], if the ring was started with --tls.
 	Credentials string
 
 	input io.WriteCloser
 	lines chan string
-	ended chan error
+	exit  chan error
 }
 
-// StartRing starts a ring for this test alone. The arguments are those of dynamo-local, such as "--nodes", "3".
+// StartRing starts a cluster for this test only. The arguments are passed to dynamo-local, such as "--nodes", "3".
 func StartRing(t testing.TB, arguments ...string) *Ring {
 	t.Helper()
 	ring, err := start(arguments...)
@@ -47,17 +48,17 @@ func StartRing(t testing.TB, arguments ...string) *Ring {
 	return ring
 }
 
-// Client returns a client whose bucket no other test has.
+// Client returns a client with a bucket that no other test uses.
 func (r *Ring) Client(t testing.TB, options ...kv.Option) *kv.Client {
 	t.Helper()
-	named := []kv.Option{kv.Endpoint(r.Endpoint)}
+	defaults := []kv.Option{kv.Endpoint(r.Endpoint)}
 	if r.Credentials != "" {
-		named = append(named, kv.Credentials(r.Credentials))
+		defaults = append(defaults, kv.Credentials(r.Credentials))
 	}
-	return open(t, append(named, options...))
+	return open(t, append(defaults, options...))
 }
 
-// Do gives dynamo-local a command, and waits until it is carried out: "kill node-1", "pause zone-a", "resume node-1",
+// Do sends a command to dynamo-local and waits for it to complete: "kill node-1", "pause zone-a", "resume node-1",
 // "start all". A killed node keeps its data.
 func (r *Ring) Do(t testing.TB, command string) {
 	t.Helper()
@@ -74,15 +75,15 @@ func (r *Ring) Do(t testing.TB, command string) {
 }
 
 func start(arguments ...string) (*Ring, error) {
-	program := os.Getenv("DYNAMO_LOCAL")
-	if program == "" {
-		program = "dynamo-local"
+	binary := os.Getenv("DYNAMO_LOCAL")
+	if binary == "" {
+		binary = "dynamo-local"
 	}
-	program, err := exec.LookPath(program)
+	binary, err := exec.LookPath(binary)
 	if err != nil {
-		return nil, fmt.Errorf("tests need the program dynamo-local, in PATH or named by DYNAMO_LOCAL: %w", err)
+		return nil, fmt.Errorf("dynamo-local not found; add it to PATH or set DYNAMO_LOCAL: %w", err)
 	}
-	command := exec.Command("sh", append([]string{"-c", script, "sh", program, "--temporary", "--log-level", "error"},
+	command := exec.Command("sh", append([]string{"-c", script, "sh", binary, "--temporary", "--log-level", "error"},
 		arguments...)...)
 	input, err := command.StdinPipe()
 	if err != nil {
@@ -95,13 +96,13 @@ func start(arguments ...string) (*Ring, error) {
 	if err := command.Start(); err != nil {
 		return nil, err
 	}
-	ring := &Ring{input: input, lines: make(chan string, 64), ended: make(chan error, 1)}
+	ring := &Ring{input: input, lines: make(chan string, 64), exit: make(chan error, 1)}
 	go func() {
 		for lines := bufio.NewScanner(output); lines.Scan(); {
 			ring.lines <- lines.Text()
 		}
 		close(ring.lines)
-		ring.ended <- command.Wait()
+		ring.exit <- command.Wait()
 	}()
 	err = ring.wait(func(line string) bool {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
@@ -119,22 +120,23 @@ func start(arguments ...string) (*Ring, error) {
 	return ring, nil
 }
 
-// Reads on to a line. Nobody else reads meanwhile, so a ring belongs to one goroutine.
-func (r *Ring) wait(until func(line string) bool) error {
-	late := time.After(patience)
+// wait consumes the output up to a matching line. It is not safe for concurrent use, so a Ring belongs to one
+// goroutine.
+func (r *Ring) wait(matches func(line string) bool) error {
+	timeout := time.After(commandTimeout)
 	for {
 		select {
 		case line, ok := <-r.lines:
 			switch {
 			case !ok:
-				return errors.New("dynamo-local has ended")
+				return errors.New("dynamo-local exited unexpectedly")
 			case strings.HasPrefix(line, "error:") || strings.HasPrefix(line, "dynamo-local: error:"):
 				return errors.New(line)
-			case until(line):
+			case matches(line):
 				return nil
 			}
-		case <-late:
-			return fmt.Errorf("dynamo-local has not answered for %s", patience)
+		case <-timeout:
+			return fmt.Errorf("dynamo-local did not respond within %s", commandTimeout)
 		}
 	}
 }
@@ -143,5 +145,5 @@ func (r *Ring) stop() error {
 	_ = r.input.Close()
 	for range r.lines {
 	}
-	return <-r.ended
+	return <-r.exit
 }

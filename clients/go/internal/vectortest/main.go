@@ -1,4 +1,4 @@
-// Vectortest carries out the calls that clients/vectors/run.py sends it, as the README there says.
+// Vectortest executes the calls that clients/vectors/run.py sends to it. The README there defines the protocol.
 package main
 
 import (
@@ -16,27 +16,58 @@ import (
 	"dynamo.rs/kv"
 )
 
-// A line of input.
+// call is one line of input.
 type call struct {
-	Call        string
-	Endpoint    string
-	Bucket      string
-	OperationMs int64 `json:"operation_ms"`
-	AttemptMs   int64 `json:"attempt_ms"`
-	Key         string
-	Keys        []string
-	Prefix      string
-	Value       string
-	TTLMs       int64 `json:"ttl_ms"`
-	Seen        bool
-	Item        string
-	By          int64
-	Members     []string
-	Conflict    string
-	SilenceMs   int64 `json:"silence_ms"`
-	PauseMs     int64 `json:"pause_ms"`
-	Take        int
-	Quorum      map[string]any
+	Call         string
+	Endpoint     string
+	Bucket       string
+	OperationMs  int64 `json:"operation_ms"`
+	AttemptMs    int64 `json:"attempt_ms"`
+	Key          string
+	Keys         []string
+	Prefix       string
+	Value        string
+	TTLMs        int64  `json:"ttl_ms"`
+	InitialTTLMs *int64 `json:"initial_ttl_ms"`
+	Items        map[string]string
+	Changes      []change
+	Seen         bool
+	Item         string
+	By           int64
+	Members      []string
+	Conflict     string
+	SilenceMs    int64 `json:"silence_ms"`
+	PauseMs      int64 `json:"pause_ms"`
+	Take         int
+	Quorum       map[string]any
+}
+
+// change is one field operation of a map_update.
+type change struct {
+	Field        string
+	Increment    *int64
+	Add, Discard []string
+	Flag         *bool
+	Register     *string
+	Remove       bool
+}
+
+func (c change) toMapChange() kv.MapChange {
+	switch {
+	case c.Increment != nil:
+		return kv.IncrementField(c.Field, *c.Increment)
+	case c.Add != nil:
+		return kv.AddToField(c.Field, c.Add...)
+	case c.Discard != nil:
+		return kv.RemoveFromField(c.Field, c.Discard...)
+	case c.Flag != nil:
+		return kv.SetFlagField(c.Field, *c.Flag)
+	case c.Register != nil:
+		return kv.SetRegisterField(c.Field, []byte(*c.Register))
+	case c.Remove:
+		return kv.RemoveField(c.Field)
+	}
+	return kv.MapChange{}
 }
 
 func (c call) quorum() kv.Quorum {
@@ -44,15 +75,15 @@ func (c call) quorum() kv.Quorum {
 		if count, _ := c.Quorum[name].(float64); count > 0 {
 			return kv.Replicas(count)
 		}
-		named := map[any]kv.Replicas{0.0: kv.NoReplicas, "one": kv.OneReplica, "quorum": kv.Majority, "all": kv.AllReplicas}
-		return named[c.Quorum[name]]
+		levels := map[any]kv.Replicas{0.0: kv.NoReplicas, "one": kv.OneReplica, "quorum": kv.Majority, "all": kv.AllReplicas}
+		return levels[c.Quorum[name]]
 	}
 	return kv.Quorum{R: amount("r"), W: amount("w"), PR: amount("pr"), PW: amount("pw"), DW: amount("dw")}
 }
 
 type answer map[string]any
 
-// The client under test, and what it has last found of each key.
+// program holds the client under test and the last result for each key.
 type program struct {
 	client  *kv.Client
 	found   map[string]kv.Found
@@ -68,7 +99,7 @@ func main() {
 		if err := json.Unmarshal(lines.Bytes(), &call); err != nil {
 			log.Fatal(err)
 		}
-		answer, err := program.carry(call)
+		answer, err := program.execute(call)
 		if err != nil {
 			answer = errorOf(err)
 		}
@@ -80,12 +111,15 @@ func main() {
 	}
 }
 
-func (p *program) carry(c call) (answer, error) {
+func (p *program) execute(c call) (answer, error) {
 	ctx := context.Background()
 	last := p.found[c.Key]
 	var options []kv.WriteOption
 	if c.TTLMs != 0 {
 		options = append(options, kv.TTL(time.Duration(c.TTLMs)*time.Millisecond))
+	}
+	if c.InitialTTLMs != nil {
+		options = append(options, kv.InitialTTL(time.Duration(*c.InitialTTLMs)*time.Millisecond))
 	}
 	if c.Seen {
 		options = append(options, kv.Seen(last))
@@ -98,21 +132,21 @@ func (p *program) carry(c call) (answer, error) {
 	client := p.client.WithQuorum(c.quorum())
 	switch c.Call {
 	case "get":
-		return p.keep(client.Get(ctx, c.Key))
+		return p.remember(client.Get(ctx, c.Key))
 	case "put":
-		return p.keep(client.Put(ctx, c.Key, value, options...))
+		return p.remember(client.Put(ctx, c.Key, value, options...))
 	case "add":
-		return p.keep(client.Add(ctx, c.Key, value, options...))
+		return p.remember(client.Add(ctx, c.Key, value, options...))
 	case "create":
-		return p.keep(client.Create(ctx, c.Key, value, options...))
+		return p.remember(client.Create(ctx, c.Key, value, options...))
 	case "replace":
-		return p.keep(client.Replace(ctx, last, value, options...))
+		return p.remember(client.Replace(ctx, last, value, options...))
 	case "touch":
-		return p.keep(client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
+		return p.remember(client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
 	case "get_and_touch":
-		return p.keep(client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
+		return p.remember(client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
 	case "update":
-		return p.keep(client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
+		return p.remember(client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
 			items := []string{c.Item}
 			for _, value := range values {
 				items = append(items, strings.Split(string(value), ",")...)
@@ -122,6 +156,16 @@ func (p *program) carry(c call) (answer, error) {
 		}, options...))
 	case "delete":
 		return done, client.Delete(ctx, c.Key, options...)
+	case "ping":
+		return done, client.Ping(ctx)
+	case "put_many":
+		items := map[string][]byte{}
+		for key, value := range c.Items {
+			items[key] = []byte(value)
+		}
+		return done, client.PutMany(ctx, items, options...)
+	case "delete_many":
+		return done, client.DeleteMany(ctx, c.Keys...)
 	case "get_many":
 		many := answer{}
 		for found, err := range client.GetMany(ctx, c.Keys...) {
@@ -149,19 +193,44 @@ func (p *program) carry(c call) (answer, error) {
 		number, err := client.Counter(c.Key).Get(ctx)
 		return answer{"number": number}, err
 	case "set_add":
-		return done, client.Set(c.Key).Add(ctx, c.Members...)
+		return done, client.Set(c.Key).AddWith(ctx, c.Members, options...)
 	case "set_remove":
 		return done, client.Set(c.Key).Remove(ctx, c.Members...)
 	case "set_members":
 		members, err := client.Set(c.Key).Members(ctx)
 		return answer{"members": append([]string{}, members...)}, err
+	case "flag_enable":
+		return done, client.Flag(c.Key).Enable(ctx, options...)
+	case "flag_disable":
+		return done, client.Flag(c.Key).Disable(ctx)
+	case "flag_get":
+		enabled, err := client.Flag(c.Key).Get(ctx)
+		return dataOf(enabled), err
+	case "register_set":
+		return done, client.Register(c.Key).Set(ctx, value, options...)
+	case "register_get":
+		value, err := client.Register(c.Key).Get(ctx)
+		if value == nil {
+			return answer{"register": nil}, err
+		}
+		return dataOf(value), err
+	case "map_update":
+		var changes []kv.MapChange
+		for _, change := range c.Changes {
+			changes = append(changes, change.toMapChange())
+		}
+		return done, client.Map(c.Key).Update(ctx, changes, options...)
+	case "map_get":
+		fields, err := client.Map(c.Key).Get(ctx)
+		return dataOf(fields), err
 	case "ensure_bucket":
 		conflicts := map[string]kv.Conflicts{
 			"siblings": kv.Siblings, "lww": kv.LastWriteWins, "counter": kv.Counters, "set": kv.Sets,
+			"map": kv.Maps, "flag": kv.Flags, "register": kv.Registers,
 		}
 		return done, client.EnsureBucket(ctx, conflicts[c.Conflict], time.Duration(c.TTLMs)*time.Millisecond)
 	}
-	return nil, fmt.Errorf("there is no call %q", c.Call)
+	return nil, fmt.Errorf("unknown call %q", c.Call)
 }
 
 func (p *program) open(c call) (err error) {
@@ -187,15 +256,15 @@ func (p *program) open(c call) (err error) {
 func (p *program) watch(c call) answer {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	all, told := answer{}, []answer{}
-	take := func(one answer) {
-		if told = append(told, one); len(told) == c.Take {
+	result, events := answer{}, []answer{}
+	take := func(event answer) {
+		if events = append(events, event); len(events) == c.Take {
 			cancel()
 		} else {
 			time.Sleep(time.Duration(c.PauseMs) * time.Millisecond)
 		}
 	}
-	alive := kv.OnAlive(func(followed, replicas int, _ error) { all["followed"], all["replicas"] = followed, replicas })
+	alive := kv.OnAlive(func(followed, replicas int, _ error) { result["followed"], result["replicas"] = followed, replicas })
 	changes := p.client.Watch(ctx, c.Key, alive, kv.Silence(p.silence))
 	if c.Call == "watch_prefix" {
 		ready := kv.OnReady(func() { take(answer{"ready": true}) })
@@ -206,18 +275,18 @@ func (p *program) watch(c call) answer {
 			break
 		}
 		if err != nil {
-			all = errorOf(err)
+			result = errorOf(err)
 			break
 		}
-		one := foundOf(found)
-		one["key"] = found.Key
-		take(one)
+		event := foundOf(found)
+		event["key"] = found.Key
+		take(event)
 	}
-	all["told"] = told
-	return all
+	result["told"] = events
+	return result
 }
 
-func (p *program) keep(found kv.Found, err error) (answer, error) {
+func (p *program) remember(found kv.Found, err error) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -234,7 +303,35 @@ func foundOf(found kv.Found) answer {
 	if !found.Expires.IsZero() {
 		expires = found.Expires.UnixMilli()
 	}
-	return answer{"values": values, "context": string(found.Context), "deleted": found.Deleted, "expires_at_ms": expires}
+	result := answer{"values": values, "context": string(found.Context), "deleted": found.Deleted, "expires_at_ms": expires}
+	if found.Data != nil {
+		result["data"] = dataOf(found.Data)
+	}
+	return result
+}
+
+// dataOf converts one of the types of Found.Data.
+func dataOf(data any) answer {
+	switch value := data.(type) {
+	case int64:
+		return answer{"counter": value}
+	case []string:
+		return answer{"set": append([]string{}, value...)}
+	case bool:
+		return answer{"flag": value}
+	case []byte:
+		return answer{"register": string(value)}
+	case kv.MapValue:
+		sets, registers := answer{}, answer{}
+		for name, members := range value.Sets {
+			sets[name] = append([]string{}, members...)
+		}
+		for name, register := range value.Registers {
+			registers[name] = string(register)
+		}
+		return answer{"map": answer{"counters": value.Counters, "sets": sets, "flags": value.Flags, "registers": registers}}
+	}
+	return nil
 }
 
 func errorOf(err error) answer {
@@ -245,15 +342,15 @@ func errorOf(err error) answer {
 	kinds := map[error]string{
 		kv.ErrConflict: "conflict", kv.ErrInvalid: "invalid", kv.ErrUnavailable: "unavailable", kv.ErrDenied: "denied",
 	}
-	told := answer{
+	details := answer{
 		"kind": kinds[failed.Kind], "operation": failed.Operation, "bucket": failed.Bucket, "key": failed.Key,
 		"reason": failed.Reason, "node": failed.Node, "attempts": failed.Attempts, "message": err.Error(),
 	}
 	if failed.Outcome != "" {
-		told["outcome"] = string(failed.Outcome)
+		details["outcome"] = string(failed.Outcome)
 	}
 	if failed.Kind == kv.ErrConflict {
-		told["there"] = foundOf(failed.There)
+		details["there"] = foundOf(failed.There)
 	}
-	return answer{"error": told}
+	return answer{"error": details}
 }

@@ -1,0 +1,35 @@
+package main
+
+import (
+	"fmt"
+	"testing"
+
+	"dynamo.rs/kv"
+)
+
+func TestParallelRequestsFindTheUserUntilLogout(t *testing.T) {
+	sessions := openBucket(t, "sessions", kv.LastWriteWins)
+	for range 10 {
+		id, err := logIn(ctx, sessions, "alice")
+		if err != nil {
+			t.Fatal(err)
+		}
+		expectUser := func(want string) func(int) error {
+			return func(int) error {
+				if user, err := userOf(ctx, sessions, id); user != want || err != nil {
+					return fmt.Errorf("got %q, %v; want %q", user, err, want)
+				}
+				return nil
+			}
+		}
+		inParallel(t, 6, expectUser("alice"))
+		inParallel(t, 6, func(i int) error {
+			if i == 3 {
+				return logOut(ctx, sessions, id)
+			}
+			_, err := userOf(ctx, sessions, id)
+			return err
+		})
+		inParallel(t, 6, expectUser(""))
+	}
+}
