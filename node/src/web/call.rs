@@ -657,11 +657,11 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Makes a put keep the latest expiry of the versions in `current`, unless the bucket has a TTL.
+/// Makes a put keep the latest expiry of the versions in `current`, if they all have one.
 fn keep_expiry(write: &mut ClientWrite, current: &v1::GetResponse) {
     if let ClientWrite::Put(put) = write {
         // 0 means "never", which is later than any time.
         let expiries = current.versions.iter().map(|version| version.expires_at_ms);
-        put.default_expires_at_ms = expiries.max_by_key(|at_ms| (*at_ms == 0, *at_ms)).unwrap_or(0);
+        put.expires_at_ms = expiries.max_by_key(|at_ms| (*at_ms == 0, *at_ms)).unwrap_or(0);
     }
 }

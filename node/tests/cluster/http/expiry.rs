@@ -67,7 +67,7 @@ async fn touch_does_not_choose_between_siblings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn put_with_ttl_keep_keeps_the_expiry_unless_the_bucket_has_a_ttl() {
+async fn put_with_ttl_keep_keeps_the_expiry() {
     let (_cluster, at) = alone().await;
     let path = "/v1/default/token";
     succeed(at, &format!("PUT {path}?ttl=1h"), "one").await;
@@ -87,7 +87,7 @@ async fn put_with_ttl_keep_keeps_the_expiry_unless_the_bucket_has_a_ttl() {
     succeed(at, &format!("PUT {path}?ttl=1h"), "one").await;
     let original = expiry(at, path).await.unwrap();
     succeed(at, &format!("PUT {path}?ttl=keep"), "two").await;
-    assert!(expiry(at, path).await.unwrap() > original + HOUR_MS);
+    assert_eq!(expiry(at, path).await, Some(original));
 }
 
 #[tokio::test(flavor = "multi_thread")]
