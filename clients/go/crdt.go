@@ -184,7 +184,7 @@ func (o *operation) update(request *pb.UpdateRequest, w *write) (*pb.UpdateRespo
 	request.Bucket, request.Key, request.OpId = o.client.bucket, []byte(o.key), w.id
 	request.BucketVersion = o.policyVersion()
 	request.W, request.Pw, request.Dw = o.client.quorum.forWrite()
-	request.TtlMs = milliseconds(w.ttl)
+	request.TtlMs, request.KeepExpiry = milliseconds(w.ttl), true
 	if w.initialTTL != nil {
 		request.InitialTtlMs = milliseconds(*w.initialTTL)
 	}

@@ -2595,9 +2595,8 @@ type UpdateRequest struct {
 	Zones *Replicas `protobuf:"bytes,13,opt,name=zones,proto3" json:"zones,omitempty"`
 	// See GetRequest.
 	BucketVersion uint64 `protobuf:"varint,14,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
-	// An absolute expiry of the whole value, in Unix milliseconds; 2^64-1 means never. If none of this field,
-	// `ttl_ms` and `initial_ttl_ms` is set, the bucket's TTL restarts; in a bucket without a TTL, the value
-	// keeps its expiry. Set at most one of the three.
+	// An absolute expiry of the whole value, in Unix milliseconds. Set at most one of this field, `ttl_ms` and
+	// `initial_ttl_ms`. With none of them, the bucket's TTL restarts; for a bucket without one, see `keep_expiry`.
 	ExpiresAtMs uint64 `protobuf:"varint,15,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	// Return the value after the update. Needs the `read` right as well as `write`.
 	ReturnValue bool `protobuf:"varint,16,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
@@ -2605,7 +2604,10 @@ type UpdateRequest struct {
 	TtlMs uint64 `protobuf:"varint,17,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// A time to live in milliseconds that applies only if this update creates the value. An existing value keeps
 	// its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
-	InitialTtlMs  uint64 `protobuf:"varint,18,opt,name=initial_ttl_ms,json=initialTtlMs,proto3" json:"initial_ttl_ms,omitempty"`
+	InitialTtlMs uint64 `protobuf:"varint,18,opt,name=initial_ttl_ms,json=initialTtlMs,proto3" json:"initial_ttl_ms,omitempty"`
+	// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
+	// client libraries always set this field. Nodes of older releases ignore it.
+	KeepExpiry    bool `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2781,6 +2783,13 @@ func (x *UpdateRequest) GetInitialTtlMs() uint64 {
 		return x.InitialTtlMs
 	}
 	return 0
+}
+
+func (x *UpdateRequest) GetKeepExpiry() bool {
+	if x != nil {
+		return x.KeepExpiry
+	}
+	return false
 }
 
 type isUpdateRequest_Operation interface {
@@ -4741,7 +4750,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x12\n" +
 	"\x04zone\x18\x02 \x01(\tR\x04zone\x12\x16\n" +
 	"\x06weight\x18\x03 \x01(\rR\x06weight\x12%\n" +
-	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\"\x9c\x05\n" +
+	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\"\xbd\x05\n" +
 	"\rUpdateRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1e\n" +
@@ -4761,7 +4770,9 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\rexpires_at_ms\x18\x0f \x01(\x04R\vexpiresAtMs\x12!\n" +
 	"\freturn_value\x18\x10 \x01(\bR\vreturnValue\x12\x15\n" +
 	"\x06ttl_ms\x18\x11 \x01(\x04R\x05ttlMs\x12$\n" +
-	"\x0einitial_ttl_ms\x18\x12 \x01(\x04R\finitialTtlMsB\v\n" +
+	"\x0einitial_ttl_ms\x18\x12 \x01(\x04R\finitialTtlMs\x12\x1f\n" +
+	"\vkeep_expiry\x18\x13 \x01(\bR\n" +
+	"keepExpiryB\v\n" +
 	"\toperation\"5\n" +
 	"\tSetUpdate\x12\x10\n" +
 	"\x03add\x18\x01 \x03(\fR\x03add\x12\x16\n" +
