@@ -1,35 +1,35 @@
-// Waiting that a signal can end.
+// Abortable waiting.
 
 const listeners = new WeakMap<AbortSignal, Set<() => void>>();
 
 /**
- * Calls `listener` when the signal aborts, until the function that it returns is called. All calls share one listener
- * of a signal: Node warns of a leak from the eleventh on.
+ * Calls `listener` when the signal aborts, unless the returned function was called. All calls share one event
+ * listener per signal, because Node warns of a leak above ten listeners.
  */
 export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
   if (!signal) return () => {};
   const all = listeners.get(signal) ?? new Set();
-  if (all.size === 0) signal.addEventListener("abort", tell);
+  if (all.size === 0) signal.addEventListener("abort", notifyListeners);
   listeners.set(signal, all.add(listener));
   return () => {
-    if (all.delete(listener) && all.size === 0) signal.removeEventListener("abort", tell);
+    if (all.delete(listener) && all.size === 0) signal.removeEventListener("abort", notifyListeners);
   };
 }
 
-function tell(this: AbortSignal): void {
+function notifyListeners(this: AbortSignal): void {
   for (const listener of listeners.get(this) ?? []) listener();
 }
 
-/** Waits until the time is over, the signal aborts, or `sooner` is there. */
-export function wait(ms: number, signal: AbortSignal | undefined, sooner?: Promise<unknown>): Promise<void> {
+/** Resolves after `ms`, when the signal aborts, or when `wakeUp` resolves, whichever comes first. */
+export function wait(ms: number, signal: AbortSignal | undefined, wakeUp?: Promise<unknown>): Promise<void> {
   return new Promise((resolve) => {
     if (signal?.aborted) return resolve();
     const timer = setTimeout(end, Math.max(0, ms));
-    const forget = onAbort(signal, end);
-    sooner?.then(end);
+    const unsubscribe = onAbort(signal, end);
+    wakeUp?.then(end);
     function end() {
       clearTimeout(timer);
-      forget();
+      unsubscribe();
       resolve();
     }
   });

@@ -1,4 +1,4 @@
-// The way to one node, by grpc-js.
+// The grpc-js connection to one node.
 
 import { isIP } from "node:net";
 import { checkServerIdentity, type SecureContext } from "node:tls";
@@ -12,12 +12,12 @@ import {
 } from "@bufbuild/protobuf";
 import * as grpc from "@grpc/grpc-js";
 import { onAbort } from "./abort.js";
-import { hostAndPort, type Place } from "./config.js";
+import { type Endpoint, hostAndPort } from "./config.js";
 import { Failure } from "./failure.js";
 
-/** The largest reply: room for some values of the largest size that a cluster is usually given. */
+/** The largest response: enough for several siblings of the usual maximum value size. */
 export const REPLY_BYTES_MAX = 16 << 20;
-/** How long a connection may take yet, after a call has given up on it. */
+/** The grace period for a pending connection after its call has ended. */
 const CONNECT_MS = 2000;
 const SCHEME = "dynamo-kv";
 
@@ -33,11 +33,10 @@ export interface Call {
   readonly signal: AbortSignal | undefined;
 }
 
-// grpc-js never gives up a connection that it has begun, not even when its channel is closed, and such a socket keeps
-// the process running: for minutes if the machine is gone, for ever if a frozen node owes its half of the TLS
-// handshake. But it hands an address to net.connect() as it is (tcpConnect in transport.ts). So this resolver gives it
-// one with a signal, which ends the socket. Resolvers may change with a minor release, which is why package.json allows
-// none.
+// grpc-js never aborts a connection attempt, even when its channel is closed, and the socket keeps the process running:
+// for minutes if the host is gone, indefinitely if a frozen node never completes the TLS handshake. However, it passes
+// the address object to net.connect() unchanged (tcpConnect in transport.ts), so this resolver adds an AbortSignal that
+// destroys the socket. The resolver API can change in a minor release, so package.json pins the minor version.
 grpc.experimental.registerResolver(
   SCHEME,
   class {
@@ -46,13 +45,13 @@ grpc.experimental.registerResolver(
 
     constructor(_: unknown, listener: grpc.experimental.ResolverListener, options: grpc.ChannelOptions) {
       const endpoints = grpc.experimental.statusOrFromValue([{ addresses: [options[SCHEME]] }]);
-      let told = false;
+      let isResolved = false;
       this.destroy = () => {
-        told = false;
+        isResolved = false;
       };
       this.updateResolution = () => {
-        if (!told) process.nextTick(listener, endpoints, {}, null, "");
-        told = true;
+        if (!isResolved) process.nextTick(listener, endpoints, {}, null, "");
+        isResolved = true;
       };
     }
 
@@ -67,25 +66,25 @@ export class Channel {
   readonly #sockets = new AbortController();
   #calls = 0;
   #connecting: NodeJS.Timeout | undefined;
-  closed = false;
+  isClosed = false;
 
-  /** `address` is one that `place` stands for. */
-  constructor(place: Place, address: string, tls: SecureContext | undefined) {
+  /** `address` is one of the IP addresses of `endpoint`. */
+  constructor(endpoint: Endpoint, address: string, tls: SecureContext | undefined) {
     const credentials = tls
       ? grpc.credentials.createFromSecureContext(tls, {
-          checkServerIdentity: (_, certificate) => checkServerIdentity(place.host, certificate),
+          checkServerIdentity: (_, certificate) => checkServerIdentity(endpoint.host, certificate),
         })
       : grpc.credentials.createInsecure();
     this.#client = new grpc.Client(`${SCHEME}:${SCHEME}`, credentials, {
-      [SCHEME]: { host: address, port: place.port, signal: this.#sockets.signal },
-      "grpc.default_authority": hostAndPort(place.host.replace(/%.*/, ""), place.port),
-      // This goes into the handshake, where Node takes no address (https://nodejs.org/api/deprecations.html#DEP0123).
-      "grpc.ssl_target_name_override": isIP(place.host) ? "unnamed.invalid" : place.host,
+      [SCHEME]: { host: address, port: endpoint.port, signal: this.#sockets.signal },
+      "grpc.default_authority": hostAndPort(endpoint.host.replace(/%.*/, ""), endpoint.port),
+      // The TLS server name, which must not be an IP address (https://nodejs.org/api/deprecations.html#DEP0123).
+      "grpc.ssl_target_name_override": isIP(endpoint.host) ? "unnamed.invalid" : endpoint.host,
       "grpc.enable_retries": 0,
       "grpc.enable_channelz": 0,
-      // Proxies are for the world outside.
+      // HTTP proxy settings are meant for traffic that leaves the cluster.
       "grpc.enable_http_proxy": 0,
-      // Else a new channel would get the old connection.
+      // Otherwise a new channel would reuse the old connection.
       "grpc.use_local_subchannel_pool": 1,
       "grpc.initial_reconnect_backoff_ms": 100,
       "grpc.max_reconnect_backoff_ms": 800,
@@ -100,48 +99,48 @@ export class Channel {
     call: Call,
   ): Promise<MessageShape<R> | Failure> {
     return new Promise((resolve) => {
-      const sent = this.#client.makeUnaryRequest(...parameters(method, request, call), (error, reply) => {
+      const rpc = this.#client.makeUnaryRequest(...parameters(method, request, call), (error, reply) => {
         end();
-        resolve(error ? Failure.of(error) : (reply as MessageShape<R>));
+        resolve(error ? Failure.fromStatus(error) : (reply as MessageShape<R>));
       });
-      const end = this.#begin(sent, call);
+      const end = this.#track(rpc, call);
     });
   }
 
-  /** Replies, and last a failure if there is one. The node has to wait while nobody takes them. */
+  /** Sends one message, and yields the responses and then the failure, if any. A slow consumer applies backpressure. */
   async *stream<Q extends DescMessage, R extends DescMessage>(
     method: Method<Q, R>,
     request: MessageInitShape<Q>,
     call: Call,
   ): AsyncGenerator<MessageShape<R> | Failure, undefined> {
-    const sent = this.#client.makeServerStreamRequest(...parameters(method, request, call));
-    // Also for the error that cancelling brings after the loop has ended.
-    sent.on("error", () => {});
-    sent.once("status", this.#begin(sent, call));
+    const rpc = this.#client.makeServerStreamRequest(...parameters(method, request, call));
+    // Cancelling emits an error after the loop has ended.
+    rpc.on("error", () => {});
+    rpc.once("status", this.#track(rpc, call));
     try {
-      yield* sent;
+      yield* rpc;
     } catch (error) {
-      yield Failure.of(error as grpc.ServiceError);
+      yield Failure.fromStatus(error as grpc.ServiceError);
     } finally {
-      sent.cancel();
+      rpc.cancel();
     }
   }
 
-  /** Calls that are under way go on. */
+  /** Closes the channel. Calls in progress continue. */
   close(): void {
-    if (!this.closed) this.#client.close();
-    this.closed = true;
+    if (!this.isClosed) this.#client.close();
+    this.isClosed = true;
     if (this.#calls === 0) this.#sockets.abort();
   }
 
-  /** Returns what is to be called at the end of the call. */
-  #begin(sent: { cancel(): void }, call: Call): () => void {
+  /** Registers a call, and returns the function to run when it ends. */
+  #track(rpc: { cancel(): void }, call: Call): () => void {
     this.#calls++;
-    const forget = onAbort(call.signal, () => sent.cancel());
+    const unsubscribe = onAbort(call.signal, () => rpc.cancel());
     return () => {
-      forget();
+      unsubscribe();
       this.#calls--;
-      if (this.closed) this.close();
+      if (this.isClosed) this.close();
       else if (this.#isConnecting()) {
         this.#connecting ??= setTimeout(() => {
           this.#connecting = undefined;

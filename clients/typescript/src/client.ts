@@ -1,8 +1,10 @@
-import { find } from "./config.js";
-import { checkOptions, foundIn, isKey, nameIn, nameOut, namesIn, ttlIn, valueIn } from "./convert.js";
+import * as batches from "./batches.js";
+import { resolveConfig } from "./config.js";
+import { checkOptions, expiryIn, foundIn, isKey, itemsIn, nameIn, nameOut, ttlIn, valueIn } from "./convert.js";
 import { Invalid } from "./errors.js";
 import { Found } from "./found.js";
-import { Budget, Gate } from "./load.js";
+import * as handles from "./handles.js";
+import { Gate, RetryBudget } from "./load.js";
 import { Nodes } from "./nodes.js";
 import { Operation, type Settings } from "./operation.js";
 import { quorumIn } from "./quorum.js";
@@ -13,11 +15,15 @@ import type {
   Change,
   ClientOptions,
   Counter,
+  Flag,
   Key,
   Options,
   Policy,
   PutOptions,
+  Register,
+  SharedMap,
   SharedSet,
+  UpdateOptions,
   Value,
   Watch,
   WriteOptions,
@@ -26,39 +32,43 @@ import * as updates from "./updates.js";
 import { watch } from "./watch.js";
 import * as writes from "./writes.js";
 
-/** Keys that a node takes in one request. */
-const BATCH = 100;
-/** For one part of a listing. Every half a second a node says how far it is. */
+/** The timeouts for one part of a listing. A node reports its progress every half second. */
 const LISTING = { timeoutMs: 10_000, attemptTimeoutMs: 2000 };
-const DEFAULTS = { bucket: "", timeoutMs: 2000, attemptTimeoutMs: 500, silenceMs: 6000 };
+export const DEFAULTS = { bucket: "", timeoutMs: 2000, attemptTimeoutMs: 500, silenceMs: 6000 };
 const CLIENT_OPTIONS = [...Object.keys(DEFAULTS), "quorum"];
 const TIMES = ["timeoutMs", "attemptTimeoutMs", "silenceMs"] as const;
-/** A longer timer fires at once. */
+/** Node fires longer timers immediately. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
-/** What operations take besides `signal`. */
+const TTL = ["ttlMs"];
+const EITHER_TTL = [...TTL, "initialTtlMs"];
+/** The options of each operation, besides `signal`. */
 const OPTIONS: Record<string, string[]> = {
-  ...Object.fromEntries(
-    ["add", "update", "create", "replace", "touch", "get_and_touch", "ensure_bucket"].map((name) => [name, ["ttlMs"]]),
-  ),
-  put: ["ttlMs", "seen"],
-  counter_add: ["again"],
+  add: TTL,
+  create: TTL,
+  replace: TTL,
+  touch: TTL,
+  get_and_touch: TTL,
+  put_many: TTL,
+  ensure_bucket: TTL,
+  put: [...TTL, "seen"],
+  update: EITHER_TTL,
+  set_add: EITHER_TTL,
+  flag_enable: EITHER_TTL,
+  register_set: EITHER_TTL,
+  counter_add: [...EITHER_TTL, "again"],
+  map_update: [...EITHER_TTL, "again"],
 };
 const NONE = new Uint8Array();
 
-/** By which `withOptions` hands a client's settings to the constructor. */
+/** Passes the parent's settings from `withOptions` to the constructor. */
 const inherited = new WeakMap<Options, Settings>();
 
-/** Whether a handle factory got more than a key. As a callback of `Array.map` it also gets an index and the array. */
-function hasExtraArguments(extra: unknown[]): boolean {
-  return extra.length > 0 && !(typeof extra[0] === "number" && Array.isArray(extra[1]));
-}
-
 /**
- * A bucket of a cluster. Make one for the whole program. It connects when it is first used, and does not keep the
- * process running while it is idle.
+ * A client for one bucket. Create one per application. It connects on first use, and does not keep the process running
+ * while it is idle.
  *
- * All calls reject with `Unavailable` if the cluster cannot do it in time, `Denied` if it does not let you, and
- * `Invalid` if it never can.
+ * Calls reject with `Unavailable` after a timeout, `Denied` if authentication or authorization fails, and `Invalid` if
+ * a retry cannot succeed.
  */
 export class Client implements AsyncDisposable {
   readonly #settings: Settings;
@@ -71,8 +81,8 @@ export class Client implements AsyncDisposable {
       ...parent,
       quorum: quorumIn(options.quorum ?? {}, parent?.quorum),
       shared: parent?.shared ?? {
-        nodes: new Nodes(...find(options.endpoint, options.credentials)),
-        budget: new Budget(),
+        nodes: new Nodes(...resolveConfig(options.endpoint, options.credentials)),
+        budget: new RetryBudget(),
         gate: new Gate(),
         closing: new AbortController(),
       },
@@ -99,7 +109,7 @@ export class Client implements AsyncDisposable {
     return new Client(own);
   }
 
-  /** Ends all watches and connections. Requests that are under way get their answers, and no others are sent. */
+  /** Closes all watches and connections. Requests in flight complete, and no new ones are sent. */
   async close(): Promise<void> {
     this.#settings.shared.closing.abort();
     this.#settings.shared.nodes.disconnect();
@@ -109,31 +119,37 @@ export class Client implements AsyncDisposable {
     return this.close();
   }
 
-  // --- Read
+  /**
+   * Checks that the credentials work and that a read quorum is reachable for one key of the bucket. Intended for
+   * readiness probes. Rejects like any other read.
+   */
+  async ping(options: CallOptions = {}): Promise<void> {
+    await this.#run("ping", reads.PROBE_KEY, options, reads.get);
+  }
 
-  /** What a key holds, which may be nothing. */
+  // --- Reads
+
+  /** Reads a key. An absent key is not an error: see `Found.exists`. */
   async get(key: Key, options: CallOptions = {}): Promise<Found> {
     return await this.#run("get", key, options, reads.find);
   }
 
-  /** What many keys hold, in their order. */
+  /** Reads several keys, and returns the results in input order. */
   async getMany<K extends Key>(keys: Iterable<K>, options: CallOptions = {}): Promise<Map<K, Found>> {
     if (isKey(keys)) throw new TypeError("getMany() takes a list of keys");
-    const wanted = Array.from(new Set(keys), (name) => ({ name, key: nameIn(name), found: new Found({}) }));
-    for (let at = 0; at < wanted.length; at += BATCH) {
-      await this.#run("get_many", NONE, options, (operation) =>
-        reads.findMany(operation, wanted.slice(at, at + BATCH)),
-      );
+    const entries = Array.from(new Set(keys), (name) => ({ name, key: nameIn(name), found: new Found({}) }));
+    for (const chunk of batches.chunksOf(entries)) {
+      await this.#run("get_many", NONE, options, (operation) => batches.findChunk(operation, chunk));
     }
-    return new Map(wanted.map(({ name, found }) => [name, found]));
+    return new Map(entries.map(({ name, found }) => [name, found]));
   }
 
-  /** All keys that begin so, in no order. Those that are written meanwhile may be missing. */
+  /** Lists the keys with a prefix, in no particular order. Concurrently written keys may be missing. */
   async *keys(prefix: Key = "", options: CallOptions = {}): AsyncGenerator<string, undefined> {
-    const patient = this.withOptions(LISTING);
+    const lister = this.withOptions(LISTING);
     let token: Uint8Array = NONE;
     do {
-      const pages = await patient.#run("keys", prefix, options, (operation) => reads.list(operation, token));
+      const pages = await lister.#run("keys", prefix, options, (operation) => reads.list(operation, token));
       for (const key of pages.flatMap((page) => page.keys)) {
         options.signal?.throwIfAborted();
         yield nameOut(key);
@@ -143,69 +159,90 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * First what the key holds, then each change, deletion and expiry. Of changes in quick succession perhaps only the
-   * last is told. The watch goes on at another node when one fails, for ever.
+   * Delivers the key's current state, then each change, deletion and expiry. It may skip intermediate values. When a
+   * node fails, the watch reconnects to another one, and retries indefinitely.
    */
   watch(key: Key, options: CallOptions = {}): Watch<Found> {
     checkOptions(options, ["signal"]);
-    const show = (change: Change) => (change.type === "changed" ? change.found : undefined);
-    return watch(this.#settings, { case: "key", value: nameIn(key) }, options.signal, show);
+    const select = (change: Change) => (change.type === "changed" ? change.found : undefined);
+    return watch(this.#settings, { case: "key", value: nameIn(key) }, options.signal, select);
   }
 
-  /** As `watch`, for all keys that begin so: each that is there, then `ready`, then each change. */
+  /** Watches all keys with a prefix: delivers each existing key, then `ready`, then each change. */
   watchPrefix(prefix: Key = "", options: CallOptions = {}): Watch<Change> {
     checkOptions(options, ["signal"]);
     return watch(this.#settings, { case: "prefix", value: nameIn(prefix) }, options.signal, (change) => change);
   }
 
-  // --- Write
+  // --- Writes
 
-  /** Replaces what is there. It reads first, unless you pass what you have `seen`. */
+  /** Replaces the current value. Reads the key first, unless an earlier read is passed as `seen`. */
   async put(key: Key, value: Value, options: PutOptions = {}): Promise<Found> {
-    const what = { value: valueIn(value), ttlMs: ttlIn(options.ttlMs) };
+    const fields = { value: valueIn(value), ttlMs: ttlIn(options.ttlMs) };
     const context = options.seen && foundIn(options.seen).context;
     return await this.#write("put", key, options, (operation) =>
-      context ? writes.put(operation, { ...what, context }) : writes.overwrite(operation, what),
+      context ? writes.put(operation, { ...fields, context }) : writes.overwrite(operation, fields),
     );
   }
 
-  /** Adds a value beside those that are there, without a look at them. */
-  async add(key: Key, value: Value, options: WriteOptions = {}): Promise<Found> {
-    const what = { value: valueIn(value), ttlMs: ttlIn(options.ttlMs) };
-    return await this.#write("add", key, options, (operation) => writes.put(operation, what));
+  /**
+   * Replaces the values of several keys, in chunks of 100 that each have the client's timeout. If a key occurs twice,
+   * the last value wins. The call is not atomic: after an error some keys may be written, and it is safe to repeat.
+   */
+  async putMany(
+    items: Iterable<readonly [Key, Value]> | Readonly<Record<string, Value>>,
+    options: WriteOptions = {},
+  ): Promise<void> {
+    await this.#write("put_many", NONE, options, (operation) =>
+      batches.putMany(operation, itemsIn(items), ttlIn(options.ttlMs, operation.details())),
+    );
   }
 
-  /** Deletes a key; or exactly what was found, so that what others have written since stays. */
-  async delete(what: Key | Found, options: CallOptions = {}): Promise<void> {
-    const [key, context] = what instanceof Found ? [what.key, what.context] : [what];
+  /** Writes without reading first (a blind write). In a `siblings` bucket, existing values stay as siblings. */
+  async add(key: Key, value: Value, options: WriteOptions = {}): Promise<Found> {
+    const fields = { value: valueIn(value), ttlMs: ttlIn(options.ttlMs) };
+    return await this.#write("add", key, options, (operation) => writes.put(operation, fields));
+  }
+
+  /** Deletes a key. Given the result of a read, deletes only those values and keeps later writes. */
+  async delete(target: Key | Found, options: CallOptions = {}): Promise<void> {
+    const [key, context] = target instanceof Found ? [target.key, target.context] : [target];
     await this.#write("delete", key, options, (operation) => writes.remove(operation, context));
   }
 
+  /** Deletes several keys. Chunks, timeouts and errors are as for `putMany`. */
+  async deleteMany(keys: Iterable<Key>, options: CallOptions = {}): Promise<void> {
+    if (isKey(keys) || !keys?.[Symbol.iterator]) throw new TypeError("deleteMany() takes a list of keys");
+    const entries = Array.from(keys, (key) => ({ key: nameIn(key) }));
+    await this.#write("delete_many", NONE, options, (operation) => batches.deleteMany(operation, entries));
+  }
+
   /**
-   * Reads all values of a key, has `merge` make one of them, and writes that.
+   * Read-modify-write: passes all values of a key to `merge`, and writes its result.
    *
-   * If others write at the same time, `merge` is called again with what is there then, its own result included. So it
-   * must be idempotent: a union is right, a sum is not. For sums there is `counter`.
+   * After a concurrent write, `merge` runs again on the current values, which can include its own earlier result. It
+   * must therefore be idempotent, like a set union. For sums, use `counter`.
    *
    * In an `lww` bucket the write is conditional, and rejects with `Conflict` after losing 32 rounds to other writers.
-   * Without `ttlMs` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+   * Without a TTL option the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
    */
   async update(
     key: Key,
     merge: (values: Uint8Array[]) => Value | Promise<Value>,
-    options: WriteOptions = {},
+    options: UpdateOptions = {},
   ): Promise<Found> {
-    const ttlMs = ttlIn(options.ttlMs);
-    return await this.#write("update", key, options, (operation) => updates.update(operation, merge, ttlMs));
+    return await this.#write("update", key, options, (operation) =>
+      updates.update(operation, merge, expiryIn(options, operation.details())),
+    );
   }
 
-  /** `update` for values that are JSON. Nothing checks that they are a `T`. */
-  updateJson<T>(key: Key, merge: (values: T[]) => T | Promise<T>, options: WriteOptions = {}): Promise<Found> {
+  /** Runs `update` on JSON values, without checking that they are of type `T`. */
+  updateJson<T>(key: Key, merge: (values: T[]) => T | Promise<T>, options: UpdateOptions = {}): Promise<Found> {
     const parse = (value: Uint8Array): T => JSON.parse(Buffer.from(value).toString());
     return this.update(key, async (values) => JSON.stringify(await merge(values.map(parse))), options);
   }
 
-  // --- Write only if nothing else is there
+  // --- Conditional writes
 
   /**
    * Writes if the key has no value, else rejects with `Conflict`. Not a lock: two conditional writes can both succeed
@@ -241,45 +278,61 @@ export class Client implements AsyncDisposable {
     return await this.#write("get_and_touch", key, options, (operation) => updates.getAndTouch(operation, ttlMs));
   }
 
-  // --- Data types, in buckets of theirs
+  // --- CRDTs. Each needs a bucket with the policy of the same name.
 
-  /** In a bucket of the policy `counter`. */
+  /** Returns a handle for a key in a `counter` bucket. */
   counter(key: Key): Counter;
   counter(key: Key, ...extra: unknown[]): Counter {
-    if (hasExtraArguments(extra))
-      throw new TypeError("counter(key) returns a counter; to increment it, call its add(by)");
-    return {
-      add: (by = 1, options = {}) =>
-        this.#write("counter_add", key, options, (operation) => writes.count(operation, by, options.again)),
-      get: (options = {}) => this.#run("counter_get", key, options, reads.counter),
-    };
+    return handles.counter(this.#bind(key, extra, "counter(key) returns a counter; to increment it, call its add(by)"));
   }
 
-  /** In a bucket of the policy `set`. */
+  /** Returns a handle for a key in a `set` bucket. */
   set(key: Key): SharedSet;
   set(key: Key, ...extra: unknown[]): SharedSet {
-    if (hasExtraArguments(extra)) throw new TypeError("set(key) returns a set; to store a value, call put(key, value)");
-    return {
-      add: (members, options = {}) =>
-        this.#write("set_add", key, options, (operation) => writes.addMembers(operation, namesIn(members))),
-      remove: (members, options = {}) =>
-        this.#write("set_remove", key, options, (operation) => writes.removeMembers(operation, namesIn(members))),
-      members: (options = {}) => this.#run("set_members", key, options, reads.members),
-    };
+    return handles.set(this.#bind(key, extra, "set(key) returns a set; to store a value, call put(key, value)"));
+  }
+
+  /** Returns a handle for a key in a `flag` bucket. */
+  flag(key: Key): Flag;
+  flag(key: Key, ...extra: unknown[]): Flag {
+    return handles.flag(this.#bind(key, extra, "flag(key) returns a flag; call its enable() or disable()"));
+  }
+
+  /** Returns a handle for a key in a `register` bucket. */
+  register(key: Key): Register;
+  register(key: Key, ...extra: unknown[]): Register {
+    return handles.register(this.#bind(key, extra, "register(key) returns a register; call its set(value)"));
+  }
+
+  /** Returns a handle for a key in a `map` bucket. */
+  map(key: Key): SharedMap;
+  map(key: Key, ...extra: unknown[]): SharedMap {
+    return handles.map(this.#bind(key, extra, "map(key) returns a map; to change it, call its update(changes)"));
   }
 
   /**
-   * Gives the bucket its policy if it has none, and values their usual time to live. For the start of a program. Needs
-   * the right `admin`. Rejects with `Invalid`, reason `OTHER_POLICY`, if the bucket has another one.
+   * Creates the bucket's policy, with an optional default TTL, if it has none. Call it at startup, before the first
+   * write. Creating a policy needs the `admin` right. Rejects with `Invalid`, reason `OTHER_POLICY`, if the conflict
+   * rule differs. If only the TTL differs, the bucket keeps its TTL and the client emits a process warning.
    */
   async ensureBucket(policy: Policy, options: WriteOptions = {}): Promise<void> {
     const ttlMs = ttlIn(options.ttlMs);
     await this.#write("ensure_bucket", NONE, options, (operation) => writes.ensureBucket(operation, policy, ttlMs));
   }
 
+  /** Binds operations to a key. Throws `usage` if the handle's factory got more than the key. */
+  #bind(key: Key, extra: unknown[], usage: string): handles.KeyRunner {
+    // As a callback of `Array.map`, a factory also gets an index and the array.
+    if (extra.length > 0 && !(typeof extra[0] === "number" && Array.isArray(extra[1]))) throw new TypeError(usage);
+    return {
+      read: (name, options, body) => this.#run(name, key, options, body),
+      write: (name, options, body) => this.#write(name, key, options, body),
+    };
+  }
+
   #putIf(name: string, key: Key, context: Uint8Array, value: Value, options: WriteOptions): Promise<Found> {
-    const what = { value: valueIn(value), context, ttlMs: ttlIn(options.ttlMs) };
-    return this.#write(name, key, options, (operation) => writes.putIf(operation, what));
+    const fields = { value: valueIn(value), context, ttlMs: ttlIn(options.ttlMs) };
+    return this.#write(name, key, options, (operation) => writes.putIf(operation, fields));
   }
 
   #write<T>(name: string, key: Key, options: CallOptions, run: (operation: Operation) => Promise<T>): Promise<T> {

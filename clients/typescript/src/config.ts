@@ -1,4 +1,4 @@
-// Where the nodes are, and who the client is: arguments, else the environment, else the folder that pods have.
+// Finds endpoints and credentials in the options, then the environment, then the directory that is mounted in pods.
 
 import { X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
@@ -6,10 +6,10 @@ import { join, resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { Invalid } from "./errors.js";
 
-const POD_FOLDER = "/var/run/dynamo";
+const POD_DIRECTORY = "/var/run/dynamo";
 
-/** A name that may stand for many nodes. */
-export interface Place {
+/** A host name, which may resolve to several nodes, and a port. */
+export interface Endpoint {
   readonly host: string;
   readonly port: number;
 }
@@ -22,38 +22,38 @@ export function messageOf(error: unknown): string {
   return String((error as Error).message);
 }
 
-/** A folder of credentials, whose files may change at any time. */
+/** A credentials directory, whose files may be rotated at any time. */
 export class Credentials {
-  readonly #folder: string;
+  readonly #directory: string;
   #last: { files: string; context: SecureContext } | undefined;
 
-  constructor(folder: string) {
-    this.#folder = resolve(folder);
+  constructor(directory: string) {
+    this.#directory = resolve(directory);
   }
 
-  /** What a connection is made with: the same object for as long as the files stay the same. */
+  /** Returns the TLS context, which is the same object until the files change. */
   context(): SecureContext {
     const [ca = "", cert = "", key = ""] = ["ca.crt", "tls.crt", "tls.key"].map((name) => this.#text(name));
     const files = [ca, cert, key].join();
     if (this.#last?.files === files) return this.#last.context;
-    if (!ca) throw new Invalid(`${this.#path("ca.crt")} is missing: the certificate of who signs for the nodes`);
-    if (!cert !== !key) throw new Invalid(`${this.#folder} must have both tls.crt and tls.key, or neither`);
+    if (!ca) throw new Invalid(`${this.#path("ca.crt")} is missing; it must contain the cluster's CA certificate`);
+    if (!cert !== !key) throw new Invalid(`${this.#directory} must have both tls.crt and tls.key, or neither`);
     try {
-      // TLS would pass over a file without a certificate, and trust nobody.
+      // TLS would ignore a file without a certificate, and then reject every node.
       new X509Certificate(ca);
       this.#last = { files, context: createSecureContext(cert ? { ca, cert, key } : { ca }) };
       return this.#last.context;
     } catch (error) {
-      throw new Invalid(`the certificates in ${this.#folder} cannot be used: ${messageOf(error)}`);
+      throw new Invalid(`the certificates in ${this.#directory} cannot be used: ${messageOf(error)}`);
     }
   }
 
-  /** Empty if there is none. Kubernetes exchanges it every hour or so. */
+  /** Reads the token, or returns an empty string. Kubernetes rotates it about once an hour. */
   token(): string {
     const token = this.#text("token");
-    // gRPC would show it in its error.
+    // gRPC would include an invalid token in its error message.
     if (/[^!-~]/.test(token)) {
-      throw new Invalid(`${this.#path("token")} is no token: one has no spaces and no special characters`);
+      throw new Invalid(`${this.#path("token")} is not a valid token: it contains whitespace or non-ASCII text`);
     }
     return token;
   }
@@ -63,10 +63,10 @@ export class Credentials {
   }
 
   #path(name: string): string {
-    return join(this.#folder, name);
+    return join(this.#directory, name);
   }
 
-  /** The text of a file, however an editor or a shell has saved it; empty if there is none. */
+  /** Reads a file in UTF-8, or UTF-16 with a byte order mark. Returns an empty string if it does not exist. */
   #text(name: string): string {
     const path = this.#path(name);
     try {
@@ -80,16 +80,16 @@ export class Credentials {
   }
 }
 
-/** Without credentials the client speaks plaintext. */
-export function find(endpoint?: string, folder?: string): [Place[], Credentials | undefined] {
-  const named = folder || process.env.DYNAMO_CREDENTIALS || (existsSync(POD_FOLDER) && POD_FOLDER);
-  const credentials = named ? new Credentials(named) : undefined;
+/** Returns the endpoints and the credentials. Without credentials, connections are unencrypted. */
+export function resolveConfig(endpoint?: string, directory?: string): [Endpoint[], Credentials | undefined] {
+  const path = directory || process.env.DYNAMO_CREDENTIALS || (existsSync(POD_DIRECTORY) && POD_DIRECTORY);
+  const credentials = path ? new Credentials(path) : undefined;
   const list = endpoint || process.env.DYNAMO_ENDPOINT || credentials?.endpoint() || "";
   const parts = [...new Set(list.split(",").map((part) => part.trim()))].filter(Boolean);
   if (parts.length === 0) {
     throw new Invalid(
-      'where are the nodes? Pass endpoint: "HOST:PORT", or set DYNAMO_ENDPOINT. ' +
-        "`dynamo-local --temporary -- COMMAND` starts nodes on this machine, and sets it",
+      'no endpoint is configured. Pass endpoint: "HOST:PORT", or set DYNAMO_ENDPOINT. ' +
+        "`dynamo-local --temporary -- COMMAND` starts a local cluster and sets the variable",
     );
   }
   const schemes = [...new Set(parts.flatMap((part) => /^(\w+):\/\//.exec(part)?.[1]?.toLowerCase() ?? []))];
@@ -98,12 +98,12 @@ export function find(endpoint?: string, folder?: string): [Place[], Credentials 
     throw new Invalid(`endpoint "${list}" begins with ${scheme}; it must be either http or https`);
   }
   if (scheme === "https" && !credentials) {
-    throw new Invalid("https:// needs credentials: a folder with the cluster's ca.crt");
+    throw new Invalid("https:// needs credentials: a directory with the cluster's ca.crt");
   }
-  return [parts.map(place), scheme === "http" ? undefined : credentials];
+  return [parts.map(parseEndpoint), scheme === "http" ? undefined : credentials];
 }
 
-function place(text: string): Place {
+function parseEndpoint(text: string): Endpoint {
   const [, ipv6, name, port] = /^(?:\w+:\/\/)?(?:\[([\w:.%-]+)\]|([\w.-]+)):(\d+)\/?$/.exec(text) ?? [];
   const host = ipv6 ?? name;
   if (!host || Number(port) < 1 || Number(port) > 65535) {

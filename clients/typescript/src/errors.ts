@@ -1,6 +1,6 @@
 import type { Found } from "./found.js";
 
-/** What became of a write that failed. */
+/** The outcome of a failed write. */
 export type Outcome = "not_applied" | "unknown" | "partial";
 
 const OUTCOMES: Record<Outcome, string> = {
@@ -9,26 +9,26 @@ const OUTCOMES: Record<Outcome, string> = {
   partial: "some nodes may have written it",
 };
 
-/** Characters of a key in a message. */
-const KEY_SHOWN = 100;
+/** The maximum number of characters of a key in a message. */
+const KEY_CHARS_MAX = 100;
 
 export type Details = Partial<
   Pick<DynamoError, "operation" | "bucket" | "key" | "reason" | "node" | "attempts" | "outcome" | "opId">
 >;
 
-/** A call did not succeed. Whatever could be repeated in its time has been. */
+/** A failed call. Retryable failures have already been retried. */
 export class DynamoError extends Error {
   override readonly name: string = "DynamoError";
   readonly operation: string;
   readonly bucket: string;
   readonly key: string;
-  /** A word for programs, such as `QUORUM_NOT_MET`. Empty if no node gave one. */
+  /** The machine-readable reason, such as `QUORUM_NOT_MET`. Empty if no node returned one. */
   readonly reason: string;
   readonly node: string;
   readonly attempts: number;
-  /** Reads have none. */
+  /** Undefined for reads. */
   readonly outcome: Outcome | undefined;
-  /** By which nodes know that a write is a repetition, in hex. Empty if the caller cannot repeat it. */
+  /** The write's idempotency key, in hex. Empty unless the call has the option `again`. */
   readonly opId: string;
 
   constructor(problem: string, details: Details = {}) {
@@ -44,39 +44,40 @@ export class DynamoError extends Error {
   }
 }
 
-/** Something else is there, and was left so. */
+/** The condition of a conditional write failed. */
 export class Conflict extends DynamoError {
   override readonly name = "Conflict";
-  /** What is there. It does not exist if the key was deleted. */
+  /** The current state of the key, which is absent if it was deleted or has expired. */
   readonly there: Found;
 
   constructor(there: Found, details: Details = {}) {
-    super(there.exists ? "something else is there" : "it was deleted", { ...details, reason: "CONFLICT" });
+    const problem = there.exists ? "the key already exists or has changed" : "the key was deleted or has expired";
+    super(problem, { ...details, reason: "CONFLICT" });
     this.there = there;
   }
 }
 
-/** The call, or the client's configuration, can never succeed as it is. */
+/** The arguments or the client's configuration are invalid, so a retry cannot succeed. */
 export class Invalid extends DynamoError {
   override readonly name = "Invalid";
 }
 
-/** No node could do it in time. Try again later. */
+/** The cluster could not serve the call within its timeout. A later retry may succeed. */
 export class Unavailable extends DynamoError {
   override readonly name = "Unavailable";
 }
 
-/** The cluster does not know who this client is, or does not let it do this. */
+/** Authentication or authorization failed. */
 export class Denied extends DynamoError {
   override readonly name = "Denied";
 }
 
 function describe(problem: string, { operation, bucket, key = "", reason, node, attempts = 0, outcome }: Details) {
-  const join = (between: string, ...parts: (string | false | undefined)[]) => parts.filter(Boolean).join(between);
-  // With escapes, so that a key begins no new line in a log.
-  const shown = JSON.stringify(key.length > KEY_SHOWN ? `${key.slice(0, KEY_SHOWN)}…` : key).slice(1, -1);
-  const what = join(" ", operation, join("/", bucket, shown));
+  const join = (separator: string, ...parts: (string | false | undefined)[]) => parts.filter(Boolean).join(separator);
+  // Escaped, so that a key cannot start a new line in a log.
+  const escapedKey = JSON.stringify(key.length > KEY_CHARS_MAX ? `${key.slice(0, KEY_CHARS_MAX)}…` : key).slice(1, -1);
+  const subject = join(" ", operation, join("/", bucket, escapedKey));
   const times = attempts > 1 && `${attempts} attempts`;
-  const more = join(", ", reason, node && `node ${node}`, times, outcome && OUTCOMES[outcome]);
-  return join(" ", what && `${what}:`, problem, more && `(${more})`);
+  const suffix = join(", ", reason, node && `node ${node}`, times, outcome && OUTCOMES[outcome]);
+  return join(" ", subject && `${subject}:`, problem, suffix && `(${suffix})`);
 }

@@ -1,26 +1,27 @@
-// What the failure of one attempt means. clients/vectors/README.md has the rules.
+// Classifies the failure of one attempt. clients/vectors/README.md specifies the rules.
 
 import { status as Code, type StatusObject } from "@grpc/grpc-js";
 import { Denied, type DynamoError, Invalid, type Outcome, Unavailable } from "./errors.js";
+import { type Error as EntryError, WriteOutcome_State as State } from "./kv_pb.js";
 
-const AGAIN = [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.ABORTED];
-/** Without a reason these come from the connection, not from the node. */
-const AGAIN_WITHOUT_REASON = [...AGAIN, Code.UNKNOWN, Code.INTERNAL];
-const AGAIN_REASONS = ["OVERLOADED", "DISK_FULL"];
+const RETRYABLE = [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.ABORTED];
+/** Without a reason, these codes come from the transport rather than from the node. */
+const RETRYABLE_WITHOUT_REASON = [...RETRYABLE, Code.UNKNOWN, Code.INTERNAL];
+const RETRYABLE_REASONS = ["OVERLOADED", "DISK_FULL"];
 const DENIED = [Code.PERMISSION_DENIED, Code.UNAUTHENTICATED];
 const INVALID = [Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION, Code.OUT_OF_RANGE, Code.UNIMPLEMENTED];
 const INVALID_REASONS = ["TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"];
-/** Refusals that a node gives before it sends or stores anything. */
+/** Codes that a node returns before it forwards or stores anything. */
 const NOT_APPLIED = [...DENIED, ...INVALID, Code.NOT_FOUND, Code.ALREADY_EXISTS, Code.RESOURCE_EXHAUSTED];
 /**
- * What grpc-js says if it has not even sent a request: in load-balancer-pick-first.ts, internal-channel.ts and
+ * The messages of grpc-js for a request that was never sent: see load-balancer-pick-first.ts, internal-channel.ts and
  * load-balancing-call.ts.
  */
 const NOT_SENT = /^No connection established|^Channel closed before call started|Waiting for LB pick$/;
-const WORSE: Outcome[] = ["not_applied", "unknown", "partial"];
+const BY_SEVERITY: Outcome[] = ["not_applied", "unknown", "partial"];
 
 export function worst(one: Outcome, other: Outcome): Outcome {
-  return WORSE.indexOf(one) > WORSE.indexOf(other) ? one : other;
+  return BY_SEVERITY.indexOf(one) > BY_SEVERITY.indexOf(other) ? one : other;
 }
 
 export class Failure {
@@ -31,29 +32,37 @@ export class Failure {
     readonly outcome: Outcome = "not_applied",
   ) {}
 
-  static of({ code, details, metadata }: StatusObject): Failure {
+  static fromStatus({ code, details, metadata }: StatusObject): Failure {
     const reason = String(metadata.get("dynamo-reason")[0] ?? "");
-    const [told] = metadata.get("dynamo-outcome");
-    const unsent = NOT_APPLIED.includes(code) || (!reason && NOT_SENT.test(details));
-    const outcome = WORSE.find((known) => known === told) ?? (unsent && !told ? "not_applied" : "unknown");
+    const [trailer] = metadata.get("dynamo-outcome");
+    const isUnapplied = !trailer && (NOT_APPLIED.includes(code) || (!reason && NOT_SENT.test(details)));
+    const outcome = BY_SEVERITY.find((known) => known === trailer) ?? (isUnapplied ? "not_applied" : "unknown");
     return new Failure(code, details.replace(/\. Resolution note: $/, "") || Code[code], reason, outcome);
   }
 
-  /** Whether another node, or the same one later, may do better. */
-  get momentary(): boolean {
-    return (this.reason ? AGAIN : AGAIN_WITHOUT_REASON).includes(this.code) || AGAIN_REASONS.includes(this.reason);
+  /** Converts the error of one entry in a batch or on a stream. */
+  static fromEntry({ code, message, reason, outcome }: EntryError): Failure {
+    const isUnapplied = outcome?.state ? outcome.state === State.NOT_APPLIED : NOT_APPLIED.includes(code);
+    return new Failure(code, message, reason, isUnapplied ? "not_applied" : "unknown");
   }
 
-  /** Whether the node itself has answered. */
-  get answered(): boolean {
-    return this.reason !== "" || !this.momentary;
+  /** Whether another node, or a later attempt, may succeed. */
+  get isRetryable(): boolean {
+    const codes = this.reason ? RETRYABLE : RETRYABLE_WITHOUT_REASON;
+    return codes.includes(this.code) || RETRYABLE_REASONS.includes(this.reason);
   }
 
-  get silent(): boolean {
-    return !this.answered && this.code === Code.DEADLINE_EXCEEDED;
+  /** Whether the node responded, as opposed to a transport failure. */
+  get isFromNode(): boolean {
+    return this.reason !== "" || !this.isRetryable;
   }
 
-  get kind(): typeof DynamoError {
+  /** Whether the attempt timed out without a response. */
+  get isTimeout(): boolean {
+    return !this.isFromNode && this.code === Code.DEADLINE_EXCEEDED;
+  }
+
+  get errorClass(): typeof DynamoError {
     if (DENIED.includes(this.code)) return Denied;
     return INVALID.includes(this.code) || INVALID_REASONS.includes(this.reason) ? Invalid : Unavailable;
   }

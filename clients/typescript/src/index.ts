@@ -2,5 +2,5 @@
 
 export { Client } from "./client.js";
 export { Conflict, Denied, DynamoError, Invalid, type Outcome, Unavailable } from "./errors.js";
-export { type Data, Found } from "./found.js";
+export { type Data, Found, type MapValue } from "./found.js";
 export type * from "./types.js";

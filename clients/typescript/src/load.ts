@@ -1,78 +1,88 @@
-// How much a client asks of a busy cluster.
+// Client-side load control: a retry budget and an adaptive concurrency limit.
 
 import { wait } from "./abort.js";
 
-/** Repetitions after a refusal because of too much load: so many are free, and each operation earns a part of one. */
-const FREE = 10;
-const EARNED = 0.2;
-/** Requests at a time. Even a slow node takes as many as the first. */
-const ROOM_BEGIN = 64;
-const ROOM_MIN = 8;
-const ROOM_MAX = 8192;
+/** The capacity of the retry budget, and the fraction of a retry that each operation adds to it. */
+const BUDGET_MAX = 10;
+const BUDGET_PER_OPERATION = 0.2;
+/** Bounds of the concurrency limit, in requests. Even a slow node accepts the initial limit. */
+const LIMIT_INITIAL = 64;
+const LIMIT_MIN = 8;
+const LIMIT_MAX = 8192;
 
-export class Budget {
-  #left = FREE;
+/** A token bucket that limits retries after OVERLOADED rejections. */
+export class RetryBudget {
+  #tokens = BUDGET_MAX;
 
-  earn(): void {
-    this.#left = Math.min(FREE, this.#left + EARNED);
+  deposit(): void {
+    this.#tokens = Math.min(BUDGET_MAX, this.#tokens + BUDGET_PER_OPERATION);
   }
 
-  take(): boolean {
-    if (this.#left < 1) return false;
-    this.#left--;
+  /** Takes the token for one retry. Returns false if the budget is exhausted. */
+  withdraw(): boolean {
+    if (this.#tokens < 1) return false;
+    this.#tokens--;
     return true;
   }
 }
 
 interface Waiter {
-  /** Gone once it has given up. */
+  /** Cleared when the waiter is admitted or gives up. */
   admit?: (() => void) | undefined;
   next?: Waiter | undefined;
 }
 
 /**
- * Lets as many requests through at a time as the nodes take. So a `Promise.all` of thousands is served in turn, where
- * the nodes would refuse most of it. Each refusal takes a place away; while all are taken and none is refused, one is
- * added for each time that all were used.
+ * An adaptive concurrency limit with a queue, so that a `Promise.all` of thousands of calls does not overload the
+ * nodes. Each OVERLOADED rejection lowers the limit by one. While the limit is reached and no request is rejected, it
+ * grows by one for every `limit` completed requests.
  */
 export class Gate {
-  #room = ROOM_BEGIN;
-  #inside = 0;
+  #limit = LIMIT_INITIAL;
+  #inFlight = 0;
   #first: Waiter | undefined;
   #last: Waiter | undefined;
 
-  /** False if the time is over first, or the signal aborts. Who is `ahead` goes before all that wait. */
-  async enter(ahead: boolean, ms: number, signal: AbortSignal | undefined): Promise<boolean> {
-    if (!this.#full) {
-      this.#inside++;
+  /** Waits for a slot, at the head of the queue if `hasPriority`. Returns false after `ms`, or if the signal aborts. */
+  async enter(hasPriority: boolean, ms: number, signal: AbortSignal | undefined): Promise<boolean> {
+    if (!this.#isFull) {
+      this.#inFlight++;
       return true;
     }
     const waiter: Waiter = {};
-    const turn = new Promise<void>((resolve) => {
+    const admission = new Promise<void>((resolve) => {
       waiter.admit = resolve;
     });
     if (!this.#first || !this.#last) this.#first = this.#last = waiter;
-    else if (ahead) this.#first = Object.assign(waiter, { next: this.#first });
+    else if (hasPriority) this.#first = Object.assign(waiter, { next: this.#first });
     else this.#last = this.#last.next = waiter;
-    await wait(ms, signal, turn);
-    const admitted = !waiter.admit;
+    await wait(ms, signal, admission);
+    const isAdmitted = !waiter.admit;
     waiter.admit = undefined;
-    return admitted;
+    return isAdmitted;
   }
 
-  leave(refused: boolean): void {
-    if (refused) this.#room = Math.max(this.#room - 1, ROOM_MIN);
-    else if (this.#full) this.#room = Math.min(this.#room + 1 / this.#room, ROOM_MAX);
-    this.#inside--;
-    for (; this.#first && !this.#full; this.#first = this.#first.next) {
+  /**
+   * Whether a rejection would reduce this client's load: the limit is above its minimum, and other requests are in
+   * flight. The caller must hold a slot.
+   */
+  get canShedLoad(): boolean {
+    return this.#limit > LIMIT_MIN && this.#inFlight > 1;
+  }
+
+  leave(isOverloaded: boolean): void {
+    if (isOverloaded) this.#limit = Math.max(this.#limit - 1, LIMIT_MIN);
+    else if (this.#isFull) this.#limit = Math.min(this.#limit + 1 / this.#limit, LIMIT_MAX);
+    this.#inFlight--;
+    for (; this.#first && !this.#isFull; this.#first = this.#first.next) {
       if (!this.#first.admit) continue;
-      this.#inside++;
+      this.#inFlight++;
       this.#first.admit();
       this.#first.admit = undefined;
     }
   }
 
-  get #full(): boolean {
-    return this.#inside >= Math.floor(this.#room);
+  get #isFull(): boolean {
+    return this.#inFlight >= Math.floor(this.#limit);
   }
 }

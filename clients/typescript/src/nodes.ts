@@ -1,69 +1,69 @@
-// The nodes that a client knows: one channel for each, and which one is asked next.
+// Node discovery and load balancing: one channel per address, round robin, and ejection of unresponsive nodes.
 
 import dns from "node:dns/promises";
 import type { SecureContext } from "node:tls";
 import { Channel } from "./channel.js";
-import { type Credentials, hostAndPort, messageOf, type Place } from "./config.js";
+import { type Credentials, type Endpoint, hostAndPort, messageOf } from "./config.js";
 
-/**
- * Between two looks at names and certificates; sooner after a failure. Only calls look, so an idle client is at rest.
- */
-const LOOK_MS = 10_000;
-const LOOK_SOONER_MS = 1000;
-/** How long a node that does not answer is put aside: doubling from the first to the second. */
-const ASIDE_MIN_MS = 1000;
-const ASIDE_MAX_MS = 8000;
-/** Who is silent so often in a row gets a new connection: the old one may lead to a machine that is gone. */
-const SILENT_MAX = 2;
+/** The interval between refreshes of DNS names and certificates. Only calls trigger one, so an idle client is quiet. */
+const REFRESH_MS = 10_000;
+const REFRESH_AFTER_FAILURE_MS = 1000;
+/** The ejection time of an unresponsive node doubles from the minimum to the maximum. */
+const EJECTION_MIN_MS = 1000;
+const EJECTION_MAX_MS = 8000;
+/** Consecutive timeouts after which the connection is replaced, because its peer may no longer exist. */
+const TIMEOUTS_MAX = 2;
 
 export class Node {
   channel: Channel | undefined;
-  asideSince = 0;
-  asideUntil = 0;
-  /** How long it was last put aside; 0 if it has answered since. */
-  asideMs = 0;
-  silences = 0;
+  ejectedAt = 0;
+  ejectedUntil = 0;
+  /** The duration of the last ejection; 0 if the node has responded since. */
+  ejectionMs = 0;
+  timeouts = 0;
 
   constructor(
-    readonly place: Place,
+    readonly endpoint: Endpoint,
     readonly address: string,
   ) {}
 
   toString(): string {
-    return hostAndPort(this.address, this.place.port);
+    return hostAndPort(this.address, this.endpoint.port);
   }
 }
 
 export class Nodes {
   #nodes: Node[] = [];
   #tls: SecureContext | undefined;
-  // So that many clients do not begin at the same node.
-  #turn = Math.floor(Math.random() * 65536);
-  #looked = -Infinity;
-  #doubted = false;
-  readonly #looking = new Map<Place, Promise<void>>();
-  /** Why a name could not be looked up. */
-  problem = "no name was looked up in time";
+  // Random, so that clients do not all start at the same node.
+  #cursor = Math.floor(Math.random() * 65536);
+  #refreshedAt = -Infinity;
+  #hasFailure = false;
+  readonly #lookups = new Map<Endpoint, Promise<void>>();
+  /** The message of the last failed DNS lookup. */
+  lookupError = "the DNS lookup timed out";
 
   constructor(
-    private readonly places: Place[],
+    private readonly endpoints: Endpoint[],
     readonly credentials: Credentials | undefined,
   ) {
     this.#tls = credentials?.context();
   }
 
-  /** The next in turn that is not put aside, and was asked least. Undefined while no address is known. */
-  choose(asked: Map<Node, number>): Node | undefined {
+  /** Returns the next node, preferring those that are not ejected and have the fewest attempts, if any is known. */
+  choose(attempts: Map<Node, number>): Node | undefined {
     const now = performance.now();
-    if (now - this.#looked >= (this.#doubted ? LOOK_SOONER_MS : LOOK_MS)) this.#look(now);
-    const turn = this.#turn++ % this.#nodes.length;
-    const rest = (node: Node) => Math.max(0, node.asideUntil - now);
-    const [node] = [...this.#nodes.slice(turn), ...this.#nodes.slice(0, turn)].sort(
+    if (now - this.#refreshedAt >= (this.#hasFailure ? REFRESH_AFTER_FAILURE_MS : REFRESH_MS)) this.#refresh(now);
+    const start = this.#cursor++ % this.#nodes.length;
+    const ejectedMs = (node: Node) => Math.max(0, node.ejectedUntil - now);
+    const [node] = [...this.#nodes.slice(start), ...this.#nodes.slice(0, start)].sort(
       (a, b) =>
-        Math.sign(rest(a)) - Math.sign(rest(b)) || (asked.get(a) ?? 0) - (asked.get(b) ?? 0) || rest(a) - rest(b),
+        Math.sign(ejectedMs(a)) - Math.sign(ejectedMs(b)) ||
+        (attempts.get(a) ?? 0) - (attempts.get(b) ?? 0) ||
+        ejectedMs(a) - ejectedMs(b),
     );
-    // One request tries it; the others wait for what comes of that.
-    if (node?.asideMs) node.asideUntil = Math.max(node.asideUntil, now + ASIDE_MIN_MS);
+    // One request probes an ejected node; other requests avoid the node until it responds.
+    if (node?.ejectionMs) node.ejectedUntil = Math.max(node.ejectedUntil, now + EJECTION_MIN_MS);
     return node;
   }
 
@@ -71,66 +71,66 @@ export class Nodes {
     return this.#nodes;
   }
 
-  /** Resolves when the next name has been looked up; never if none is being. */
-  get news(): Promise<void> {
-    return Promise.race(this.#looking.values());
+  /** Resolves when the next DNS lookup finishes; never, if none is in progress. */
+  get nextLookup(): Promise<void> {
+    return Promise.race(this.#lookups.values());
   }
 
   channel(node: Node): Channel {
-    if (!node.channel || node.channel.closed) node.channel = new Channel(node.place, node.address, this.#tls);
+    if (!node.channel || node.channel.isClosed) node.channel = new Channel(node.endpoint, node.address, this.#tls);
     return node.channel;
   }
 
-  answered(node: Node): void {
-    node.asideUntil = node.asideMs = node.silences = 0;
+  onResponse(node: Node): void {
+    node.ejectedUntil = node.ejectionMs = node.timeouts = 0;
   }
 
-  /** It did not answer to an attempt that began then. */
-  putAside(node: Node, began: number, silent: boolean): void {
-    // One of many that were on their way at the same time.
-    if (began < node.asideSince) return;
-    this.#doubted = true;
-    node.asideMs = Math.min(Math.max(ASIDE_MIN_MS, node.asideMs * 2), ASIDE_MAX_MS);
-    node.asideSince = performance.now();
-    node.asideUntil = node.asideSince + node.asideMs;
-    node.silences = silent ? (node.silences + 1) % SILENT_MAX : 0;
-    if (silent && node.silences === 0) node.channel?.close();
+  /** Ejects a node that did not respond to an attempt that began at `startedAt`. */
+  eject(node: Node, startedAt: number, isTimeout: boolean): void {
+    // Concurrent attempts count as one failure.
+    if (startedAt < node.ejectedAt) return;
+    this.#hasFailure = true;
+    node.ejectionMs = Math.min(Math.max(EJECTION_MIN_MS, node.ejectionMs * 2), EJECTION_MAX_MS);
+    node.ejectedAt = performance.now();
+    node.ejectedUntil = node.ejectedAt + node.ejectionMs;
+    node.timeouts = isTimeout ? (node.timeouts + 1) % TIMEOUTS_MAX : 0;
+    if (isTimeout && node.timeouts === 0) node.channel?.close();
   }
 
   disconnect(): void {
     for (const node of this.#nodes) node.channel?.close();
   }
 
-  #look(now: number): void {
-    this.#looked = now;
-    this.#doubted = false;
+  #refresh(now: number): void {
+    this.#refreshedAt = now;
+    this.#hasFailure = false;
     try {
       const tls = this.credentials?.context();
       if (tls !== this.#tls) this.disconnect();
       this.#tls = tls;
     } catch {
-      // Somebody is exchanging the files; the old ones are good for a while.
+      // The files are being rotated. The old certificates stay valid for a while.
     }
-    // Each name by itself, so that a slow one holds up no other.
-    for (const place of this.places) {
-      if (!this.#looking.has(place)) this.#looking.set(place, this.#lookUp(place));
+    // Names are resolved independently, so that a slow lookup delays no other.
+    for (const endpoint of this.endpoints) {
+      if (!this.#lookups.has(endpoint)) this.#lookups.set(endpoint, this.#resolve(endpoint));
     }
   }
 
-  /** The nodes of a name that cannot be looked up now stay. */
-  async #lookUp(place: Place): Promise<void> {
+  /** Updates the addresses of an endpoint. A failed lookup keeps the previous addresses. */
+  async #resolve(endpoint: Endpoint): Promise<void> {
     try {
-      const addresses = new Set((await dns.lookup(place.host, { all: true })).map((one) => one.address));
+      const addresses = new Set((await dns.lookup(endpoint.host, { all: true })).map((entry) => entry.address));
       this.#nodes = this.#nodes.filter((node) => {
-        const stays = node.place !== place || addresses.delete(node.address);
-        if (!stays) node.channel?.close();
-        return stays;
+        const isCurrent = node.endpoint !== endpoint || addresses.delete(node.address);
+        if (!isCurrent) node.channel?.close();
+        return isCurrent;
       });
-      for (const address of addresses) this.#nodes.push(new Node(place, address));
+      for (const address of addresses) this.#nodes.push(new Node(endpoint, address));
     } catch (error) {
-      this.problem = `cannot find ${place.host}: ${messageOf(error)}`;
-      this.#doubted = true;
+      this.lookupError = `cannot resolve ${endpoint.host}: ${messageOf(error)}`;
+      this.#hasFailure = true;
     }
-    this.#looking.delete(place);
+    this.#lookups.delete(endpoint);
   }
 }

@@ -1,4 +1,4 @@
-// One operation: which attempts it makes, and what its caller is told in the end.
+// The retry loop of one operation, and the error that its caller gets.
 
 import type { DescMessage, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import { status as Code } from "@grpc/grpc-js";
@@ -8,22 +8,22 @@ import { messageOf } from "./config.js";
 import { nameOut } from "./convert.js";
 import { type Details, type DynamoError, Invalid, type Outcome } from "./errors.js";
 import { Failure, worst } from "./failure.js";
-import type { Budget, Gate } from "./load.js";
+import type { Gate, RetryBudget } from "./load.js";
 import type { Node, Nodes } from "./nodes.js";
 import type { QuorumFields } from "./quorum.js";
 
-/** The first pause before another attempt is random up to this; the bound doubles up to the second. */
+/** Exponential backoff with full jitter: the upper bound of the pause doubles from the minimum to the maximum. */
 export const PAUSE_MIN_MS = 20;
 export const PAUSE_MAX_MS = 500;
-/** No node answers in less. */
+/** An attempt with less time than this is not started. */
 const ATTEMPT_MIN_MS = 5;
-/** Between two looks whether an address is known by now. */
+/** The polling interval while no node address is known. */
 export const NO_ADDRESS_MS = 100;
 
-/** What a client shares with those that `withOptions` has made of it. */
+/** The state that a client shares with the clients that `withOptions` derives from it. */
 export interface Shared {
   readonly nodes: Nodes;
-  readonly budget: Budget;
+  readonly budget: RetryBudget;
   readonly gate: Gate;
   readonly closing: AbortController;
 }
@@ -37,25 +37,26 @@ export interface Settings {
   readonly quorum: QuorumFields;
 }
 
-interface Failed {
+interface FailedAttempt {
   readonly failure: Failure;
   readonly node: Node | undefined;
 }
 
 export class Operation {
-  /** The one that errors name. */
+  /** The current key, which errors report. */
   key: Uint8Array;
-  /** Set for a write, so that errors tell what became of it, also those before it is sent. */
+  /** The outcome so far. Writes set it at the start, so that errors before the first request have one too. */
   outcome: Outcome | undefined;
+  /** A batch write reports `unknown` instead of `partial`, which describes the replicas of a single key. */
+  isBatch = false;
   opId = "";
   #attempts = 0;
-  #begun = false;
+  #hasStarted = false;
   #deadline = 0;
   #pauseMs = 0;
-  #asked = new Map<Node, number>();
-  #last: Failed | undefined;
-  /** The last failure with a reason. */
-  #said: Failed | undefined;
+  #attemptsByNode = new Map<Node, number>();
+  #last: FailedAttempt | undefined;
+  #lastWithReason: FailedAttempt | undefined;
 
   constructor(
     readonly settings: Settings,
@@ -65,94 +66,90 @@ export class Operation {
     private readonly trace: Record<string, string> = {},
   ) {
     this.key = key;
-    settings.shared.budget.earn();
-    this.renew();
+    settings.shared.budget.deposit();
+    this.restartTimeout();
   }
 
-  /** Something was achieved: the time begins anew for what is left to do. */
-  renew(): void {
+  /** Gives the next step of a multi-step operation a full timeout, and resets the backoff. */
+  restartTimeout(): void {
     this.#deadline = performance.now() + this.settings.timeoutMs;
     this.#pauseMs = PAUSE_MIN_MS;
-    this.#asked.clear();
+    this.#attemptsByNode.clear();
   }
 
   read<Q extends DescMessage, R extends DescMessage>(
     method: Method<Q, R>,
     request: MessageInitShape<Q>,
   ): Promise<MessageShape<R>> {
-    return this.repeat((channel, call) => channel.unary(method, request, call));
+    return this.retry((channel, call) => channel.unary(method, request, call));
   }
 
-  /** `refused` says whether a reply means that nothing was written. */
+  /** Sends a write. `isRejection` identifies responses that mean that nothing was written. */
   write<Q extends DescMessage, R extends DescMessage>(
     method: Method<Q, R>,
     request: MessageInitShape<Q>,
-    refused?: (reply: MessageShape<R>) => boolean,
+    isRejection?: (reply: MessageShape<R>) => boolean,
   ): Promise<MessageShape<R>> {
-    return this.repeat(async (channel, call) => {
-      const answer = await channel.unary(method, request, call);
-      // An operation can still fail after a write that succeeded.
-      const outcome = answer instanceof Failure ? answer.outcome : refused?.(answer) ? "not_applied" : "unknown";
-      this.outcome = worst(this.outcome ?? outcome, outcome);
-      return answer;
+    return this.retry(async (channel, call) => {
+      const result = await channel.unary(method, request, call);
+      // An operation can still fail after a successful write.
+      this.recordOutcome(
+        result instanceof Failure ? result.outcome : isRejection?.(result) ? "not_applied" : "unknown",
+      );
+      return result;
     });
   }
 
-  /** Makes attempts until one succeeds, or the time is over. */
-  async repeat<T>(attempt: (channel: Channel, call: Call) => Promise<T | Failure>): Promise<T> {
+  recordOutcome(outcome: Outcome): void {
+    this.outcome = worst(this.outcome ?? outcome, this.isBatch && outcome === "partial" ? "unknown" : outcome);
+  }
+
+  /** Runs attempts until one succeeds. Throws after a permanent failure or the timeout. */
+  async retry<T>(attempt: (channel: Channel, call: Call) => Promise<T | Failure>): Promise<T> {
     const { nodes, gate } = this.settings.shared;
-    // Time is left for a second attempt.
+    // Leaves time for a second attempt.
     const fullMs = Math.min(this.settings.attemptTimeoutMs, this.settings.timeoutMs / 2);
     this.#attempts = 0;
     for (;;) {
-      this.#check();
-      // What has begun is finished first. Else, in a crowd, all puts would read and none would have the time to write.
-      if (!(await gate.enter(this.#begun, this.#leftMs, this.signal))) continue;
-      this.#begun = true;
+      this.#throwIfEnded();
+      // Started operations have priority. Otherwise all puts of a burst would read, and time out before writing.
+      if (!(await gate.enter(this.#hasStarted, this.#remainingMs, this.signal))) continue;
+      this.#hasStarted = true;
       let node: Node | undefined;
-      let answer: T | Failure | undefined;
+      let result: T | Failure | undefined;
+      let canShedLoad = false;
       try {
-        this.#check();
-        node = nodes.choose(this.#asked);
+        this.#throwIfEnded();
+        node = nodes.choose(this.#attemptsByNode);
         if (node) {
-          const call = { headers: this.headers(), timeoutMs: Math.min(fullMs, this.#leftMs), signal: this.signal };
-          const began = performance.now();
-          this.#asked.set(node, (this.#asked.get(node) ?? 0) + 1);
+          const call = { headers: this.headers(), timeoutMs: Math.min(fullMs, this.#remainingMs), signal: this.signal };
+          const startedAt = performance.now();
+          this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
           this.#attempts++;
-          answer = await attempt(nodes.channel(node), call);
-          if (!(answer instanceof Failure)) {
-            nodes.answered(node);
-            this.#last = this.#said = undefined;
-            return answer;
+          result = await attempt(nodes.channel(node), call);
+          if (!(result instanceof Failure)) {
+            nodes.onResponse(node);
+            this.#last = this.#lastWithReason = undefined;
+            return result;
           }
           this.signal?.throwIfAborted();
-          if (answer.answered) nodes.answered(node);
-          // An attempt that ended with the time of the operation may have been too short for any node.
-          else if (!answer.silent || call.timeoutMs === fullMs) nodes.putAside(node, began, answer.silent);
+          canShedLoad = gate.canShedLoad;
+          if (result.isFromNode) nodes.onResponse(node);
+          // An attempt that the operation's deadline cut short is no evidence against the node.
+          else if (!result.isTimeout || call.timeoutMs === fullMs) nodes.eject(node, startedAt, result.isTimeout);
         }
       } finally {
-        gate.leave(answer instanceof Failure && answer.reason === "OVERLOADED");
+        gate.leave(result instanceof Failure && result.reason === "OVERLOADED");
       }
-      if (answer instanceof Failure) await this.failed(answer, node);
+      if (result instanceof Failure) await this.#backOff({ failure: result, node }, canShedLoad);
       else {
-        await wait(Math.min(NO_ADDRESS_MS, this.#leftMs), this.signal, nodes.news);
-        if (nodes.all.length === 0) this.#last = { failure: new Failure(Code.UNAVAILABLE, nodes.problem), node };
+        await wait(Math.min(NO_ADDRESS_MS, this.#remainingMs), this.signal, nodes.nextLookup);
+        if (nodes.all.length === 0) this.#last = { failure: new Failure(Code.UNAVAILABLE, nodes.lookupError), node };
       }
     }
   }
 
-  /** Waits before the next attempt. Throws what the caller is told, if there should be none. */
-  async failed(failure: Failure, node?: Node): Promise<void> {
-    this.#last = { failure, node };
-    if (failure.reason) this.#said = this.#last;
-    const pauseMs = Math.random() * this.#pauseMs;
-    this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
-    const again = failure.momentary && (failure.reason !== "OVERLOADED" || this.settings.shared.budget.take());
-    if (!again || pauseMs > this.#leftMs - ATTEMPT_MIN_MS) throw this.#error();
-    await wait(pauseMs, this.signal);
-  }
-
-  /** With the token of this moment. */
+  /** Returns the request metadata, with the current token. */
   headers(): Record<string, string> {
     try {
       const token = this.settings.shared.nodes.credentials?.token();
@@ -173,21 +170,36 @@ export class Operation {
     };
   }
 
-  get #leftMs(): number {
+  get #remainingMs(): number {
     return this.#deadline - performance.now();
   }
 
-  #check(): void {
-    this.signal?.throwIfAborted();
-    if (this.settings.shared.closing.signal.aborted) throw new Invalid("the client is closed", this.details());
-    if (this.#leftMs < ATTEMPT_MIN_MS) throw this.#error();
+  /** Pauses before the next attempt, or throws the operation's error if it must not be retried. */
+  async #backOff(attempt: FailedAttempt, canShedLoad: boolean): Promise<void> {
+    const { failure } = attempt;
+    this.#last = attempt;
+    if (failure.reason) this.#lastWithReason = attempt;
+    const pauseMs = Math.random() * this.#pauseMs;
+    this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
+    // The gate probes above the nodes' capacity, so rejections are expected while it can still lower its limit.
+    const needsBudget = failure.reason === "OVERLOADED" && !canShedLoad;
+    const canRetry = failure.isRetryable && (!needsBudget || this.settings.shared.budget.withdraw());
+    if (!canRetry || pauseMs > this.#remainingMs - ATTEMPT_MIN_MS) throw this.#error();
+    await wait(pauseMs, this.signal);
   }
 
-  /** The last failure; if that is only a connection that broke, what a node has said before. */
+  #throwIfEnded(): void {
+    this.signal?.throwIfAborted();
+    if (this.settings.shared.closing.signal.aborted) throw new Invalid("the client is closed", this.details());
+    if (this.#remainingMs < ATTEMPT_MIN_MS) throw this.#error();
+  }
+
+  /** Reports the last failure. If that is a transport failure, an earlier error from a node takes precedence. */
   #error(): DynamoError {
-    const late = { failure: new Failure(Code.DEADLINE_EXCEEDED, "no time was left to ask a node"), node: undefined };
-    const last = this.#last ?? late;
-    const { failure, node } = last.failure.momentary ? (this.#said ?? last) : last;
-    return new failure.kind(failure.message, { ...this.details(), reason: failure.reason, node: String(node ?? "") });
+    const unsent = new Failure(Code.DEADLINE_EXCEEDED, "timed out before a request could be sent");
+    const last = this.#last ?? { failure: unsent, node: undefined };
+    const { failure, node } = last.failure.isRetryable ? (this.#lastWithReason ?? last) : last;
+    const details = { ...this.details(), reason: failure.reason, node: String(node ?? "") };
+    return new failure.errorClass(failure.message, details);
   }
 }

@@ -24,11 +24,11 @@ const LEVELS = new Map<Replicas, Level>([
 /** Returns the inherited fields, overridden by those that `quorum` sets. */
 export function quorumIn(quorum: Quorum, inherited: QuorumFields | undefined): QuorumFields {
   checkOptions(quorum, [...READ, ...WRITE]);
-  const given = (names: readonly (keyof Quorum)[]) =>
+  const convert = (names: readonly (keyof Quorum)[]) =>
     Object.fromEntries(
       names.flatMap((name) => (quorum[name] === undefined ? [] : [[name, amountIn(name, quorum[name])]])),
     );
-  return { read: { ...inherited?.read, ...given(READ) }, write: { ...inherited?.write, ...given(WRITE) } };
+  return { read: { ...inherited?.read, ...convert(READ) }, write: { ...inherited?.write, ...convert(WRITE) } };
 }
 
 function amountIn(name: string, replicas: Replicas): Amount {

@@ -1,4 +1,4 @@
-// A real cluster on this machine, for tests of any framework.
+// A local cluster for tests, independent of the test framework.
 
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
@@ -7,23 +7,25 @@ import type { Socket } from "node:net";
 import { Client } from "./client.js";
 import type { Options } from "./types.js";
 
-/** A busy machine needs longer than the usual second. */
-const PATIENCE_MS = 60_000;
-/** Characters of the nodes' messages that an error shows. */
+/** Commands usually take about a second, but much longer on a busy machine. */
+const COMMAND_TIMEOUT_MS = 60_000;
+/** The maximum number of characters of the nodes' log in an error message. */
 const LOG_MAX = 8192;
 const ENDED = "dynamo-local has ended";
-/** However this process ends, its end of the pipe closes, and the nodes are told to stop. */
+/** When this process exits for any reason, the pipe closes and the script sends `quit` to dynamo-local. */
 const SCRIPT = `{ cat; echo quit; } | { "$@"; echo ${ENDED}; }`;
 
 export interface RingOptions {
-  /** 1 if not given. */
+  /** Default: 1. */
   nodes?: number | undefined;
+  /** The number of ring partitions, a power of two. Fewer partitions make key listings faster. Default: 256. */
+  partitions?: number | undefined;
   tls?: boolean | undefined;
 }
 
 /**
- * Nodes that `dynamo-local` runs. It is looked for in `PATH`, or is what `DYNAMO_LOCAL` names. They end with this
- * process at the latest, and do not keep it running. `nodes`, below, is such as `node-1`, `zone-a` or `all`.
+ * A cluster run by `dynamo-local`, which is taken from `DYNAMO_LOCAL` or `PATH`. It stops when this process exits, and
+ * does not keep the process running. The `nodes` arguments are selectors such as `node-1`, `zone-a` or `all`.
  */
 export class Ring implements AsyncDisposable {
   readonly #process: ChildProcessWithoutNullStreams;
@@ -40,12 +42,12 @@ export class Ring implements AsyncDisposable {
     const { stdin, stdout, stderr } = this.#process;
     const end = () => {
       this.#ended = true;
-      this.#events.emit("news");
+      this.#events.emit("change");
     };
     stdout.on("data", (text) => {
       this.#output += text;
       if (this.#output.includes(ENDED)) stdin.end();
-      this.#events.emit("news");
+      this.#events.emit("change");
     });
     stderr.on("data", (text) => {
       this.#log = (this.#log + text).slice(-LOG_MAX);
@@ -55,9 +57,10 @@ export class Ring implements AsyncDisposable {
     for (const pipe of [stdin, stdout, stderr]) (pipe as Socket).unref();
   }
 
-  /** Takes about a second. */
-  static async start({ nodes = 1, tls = false }: RingOptions = {}): Promise<Ring> {
+  /** Starts a cluster, which takes about a second. */
+  static async start({ nodes = 1, partitions, tls = false }: RingOptions = {}): Promise<Ring> {
     const options = ["--temporary", "--nodes", String(nodes), "--log-level", "error", ...(tls ? ["--tls"] : [])];
+    if (partitions !== undefined) options.push("--partitions", String(partitions));
     const ring = new Ring([process.env.DYNAMO_LOCAL || "dynamo-local", ...options]);
     const exported = (name: string) => new RegExp(`export ${name}=(\\S+)\\s`).exec(ring.#output)?.[1];
     try {
@@ -70,46 +73,46 @@ export class Ring implements AsyncDisposable {
     return ring;
   }
 
-  /** What `DYNAMO_ENDPOINT` is for. */
+  /** The value for `DYNAMO_ENDPOINT`. */
   get endpoint(): string {
     return this.#endpoint;
   }
 
-  /** With `tls`: what `DYNAMO_CREDENTIALS` is for. */
+  /** The value for `DYNAMO_CREDENTIALS`, if the cluster uses TLS. */
   get credentials(): string | undefined {
     return this.#credentials;
   }
 
-  /** A client, in a bucket of its own unless you name one. It is closed with the ring. */
+  /** Returns a client, by default for a new bucket. `stop` closes the client. */
   client(options: Options = {}): Client {
     const bucket = options.bucket ?? `test-${randomBytes(6).toString("hex")}`;
-    // With the scheme, credentials of the environment are not taken for those of this ring.
+    // The explicit scheme prevents the use of credentials from the environment.
     const endpoint = `${this.#credentials ? "https" : "http"}://${this.#endpoint}`;
     const client = new Client({ ...options, bucket, endpoint, credentials: this.#credentials });
     this.#clients.push(client);
     return client;
   }
 
-  /** Ends nodes as a crash would. */
+  /** Kills nodes, to simulate a crash. */
   kill(nodes = "all"): Promise<void> {
-    return this.#tell(`kill ${nodes}`, "killed");
+    return this.#send(`kill ${nodes}`, "killed");
   }
 
-  /** Starts what does not run, and waits until it serves. */
+  /** Starts stopped nodes, and waits until they serve requests. */
   restart(nodes = "all"): Promise<void> {
-    return this.#tell(`start ${nodes}`, `${nodes} runs and serves`);
+    return this.#send(`start ${nodes}`, `${nodes} runs and serves`);
   }
 
-  /** Freezes nodes: they are there, but answer nothing. */
+  /** Freezes nodes: their connections stay open, but they do not respond. */
   pause(nodes = "all"): Promise<void> {
-    return this.#tell(`pause ${nodes}`, "paused");
+    return this.#send(`pause ${nodes}`, "paused");
   }
 
   resume(nodes = "all"): Promise<void> {
-    return this.#tell(`resume ${nodes}`, "resumed");
+    return this.#send(`resume ${nodes}`, "resumed");
   }
 
-  /** Ends all nodes. Their data are gone. */
+  /** Stops all nodes and deletes their data. */
   async stop(): Promise<void> {
     await Promise.all(this.#clients.map((client) => client.close()));
     this.#process.stdin.end();
@@ -120,24 +123,24 @@ export class Ring implements AsyncDisposable {
     return this.stop();
   }
 
-  async #tell(command: string, answer: string): Promise<void> {
+  async #send(command: string, confirmation: string): Promise<void> {
     this.#output = "";
     this.#process.stdin.write(`${command}\n`);
-    await this.#until(command, () => this.#output.includes(answer));
+    await this.#until(command, () => this.#output.includes(confirmation));
   }
 
-  async #until<T>(what: string, condition: () => T | false | undefined): Promise<T> {
-    const late = new AbortController();
-    // It also keeps the process running meanwhile.
-    const timer = setTimeout(() => late.abort(), PATIENCE_MS);
+  async #until<T>(action: string, condition: () => T | false | undefined): Promise<T> {
+    const timeout = new AbortController();
+    // The timer also keeps the process running.
+    const timer = setTimeout(() => timeout.abort(), COMMAND_TIMEOUT_MS);
     try {
       for (;;) {
         const result = condition();
         if (result) return result;
-        if (this.#ended || late.signal.aborted) {
-          throw new Error(`dynamo-local (from PATH or DYNAMO_LOCAL) did not ${what}:\n${this.#output}${this.#log}`);
+        if (this.#ended || timeout.signal.aborted) {
+          throw new Error(`dynamo-local (from PATH or DYNAMO_LOCAL) did not ${action}:\n${this.#output}${this.#log}`);
         }
-        await once(this.#events, "news", { signal: late.signal }).catch(() => {});
+        await once(this.#events, "change", { signal: timeout.signal }).catch(() => {});
       }
     } finally {
       clearTimeout(timer);

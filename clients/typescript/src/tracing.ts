@@ -1,4 +1,4 @@
-// Spans, if the program has OpenTelemetry. The names are those of
+// Creates spans if OpenTelemetry is installed. Attribute names follow
 // https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
 
 import { createRequire } from "node:module";
@@ -7,7 +7,7 @@ import { DynamoError } from "./errors.js";
 
 const api = load();
 
-/** Not by `await import()`: with that, CommonJS programs could not `require` this package. */
+/** Loads synchronously, because a top-level `await` would stop CommonJS code from requiring this package. */
 function load(): typeof OpenTelemetry | undefined {
   try {
     return createRequire(import.meta.url)("@opentelemetry/api");
@@ -16,7 +16,7 @@ function load(): typeof OpenTelemetry | undefined {
   }
 }
 
-/** `run` gets the headers by which nodes know that their work belongs to the span. */
+/** Runs an operation in a span. `run` receives the headers that propagate the trace context to the nodes. */
 export async function traced<T>(
   operation: string,
   bucket: string,

@@ -1,22 +1,22 @@
 import type { DynamoError } from "./errors.js";
-import type { Found } from "./found.js";
+import type { Found, MapValue } from "./found.js";
 
 export type Key = string | Uint8Array;
 export type Value = string | Uint8Array;
 
-/** What becomes of writes that did not see each other. */
+/** A bucket's conflict resolution rule for concurrent writes. */
 export type Policy = "siblings" | "lww" | "counter" | "set" | "map" | "flag" | "register";
 
 /** A number of replicas. */
 export type Replicas = number | "one" | "quorum" | "all";
 
-/** Tunable consistency. A field that is not given keeps the client's setting, or else the bucket's. */
+/** Tunable consistency. An omitted field keeps the client's setting, or else the bucket's. */
 export interface Quorum {
-  /** Replicas that must answer a read. */
+  /** Replicas that must respond to a read. */
   r?: Replicas | undefined;
   /** Replicas that must acknowledge a write. */
   w?: Replicas | undefined;
-  /** Primaries, as opposed to fallback nodes, that must answer a read. */
+  /** Primaries, as opposed to fallback nodes, that must respond to a read. */
   pr?: Replicas | undefined;
   /** Primaries that must acknowledge a write. */
   pw?: Replicas | undefined;
@@ -26,72 +26,121 @@ export interface Quorum {
 
 export interface Options {
   quorum?: Quorum | undefined;
-  /** `default` if not given. */
+  /** Default: `default`. */
   bucket?: string | undefined;
-  /** A call takes at most so long. 2000 if not given. */
+  /** The timeout of a call, including retries; for batches and `update`, of each chunk or round. Default: 2000. */
   timeoutMs?: number | undefined;
-  /** A node that is silent for so long, or for half of `timeoutMs`, is passed over. 500 if not given. */
+  /** The timeout of one attempt before failover to another node, at most half of `timeoutMs`. Default: 500. */
   attemptTimeoutMs?: number | undefined;
-  /** A watch leaves a node that is silent for so long. Nodes speak every 2 s. 6000 if not given. */
+  /** A watch reconnects after this long without an event. Nodes send a heartbeat every 2 s. Default: 6000. */
   silenceMs?: number | undefined;
 }
 
 export interface ClientOptions extends Options {
-  /** `HOST:PORT`, several with commas. If not given, `DYNAMO_ENDPOINT` says it, or the folder of credentials. */
+  /** `HOST:PORT`, or a comma-separated list. Default: `DYNAMO_ENDPOINT`, or the credentials' `endpoint` file. */
   endpoint?: string | undefined;
-  /** A folder. If not given, `DYNAMO_CREDENTIALS`, or in a pod `/var/run/dynamo`. */
+  /** The credentials directory. Default: `DYNAMO_CREDENTIALS`, or `/var/run/dynamo` if it exists. */
   credentials?: string | undefined;
 }
 
 export interface CallOptions {
-  /** Ends the call at once, which rejects with the signal's reason. A write may have been carried out by then. */
+  /** Cancels the call, which rejects with the signal's reason. A write may already have been applied. */
   signal?: AbortSignal | undefined;
 }
 
 export interface WriteOptions extends CallOptions {
-  /** The value is gone after so many milliseconds. If not given, the bucket says how long it stays. */
+  /** The time to live in milliseconds, counted from this write. Default: the bucket's TTL. */
   ttlMs?: number | undefined;
 }
 
+/** Without either TTL, the bucket's TTL restarts; if the bucket has none, the value keeps its expiry. */
+export interface UpdateOptions extends WriteOptions {
+  /** A TTL that applies only if this write creates the value; an existing value keeps its expiry. Excludes `ttlMs`. */
+  initialTtlMs?: number | undefined;
+}
+
 export interface PutOptions extends WriteOptions {
-  /** Replaces exactly this: what others have written since stays beside the new value. */
+  /** The read whose values to replace. Values written since then stay as siblings. */
   seen?: Found | undefined;
 }
 
-export interface CountOptions extends CallOptions {
+export interface CountOptions extends UpdateOptions {
   /** The error of the call to retry. Deduplicated within the coordinator's last 256 updates of the key. */
   again?: DynamoError | undefined;
 }
 
-/** A number that many can add to at once. Beyond 2^53 it is rounded; `Found.data` has it exactly. */
+/** A counter CRDT: concurrent increments add up. Results are rounded beyond 2^53; `Found.data` is exact. */
 export interface Counter {
   /** Adds 1, or `by`, and returns the coordinator's view of the counter. Concurrent calls can get the same number. */
   add(by?: number | bigint, options?: CountOptions): Promise<number>;
+  /** Returns 0 if the key is absent. */
   get(options?: CallOptions): Promise<number>;
 }
 
-/** A set that many can change at once. */
+/** A set CRDT: an addition wins against a concurrent removal. */
 export interface SharedSet {
-  add(members: Key | Iterable<Key>, options?: CallOptions): Promise<void>;
-  /** Who adds a member at the same time wins. */
+  add(members: Key | Iterable<Key>, options?: UpdateOptions): Promise<void>;
+  /** Reads the set, and removes the additions that the read saw. */
   remove(members: Key | Iterable<Key>, options?: CallOptions): Promise<void>;
   members(options?: CallOptions): Promise<Set<string>>;
 }
 
-/** What a watch of a prefix tells. `ready` comes once: all that was there at the start has been told. */
+/** A boolean CRDT: an enable wins against a concurrent disable. */
+export interface Flag {
+  enable(options?: UpdateOptions): Promise<void>;
+  disable(options?: CallOptions): Promise<void>;
+  /** Returns false if the key is absent. */
+  get(options?: CallOptions): Promise<boolean>;
+}
+
+/** A single value: the last write wins, by the nodes' clocks. */
+export interface Register {
+  set(value: Value, options?: UpdateOptions): Promise<void>;
+  /** Returns null if the key is absent. */
+  get(options?: CallOptions): Promise<Uint8Array | null>;
+}
+
+/** One operation on a map field. `add` and `discard` change a set; `remove` removes all fields with this name. */
+export type MapChange = { field: Key } & (
+  | { increment: number | bigint }
+  | { add: Key | Iterable<Key> }
+  | { discard: Key | Iterable<Key> }
+  | { flag: boolean }
+  | { register: Value }
+  | { remove: true }
+);
+
+/** A map CRDT whose fields are counters, sets, flags and registers. */
+export interface SharedMap {
+  /** Returns empty dictionaries if the key is absent. */
+  get(options?: CallOptions): Promise<MapValue>;
+  /**
+   * Applies up to 1,000 changes atomically and in order. Removals (`discard`, `remove` and `flag: false`) read the map
+   * first, and affect only the writes that the read saw.
+   */
+  update(changes: Iterable<MapChange>, options?: CountOptions): Promise<void>;
+  /** Adds 1, or `by`, to a counter field. */
+  increment(field: Key, by?: number | bigint, options?: CountOptions): Promise<void>;
+  /** Sets a register field. */
+  set(field: Key, value: Value, options?: CountOptions): Promise<void>;
+  /** Removes the fields of all types that have this name. */
+  remove(field: Key, options?: CountOptions): Promise<void>;
+}
+
+/** An event of a prefix watch. `ready` is delivered once, at the end of the initial snapshot. */
 export type Change = { type: "changed"; key: string; found: Found } | { type: "ready" };
 
-/** Of how many replicas a watch hears the changes. `followed` is 0 while it is not connected. */
+/** The number of replicas that a watch receives changes from. `followed` is 0 while it is disconnected. */
 export interface Alive {
   readonly followed: number;
   readonly replicas: number;
 }
 
-/** Changes, for `for await`. Leaving the loop ends the watch. Until then it keeps the process running. */
+/** A stream of changes, for `for await`. Leaving the loop closes the watch. An open watch keeps the process running. */
 export interface Watch<T> extends AsyncIterableIterator<T>, AsyncDisposable {
-  /** As last heard while the caller waited for a change. */
+  /** The last heartbeat. It is updated only while the caller waits for a change. */
   readonly alive: Alive;
   next(): Promise<IteratorResult<T, undefined>>;
-  /** Ends the watch at once. A loop over it ends without an error. */
+  /** Closes the watch immediately. A loop over it ends without an error. */
   close(): void;
 }

@@ -1,5 +1,5 @@
-// A watch: one stream after the other, of which the caller is told only what is new. It reads only while its caller
-// waits, so a slow caller holds the node back, and is never taken for a silent one.
+// A watch: reconnects after failures, and delivers only changes that the caller has not seen. It reads only while the
+// caller waits, so a slow caller applies backpressure and is never mistaken for an unresponsive node.
 
 import { status as Code } from "@grpc/grpc-js";
 import { onAbort, wait } from "./abort.js";
@@ -14,8 +14,8 @@ import { NO_ADDRESS_MS, Operation, PAUSE_MAX_MS, PAUSE_MIN_MS, type Settings } f
 import { find } from "./reads.js";
 import type { Alive, Change, Watch } from "./types.js";
 
-/** Watches that lose a node within so long of each other count as one failure. */
-const SAME_MS = 1000;
+/** Watches that lose the same node within this window count as one failure. */
+const FAILURE_WINDOW_MS = 1000;
 /** The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys. */
 const TOO_LARGE_PAUSE_MIN_MS = 250;
 const TOO_LARGE_PAUSE_MAX_MS = 30_000;
@@ -23,96 +23,96 @@ const TOO_LARGE_PAUSE_MAX_MS = 30_000;
 /** Follows a key or a prefix until the signal aborts. */
 class Follower {
   alive: Alive = { followed: 0, replicas: 0 };
-  /** Of the keys that were told as present. */
+  /** The digests of the keys that were delivered as present. */
   readonly #digests = new Map<string, bigint>();
-  /** Since the last Ready. */
-  readonly #asked = new Map<Node, number>();
+  /** Failed attempts since the last Ready. */
+  readonly #attemptsByNode = new Map<Node, number>();
   #pauseMs = PAUSE_MIN_MS;
   #tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
-  #told = false;
-  #ready = false;
+  #hasDelivered = false;
+  #isReady = false;
 
   constructor(
     private readonly settings: Settings,
-    private readonly what: { case: "key" | "prefix"; value: Uint8Array },
+    private readonly target: { case: "key" | "prefix"; value: Uint8Array },
     private readonly signal: AbortSignal,
   ) {}
 
   async *changes(): AsyncGenerator<Change, undefined> {
     const { nodes, closing } = this.settings.shared;
-    const operation = this.#operation(this.what.value);
+    const operation = this.#operation(this.target.value);
     if (closing.signal.aborted) throw new Invalid("the client is closed", operation.details());
     for (let attempts = 0; !this.signal.aborted; ) {
-      const node = nodes.choose(this.#asked);
+      const node = nodes.choose(this.#attemptsByNode);
       if (!node) {
-        await wait(NO_ADDRESS_MS, this.signal, nodes.news);
+        await wait(NO_ADDRESS_MS, this.signal, nodes.nextLookup);
         continue;
       }
       attempts++;
       const failure = yield* this.#follow(node, operation.headers());
       if (this.signal.aborted) return;
-      this.#asked.set(node, (this.#asked.get(node) ?? 0) + 1);
-      if (!failure.answered) nodes.putAside(node, performance.now() - SAME_MS, failure.silent);
+      this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
+      if (!failure.isFromNode) nodes.eject(node, performance.now() - FAILURE_WINDOW_MS, failure.isTimeout);
       const details = { ...operation.details(), reason: failure.reason, node: String(node), attempts };
-      if (failure.reason === "WATCH_TOO_LARGE" && this.#ready) {
+      if (failure.reason === "WATCH_TOO_LARGE" && this.#isReady) {
         // The watch has fitted before, so other clients' watches may be the cause.
         process.emitWarning(new Unavailable(`${failure.message}; the watch keeps trying`, details));
         await wait(this.#tooLargePauseMs, this.signal);
         this.#tooLargePauseMs = Math.min(this.#tooLargePauseMs * 2, TOO_LARGE_PAUSE_MAX_MS);
         continue;
       }
-      // That is a node of an older release. Another may be newer.
-      const older = failure.code === Code.UNIMPLEMENTED;
-      if (older ? nodes.all.every((one) => this.#asked.has(one)) : !failure.momentary) {
-        throw new failure.kind(failure.message, details);
+      // A node of an older release does not support watches, but another node may.
+      const isUnsupported = failure.code === Code.UNIMPLEMENTED;
+      if (isUnsupported ? nodes.all.every((one) => this.#attemptsByNode.has(one)) : !failure.isRetryable) {
+        throw new failure.errorClass(failure.message, details);
       }
       await wait(Math.random() * this.#pauseMs, this.signal);
       this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     }
   }
 
-  /** What is new on one stream; returns why that has ended. */
+  /** Yields the new changes of one stream, and returns the failure that ended it. */
   async *#follow(node: Node, headers: Record<string, string>): AsyncGenerator<Change, Failure> {
     const { bucket, shared } = this.settings;
-    const request = { bucket, what: this.what, replyBytesMax: REPLY_BYTES_MAX };
+    const request = { bucket, what: this.target, replyBytesMax: REPLY_BYTES_MAX };
     const stream = new AbortController();
-    const forget = onAbort(this.signal, () => stream.abort());
+    const unsubscribe = onAbort(this.signal, () => stream.abort());
     const call = { headers, timeoutMs: Infinity, signal: stream.signal };
     const events = shared.nodes.channel(node).stream(KeyValue.method.watch, request, call);
-    const unnamed = new Set(this.#digests.keys());
+    const missingKeys = new Set(this.#digests.keys());
     try {
       for (;;) {
         const next = await this.#next(events);
         if (next instanceof Failure) return next;
-        shared.nodes.answered(node);
+        shared.nodes.onResponse(node);
         const { event } = next;
         if (event.case === "alive") {
           this.alive = { followed: event.value.followed, replicas: event.value.replicas };
         } else if (event.case === "changed") {
           const key = nameOut(event.value.key);
-          unnamed.delete(key);
-          const found = await this.#news(key, event.value);
+          missingKeys.delete(key);
+          const found = await this.#deduplicate(key, event.value);
           if (found) yield { type: "changed", key, found };
         } else if (event.case === "ready") {
-          yield* this.#complete(unnamed);
+          yield* this.#finishSnapshot(missingKeys);
         }
       }
     } catch (error) {
-      // Values that were left out cannot be read now. The next stream names their key again.
+      // The omitted siblings cannot be read now. The next stream sends their key again.
       if (error instanceof Unavailable || this.signal.aborted) return new Failure(Code.UNAVAILABLE, "", "LEFT_OUT");
       throw error;
     } finally {
       this.alive = { ...this.alive, followed: 0 };
-      forget();
+      unsubscribe();
       stream.abort();
     }
   }
 
   #next(events: AsyncGenerator<WatchEvent | Failure, undefined>): Promise<WatchEvent | Failure> {
     return new Promise((resolve, reject) => {
-      // If this process was busy, what has arrived meanwhile is read before an immediate runs.
-      const silent = () => setImmediate(resolve, new Failure(Code.DEADLINE_EXCEEDED, "the node is silent"));
-      const timer = setTimeout(silent, this.settings.silenceMs);
+      // If the event loop was blocked, pending network input is processed before the immediate runs.
+      const onTimeout = () => setImmediate(resolve, new Failure(Code.DEADLINE_EXCEEDED, "no heartbeat"));
+      const timer = setTimeout(onTimeout, this.settings.silenceMs);
       events
         .next()
         .then(({ value }) => resolve(value ?? new Failure(Code.UNAVAILABLE, "the stream has ended")), reject)
@@ -120,62 +120,62 @@ class Follower {
     });
   }
 
-  /** What the key holds, unless the caller knows that. */
-  async #news(key: string, changed: Changed): Promise<Found | undefined> {
+  /** Returns the state of the key, or undefined if it was already delivered. */
+  async #deduplicate(key: string, changed: Changed): Promise<Found | undefined> {
     if (!changed.found) return undefined;
-    const told = foundOut(this.settings.bucket, changed.key, changed.found);
-    if ((told.exists || changed.found.leftOut) && this.#digests.get(key) === changed.digest) return undefined;
-    const found = changed.found.leftOut ? await find(this.#operation(changed.key)) : told;
+    const received = foundOut(this.settings.bucket, changed.key, changed.found);
+    if ((received.exists || changed.found.leftOut) && this.#digests.get(key) === changed.digest) return undefined;
+    const found = changed.found.leftOut ? await find(this.#operation(changed.key)) : received;
     if (!found.exists) return this.#digests.delete(key) ? found : undefined;
     this.#digests.set(key, changed.digest);
-    this.#told = true;
+    this.#hasDelivered = true;
     return found;
   }
 
-  /** A stream has named all that is there. */
-  *#complete(unnamed: Set<string>): Generator<Change> {
+  /** Ends a stream's initial snapshot. Known keys that were missing from it have been deleted. */
+  *#finishSnapshot(missingKeys: Set<string>): Generator<Change> {
     this.#pauseMs = PAUSE_MIN_MS;
     this.#tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
-    this.#asked.clear();
+    this.#attemptsByNode.clear();
     const absent = (key: string): Change => {
       return { type: "changed", key, found: new Found({ bucket: this.settings.bucket, key }) };
     };
-    const first = !this.#ready;
-    this.#ready = true;
-    if (this.what.case === "key" && !this.#told) yield absent(nameOut(this.what.value));
-    this.#told = true;
-    for (const key of unnamed) if (this.#digests.delete(key)) yield absent(key);
-    unnamed.clear();
+    const first = !this.#isReady;
+    this.#isReady = true;
+    if (this.target.case === "key" && !this.#hasDelivered) yield absent(nameOut(this.target.value));
+    this.#hasDelivered = true;
+    for (const key of missingKeys) if (this.#digests.delete(key)) yield absent(key);
+    missingKeys.clear();
     if (first) yield { type: "ready" };
   }
 
   #operation(key: Uint8Array): Operation {
-    return new Operation(this.settings, this.what.case === "key" ? "watch" : "watch_prefix", key, this.signal);
+    return new Operation(this.settings, this.target.case === "key" ? "watch" : "watch_prefix", key, this.signal);
   }
 }
 
-/** `show` makes of a change what the caller is told, if anything. */
+/** Starts a watch. `select` maps each change to the item to deliver, or to undefined to skip it. */
 export function watch<T>(
   settings: Settings,
-  what: { case: "key" | "prefix"; value: Uint8Array },
+  target: { case: "key" | "prefix"; value: Uint8Array },
   signal: AbortSignal | undefined,
-  show: (change: Change) => T | undefined,
+  select: (change: Change) => T | undefined,
 ): Watch<T> {
-  // An async generator cannot be ended while it waits, but by what it waits for.
+  // A suspended async generator cannot be closed directly, so the signal aborts the operation that it awaits.
   const end = new AbortController();
   const close = () => end.abort();
-  const follower = new Follower(settings, what, end.signal);
+  const follower = new Follower(settings, target, end.signal);
 
-  async function* tell(): AsyncGenerator<T, undefined> {
+  async function* deliver(): AsyncGenerator<T, undefined> {
     signal?.throwIfAborted();
-    const forget = [signal, settings.shared.closing.signal].map((one) => onAbort(one, close));
+    const unsubscribe = [signal, settings.shared.closing.signal].map((one) => onAbort(one, close));
     onAbort(end.signal, () => {
-      for (const one of forget) one();
+      for (const remove of unsubscribe) remove();
     });
     try {
       for await (const change of follower.changes()) {
-        const shown = show(change);
-        if (shown !== undefined && !end.signal.aborted) yield shown;
+        const item = select(change);
+        if (item !== undefined && !end.signal.aborted) yield item;
         if (end.signal.aborted) break;
       }
       signal?.throwIfAborted();
@@ -184,16 +184,16 @@ export function watch<T>(
     }
   }
 
-  const told = tell();
+  const iterator = deliver();
   return {
     get alive() {
       return end.signal.aborted ? { ...follower.alive, followed: 0 } : follower.alive;
     },
     close,
-    next: () => told.next(),
+    next: () => iterator.next(),
     return() {
       close();
-      return told.return(undefined);
+      return iterator.return(undefined);
     },
     [Symbol.asyncIterator]() {
       return this;

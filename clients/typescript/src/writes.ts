@@ -1,38 +1,41 @@
-// What writes send, and what they make of the replies.
+// Single-key writes of plain values, and bucket creation.
 
 import { randomUUID } from "node:crypto";
 import { foundOut, nameOut } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
-import { KeyValue, EnsureBucketRequest_Conflict as Kind } from "./kv_pb.js";
+import { KeyValue, EnsureBucketRequest_Conflict as Rule } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
-import { counter, find, get, wrongKind } from "./reads.js";
+import { get } from "./reads.js";
 import type { Policy } from "./types.js";
 
-const POLICIES: Record<Policy, Kind> = {
-  siblings: Kind.SIBLINGS,
-  lww: Kind.LWW,
-  counter: Kind.COUNTER,
-  set: Kind.SET,
-  map: Kind.MAP,
-  flag: Kind.FLAG,
-  register: Kind.REGISTER,
+const POLICIES: Record<Policy, Rule> = {
+  siblings: Rule.SIBLINGS,
+  lww: Rule.LWW,
+  counter: Rule.COUNTER,
+  set: Rule.SET,
+  map: Rule.MAP,
+  flag: Rule.FLAG,
+  register: Rule.REGISTER,
 };
 
+/** The fields of a PutRequest that depend on the call. */
 export interface Put {
   readonly value: Uint8Array;
   readonly context?: Uint8Array;
-  readonly ttlMs: bigint;
-  /** An absolute expiry, which takes precedence over `ttlMs`. */
+  readonly ttlMs?: bigint;
+  /** An absolute expiry, which overrides `ttlMs` and the bucket's TTL. */
   readonly expiresAtMs?: bigint;
+  /** An absolute expiry that applies only if the bucket has no TTL. */
+  readonly defaultExpiresAtMs?: bigint;
 }
 
-function newOpId(): string {
+export function newOpId(): string {
   return randomUUID().replaceAll("-", "");
 }
 
-/** What all requests to write have. */
-function common(operation: Operation) {
+/** Returns the fields that all write requests have, with a new op_id unless the operation has a fixed one. */
+export function writeFields(operation: Operation) {
   return {
     bucket: operation.settings.bucket,
     key: operation.key,
@@ -41,41 +44,41 @@ function common(operation: Operation) {
   };
 }
 
-function written(operation: Operation, value: Uint8Array, context: Uint8Array): Found {
+function writeResult(operation: Operation, value: Uint8Array, context: Uint8Array): Found {
   return new Found({ bucket: operation.settings.bucket, key: nameOut(operation.key), values: [value], context });
 }
 
-/** Replaces what the context covers. */
-export async function put(operation: Operation, what: Put): Promise<Found> {
-  const reply = await operation.write(KeyValue.method.put, { ...common(operation), ...what });
-  return written(operation, what.value, reply.context);
+/** Replaces the versions that the context covers. */
+export async function put(operation: Operation, fields: Put): Promise<Found> {
+  const reply = await operation.write(KeyValue.method.put, { ...writeFields(operation), ...fields });
+  return writeResult(operation, fields.value, reply.context);
 }
 
-/** Replaces whatever is there. */
-export async function overwrite(operation: Operation, what: Put): Promise<Found> {
+/** Replaces all current versions. */
+export async function overwrite(operation: Operation, fields: Put): Promise<Found> {
   for (;;) {
     const { context, leftOut } = await get(operation);
-    const found = await put(operation, { ...what, context });
-    // What had no room in the reply is replaced in the next round.
+    const found = await put(operation, { ...fields, context });
+    // The next round replaces the siblings that did not fit into the response.
     if (!leftOut) return found;
   }
 }
 
-export async function putIf(operation: Operation, what: Put): Promise<Found> {
-  const request = { put: { ...common(operation), ...what } };
+export async function putIf(operation: Operation, fields: Put): Promise<Found> {
+  const request = { put: { ...writeFields(operation), ...fields } };
   const { result } = await operation.write(KeyValue.method.putIf, request, (reply) => reply.result.case === "there");
-  if (result.case === "written") return written(operation, what.value, result.value.context);
-  if (!result.case) throw new Invalid("the node's reply is empty", operation.details());
+  if (result.case === "written") return writeResult(operation, fields.value, result.value.context);
+  if (!result.case) throw new Invalid("the node's response is empty", operation.details());
   throw new Conflict(foundOut(operation.settings.bucket, operation.key, result.value), operation.details());
 }
 
-/** Deletes what the context covers; without one, whatever is there. */
+/** Deletes the versions that the context covers, or all current versions if there is no context. */
 export async function remove(operation: Operation, context: Uint8Array | undefined): Promise<void> {
-  // Nothing was ever there.
+  // An empty context covers no version.
   if (context?.length === 0) return;
   try {
     await operation.write(KeyValue.method.delete, {
-      ...common(operation),
+      ...writeFields(operation),
       ...(context ? { context } : { force: true }),
     });
   } catch (error) {
@@ -83,42 +86,18 @@ export async function remove(operation: Operation, context: Uint8Array | undefin
   }
 }
 
-/** Returns the counter after the addition. */
-export async function count(
-  operation: Operation,
-  by: number | bigint,
-  again: DynamoError | undefined,
-): Promise<number> {
-  const whole = Number.isSafeInteger(by) || (typeof by === "bigint" && BigInt.asIntN(64, by) === by);
-  if (!whole) throw new Invalid(`a counter takes whole numbers of 64 bits, not ${by}`, operation.details());
-  operation.opId = again?.opId || newOpId();
-  const reply = await operation.write(KeyValue.method.update, {
-    ...common(operation),
-    operation: { case: "increment", value: BigInt(by) },
-    returnValue: true,
-  });
-  // Nodes of older releases do not tell the value.
-  return reply.typed?.value.case === "counter" ? Number(reply.typed.value.value) : await counter(operation);
-}
-
-export async function addMembers(operation: Operation, add: Uint8Array[]): Promise<void> {
-  if (add.length === 0) return;
-  await operation.write(KeyValue.method.update, { ...common(operation), operation: { case: "set", value: { add } } });
-}
-
-export async function removeMembers(operation: Operation, remove: Uint8Array[]): Promise<void> {
-  if (remove.length === 0) return;
-  const { data, exists, context } = await find(operation);
-  if (!exists) return;
-  if (!(data instanceof Set)) throw wrongKind(operation, "set");
-  const request = { ...common(operation), context, operation: { case: "set", value: { remove } } } as const;
-  await operation.write(KeyValue.method.update, request);
-}
-
 export async function ensureBucket(operation: Operation, policy: Policy, ttlMs: bigint): Promise<void> {
   if (!Object.hasOwn(POLICIES, policy)) {
-    throw new Invalid(`there is no policy ${policy}, but ${Object.keys(POLICIES).join(", ")}`, operation.details());
+    throw new Invalid(`unknown policy ${policy}; use one of ${Object.keys(POLICIES).join(", ")}`, operation.details());
   }
-  const request = { bucket: operation.settings.bucket, conflict: POLICIES[policy], ttlMs };
-  await operation.write(KeyValue.method.ensureBucket, request);
+  const { bucket } = operation.settings;
+  const reply = await operation.write(KeyValue.method.ensureBucket, { bucket, conflict: POLICIES[policy], ttlMs });
+  if (reply.ttlMs === undefined || reply.ttlMs === ttlMs) return;
+  const format = (ms: bigint) => (ms ? `${ms}ms` : "never");
+  const name = bucket || "default";
+  process.emitWarning(
+    `bucket ${name} keeps its TTL (${format(reply.ttlMs)}), which differs from the requested TTL (${format(ttlMs)}); ` +
+      `to change it, run \`dynamoctl bucket set ${name} --ttl ${format(ttlMs)}\``,
+    "DynamoWarning",
+  );
 }

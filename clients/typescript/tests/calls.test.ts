@@ -1,4 +1,4 @@
-// Calls at a real node.
+// Basic calls against a real node.
 
 import assert from "node:assert/strict";
 import dns from "node:dns/promises";
@@ -8,14 +8,13 @@ import { trace } from "@opentelemetry/api";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { Client, Conflict, type DynamoError } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, forward, PATIENT, until } from "./help.js";
+import { all, forward, LONG_TIMEOUTS, numbers, until } from "./help.js";
 
 const ring = await Ring.start();
 after(() => ring.stop());
-const numbers = (count: number) => Array.from({ length: count }, (_, at) => String(at));
 
-test("values", async () => {
-  const kv = ring.client(PATIENT);
+test("put, add, update, replace and delete of plain values", async () => {
+  const kv = ring.client(LONG_TIMEOUTS);
   const absent = await kv.get("a");
   assert.deepEqual(
     [absent.exists, absent.value, absent.text(), absent.json()],
@@ -37,8 +36,8 @@ test("values", async () => {
   assert(!(await kv.get("a")).exists);
 });
 
-test("many keys, also such as are no text", async () => {
-  const kv = ring.client(PATIENT);
+test("getMany and keys handle many keys, including binary ones", async () => {
+  const kv = ring.client(LONG_TIMEOUTS);
   const names = [...numbers(250).map((number) => `cart:${number}`), "ключ🔑", "\ufeffa", "__proto__"];
   await Promise.all(names.map((name) => kv.add(name, name)));
   const found = await kv.getMany([...names, "absent"]);
@@ -54,7 +53,7 @@ test("many keys, also such as are no text", async () => {
 });
 
 test("concurrent updates in an lww bucket lose no item and keep the expiry", async () => {
-  const kv = ring.client(PATIENT);
+  const kv = ring.client(LONG_TIMEOUTS);
   await kv.ensureBucket("lww");
   await kv.put("cart", "[]", { ttlMs: 600_000 });
   const { expiresAt } = await kv.get("cart");
@@ -66,29 +65,29 @@ test("concurrent updates in an lww bucket lose no item and keep the expiry", asy
 });
 
 test("large values", async () => {
-  const kv = ring.client(PATIENT);
+  const kv = ring.client(LONG_TIMEOUTS);
   for (const name of numbers(6)) await kv.put(name, name.repeat(1_000_000));
   for (const [name, found] of await kv.getMany(numbers(6))) assert(found.text() === name.repeat(1_000_000));
-  const refusal = { name: "Invalid", reason: "VALUE_TOO_LARGE", outcome: "not_applied" };
-  for (const size of [2e6, 2e7]) await assert.rejects(kv.add("a", new Uint8Array(size)), refusal);
+  const rejection = { name: "Invalid", reason: "VALUE_TOO_LARGE", outcome: "not_applied" };
+  for (const size of [2e6, 2e7]) await assert.rejects(kv.add("a", new Uint8Array(size)), rejection);
 });
 
-test("a crowd with one signal is served, and counts once each", async (t) => {
-  const kv = ring.client(PATIENT);
-  const warned = t.mock.method(process, "emitWarning");
+test("a burst of increments that share a signal counts each once", async (t) => {
+  const kv = ring.client(LONG_TIMEOUTS);
+  const warn = t.mock.method(process, "emitWarning");
   const { signal } = new AbortController();
   await kv.ensureBucket("counter");
   await Promise.all(numbers(600).map(() => kv.counter("home").add(2, { signal })));
   assert.equal(await kv.counter("home").get(), 1200);
-  assert.deepEqual([warned.mock.callCount(), getEventListeners(signal, "abort")], [0, []]);
+  assert.deepEqual([warn.mock.callCount(), getEventListeners(signal, "abort")], [0, []]);
   await kv.counter("home").add(2n ** 60n + 1n);
   assert.equal((await kv.get("home")).data, 2n ** 60n + 1201n);
   await assert.rejects(kv.counter("home").add(0.5), { name: "Invalid" });
   await assert.rejects(kv.set("home").members(), /holds no set/);
 });
 
-test("mistakes of programs without types are refused", async () => {
-  const kv = ring.client(PATIENT);
+test("misuse from untyped JavaScript is rejected", async () => {
+  const kv = ring.client(LONG_TIMEOUTS);
   // @ts-expect-error
   await assert.rejects(kv.put("a", { sale: true }), /JSON.stringify/);
   // @ts-expect-error
@@ -96,7 +95,7 @@ test("mistakes of programs without types are refused", async () => {
   // @ts-expect-error
   await assert.rejects(kv.set("a").add("milk", "eggs"), /options are an object/);
   // @ts-expect-error
-  await assert.rejects(kv.counter("a").add(1, { ttlMs: 30 }), /no option ttlMs/);
+  await assert.rejects(kv.set("a").remove("milk", { ttlMs: 30 }), /no option ttlMs/);
   // @ts-expect-error
   await assert.rejects(kv.get(5), TypeError);
   // @ts-expect-error
@@ -123,27 +122,27 @@ test("mistakes of programs without types are refused", async () => {
   assert.deepEqual(await all(kv.keys()), []);
 });
 
-test("a frozen node: a signal ends the call, a new connection is made, a repeated count counts once", async (t) => {
-  const way = await forward(t, ring.endpoint);
-  await using kv = new Client({ ...PATIENT, bucket: "frozen", endpoint: `127.0.0.1:${way.port}` });
+test("with a frozen node, a signal aborts the call, the client reconnects, and a retry counts once", async (t) => {
+  const proxy = await forward(t, ring.endpoint);
+  await using kv = new Client({ ...LONG_TIMEOUTS, bucket: "frozen", endpoint: `127.0.0.1:${proxy.port}` });
   await kv.ensureBucket("counter");
   await ring.pause();
   t.after(() => ring.resume());
-  const began = performance.now();
+  const startedAt = performance.now();
   await assert.rejects(kv.get("a", { signal: AbortSignal.timeout(50) }), { name: "TimeoutError" });
-  assert(performance.now() - began < PATIENT.attemptTimeoutMs);
-  const hasty = kv.withOptions({ timeoutMs: 500, attemptTimeoutMs: 100 });
-  const again: DynamoError = await hasty
+  assert(performance.now() - startedAt < LONG_TIMEOUTS.attemptTimeoutMs);
+  const impatient = kv.withOptions({ timeoutMs: 500, attemptTimeoutMs: 100 });
+  const again: DynamoError = await impatient
     .counter("a")
     .add()
     .catch((error) => error);
   assert.equal(again.outcome, "unknown");
   await ring.resume();
   assert.equal(await kv.counter("a").add(1, { again }), 1);
-  assert(way.connections > 1);
+  assert(proxy.connections > 1);
 });
 
-test("names are looked up again, and each address has one connection", async (t) => {
+test("DNS names are resolved again, and each address has one connection", async (t) => {
   const first = await forward(t, ring.endpoint);
   const second = await forward(t, ring.endpoint, "127.0.0.2", first.port);
   const third = await forward(t, ring.endpoint, "::1", first.port);
@@ -155,8 +154,8 @@ test("names are looked up again, and each address has one connection", async (t)
   const now = performance.now.bind(performance);
   let later = 0;
   t.mock.method(performance, "now", () => now() + later);
-  const kv = new Client({ ...PATIENT, endpoint: `http://nodes.test:${first.port}/` });
-  await assert.rejects(kv.withOptions({ timeoutMs: 200 }).get("a"), /cannot find nodes.test: no such name/);
+  const kv = new Client({ ...LONG_TIMEOUTS, endpoint: `http://nodes.test:${first.port}/` });
+  await assert.rejects(kv.withOptions({ timeoutMs: 200 }).get("a"), /cannot resolve nodes.test: no such name/);
   addresses = ["127.0.0.1", "127.0.0.2"];
   later += 1000;
   for (const name of numbers(6)) await kv.get(name);
@@ -170,12 +169,12 @@ test("names are looked up again, and each address has one connection", async (t)
   await assert.rejects(kv.get("a"), /the client is closed/);
 });
 
-test("calls are spans", async (t) => {
+test("calls create spans", async (t) => {
   const spans = new InMemorySpanExporter();
   trace.setGlobalTracerProvider(new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(spans)] }));
   t.after(() => trace.disable());
   const headers = t.mock.method((await import("@grpc/grpc-js")).Metadata.prototype, "set");
-  const kv = ring.client({ ...PATIENT, bucket: "carts" });
+  const kv = ring.client({ ...LONG_TIMEOUTS, bucket: "carts" });
   await kv.get("alice");
   await assert.rejects(kv.put("x".repeat(5000), ""));
   const [got, failed] = spans.getFinishedSpans();

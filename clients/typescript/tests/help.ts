@@ -8,62 +8,76 @@ import { join } from "node:path";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
+import type { Found } from "dynamo-kv";
 
-/** For tests that are not about time, on a busy machine. */
-export const PATIENT = { timeoutMs: 30_000, attemptTimeoutMs: 10_000 };
+/** Timeouts that a busy machine does not exceed. */
+export const LONG_TIMEOUTS = { timeoutMs: 30_000, attemptTimeoutMs: 10_000 };
+
+export const HOUR_MS = 3_600_000;
+
+export const numbers = (count: number) => Array.from({ length: count }, (_, index) => String(index));
+
+/** Asserts that a key was written with this TTL within the last five minutes. */
+export function assertTtl(found: Found, ttlMs: number): void {
+  const ageMs = ttlMs - (Number(found.expiresAt) - Date.now());
+  assert(
+    ageMs > -60_000 && ageMs < 300_000,
+    `${found.key} expires at ${found.expiresAt}; expected a TTL of ${ttlMs} ms`,
+  );
+}
 
 export async function until(condition: () => unknown): Promise<void> {
   const end = performance.now() + 30_000;
   while (!(await condition())) {
-    assert(performance.now() < end, `it did not happen in 30 s: ${condition}`);
+    assert(performance.now() < end, `condition not met within 30 s: ${condition}`);
     await sleep(10);
   }
 }
 
-export async function all<T>(some: AsyncIterable<T>): Promise<T[]> {
+export async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
   const list = [];
-  for await (const one of some) list.push(one);
+  for await (const item of items) list.push(item);
   return list;
 }
 
-export function folder(t: TestContext): string {
+export function tempDirectory(t: TestContext): string {
   const path = mkdtempSync(join(tmpdir(), "dynamo-kv-"));
   t.after(() => rmSync(path, { recursive: true }));
   return path;
 }
 
-/** Fails unless the program ends by itself, and well. */
+/** Runs a command, and fails unless it exits with status 0 within the timeout. */
 export async function run(command: string[], cwd = ".", env: Record<string, string | undefined> = {}) {
-  // With NODE_TEST_CONTEXT a program's tests would report to this one's runner.
+  // With NODE_TEST_CONTEXT the child's tests would report to this process's test runner.
   const options = { cwd, env: { ...process.env, NODE_TEST_CONTEXT: undefined, ...env }, timeout: 120_000 };
   return await promisify(execFile)(command[0] ?? "", command.slice(1), options).catch((error) => {
     assert.fail(`${error.message}${error.stdout}`);
   });
 }
 
-/** Another address for a node. */
+/** Starts a TCP proxy to a node, which counts connections. */
 export async function forward(t: TestContext, endpoint: string, host = "127.0.0.1", port = 0) {
   const open = new Set<Socket>();
-  const way = { port, connections: 0, open };
+  const proxy = { port, connections: 0, open };
   const server = createServer((socket) => {
-    way.connections++;
+    proxy.connections++;
     open.add(socket);
-    const onward = connect(Number(endpoint.split(":")[1]), "127.0.0.1");
-    socket.pipe(onward).pipe(socket);
-    for (const side of [socket, onward]) {
+    const upstream = connect(Number(endpoint.split(":")[1]), "127.0.0.1");
+    socket.pipe(upstream).pipe(socket);
+    for (const side of [socket, upstream]) {
       side.setNoDelay().on("error", () => {});
       side.on("close", () => {
         open.delete(socket);
         socket.destroy();
-        onward.destroy();
+        upstream.destroy();
       });
     }
   });
   await once(server.listen(port, host), "listening");
-  way.port = (server.address() as AddressInfo).port;
+  proxy.port = (server.address() as AddressInfo).port;
   t.after(() => {
     server.close();
     for (const socket of open) socket.destroy();
   });
-  return way;
+  return proxy;
 }

@@ -1,8 +1,19 @@
-// Carries out the calls of the vectors (clients/vectors/README.md).
+// The test program for the conformance vectors (clients/vectors/README.md).
 
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Change, Client, Conflict, DynamoError, Found, type Policy, type Quorum, type Watch } from "dynamo-kv";
+import {
+  type Change,
+  Client,
+  Conflict,
+  DynamoError,
+  Found,
+  type MapChange,
+  type MapValue,
+  type Policy,
+  type Quorum,
+  type Watch,
+} from "dynamo-kv";
 
 interface Line {
   call: string;
@@ -16,6 +27,9 @@ interface Line {
   prefix: string;
   value: string;
   ttl_ms?: number;
+  initial_ttl_ms?: number;
+  items: Record<string, string>;
+  changes: MapChange[];
   seen?: boolean;
   item: string;
   by: number;
@@ -26,52 +40,80 @@ interface Line {
   quorum?: Quorum;
 }
 
-let opened: Client;
+let client: Client;
 const last = new Map<string, Found>();
 const text = (bytes: Uint8Array) => Buffer.from(bytes).toString();
 
-function show(found: Found): object {
-  const { key, values, context, deleted, expiresAt } = found;
-  return { key, values: values.map(text), context: text(context), deleted, expires_at_ms: expiresAt?.getTime() ?? 0 };
+function formatMap({ counters, sets, flags, registers }: MapValue): object {
+  return {
+    counters: Object.fromEntries(counters),
+    sets: Object.fromEntries(Array.from(sets, ([name, members]) => [name, [...members].sort()])),
+    flags: Object.fromEntries(flags),
+    registers: Object.fromEntries(Array.from(registers, ([name, value]) => [name, text(value)])),
+  };
 }
 
-function failed(error: unknown): object {
+function formatFound(found: Found): object {
+  const { key, values, context, deleted, expiresAt, counter, set, flag, register, map } = found;
+  const data = {
+    counter,
+    set: set && [...set].sort(),
+    flag,
+    register: register && text(register),
+    map: map && formatMap(map),
+  };
+  return {
+    key,
+    values: values.map(text),
+    context: text(context),
+    deleted,
+    expires_at_ms: expiresAt?.getTime() ?? 0,
+    data: found.data === undefined ? undefined : data,
+  };
+}
+
+function formatError(error: unknown): object {
   if (!(error instanceof DynamoError)) throw error;
-  const there = error instanceof Conflict ? show(error.there) : undefined;
+  const there = error instanceof Conflict ? formatFound(error.there) : undefined;
   return { error: { ...error, kind: error.name.toLowerCase(), there } };
 }
 
 async function follow(watch: Watch<Found | Change>, line: Line): Promise<object> {
-  const told: object[] = [];
+  const events: object[] = [];
   try {
     for await (const one of watch) {
-      told.push(one instanceof Found ? show(one) : one.type === "ready" ? { ready: true } : show(one.found));
-      if (told.length === line.take) return { told, ...watch.alive };
+      events.push(
+        one instanceof Found ? formatFound(one) : one.type === "ready" ? { ready: true } : formatFound(one.found),
+      );
+      if (events.length === line.take) return { told: events, ...watch.alive };
       await sleep(line.pause_ms ?? 0);
     }
-    return { told };
+    return { told: events };
   } catch (error) {
-    return { told, ...failed(error) };
+    return { told: events, ...formatError(error) };
   }
 }
 
-async function carryOut(line: Line): Promise<unknown> {
+async function execute(line: Line): Promise<unknown> {
   const { key, value } = line;
   const options = { ttlMs: line.ttl_ms };
+  const expiry = { ...options, initialTtlMs: line.initial_ttl_ms };
   const found = last.get(key) ?? new Found({ key });
-  const kv = opened?.withOptions({ quorum: line.quorum });
+  const kv = client?.withOptions({ quorum: line.quorum });
   switch (line.call) {
     case "open": {
-      await opened?.close();
+      await client?.close();
       last.clear();
       const times = { timeoutMs: line.operation_ms, attemptTimeoutMs: line.attempt_ms, silenceMs: line.silence_ms };
-      opened = new Client({ endpoint: line.endpoint, bucket: line.bucket, quorum: line.quorum, ...times });
+      client = new Client({ endpoint: line.endpoint, bucket: line.bucket, quorum: line.quorum, ...times });
       return undefined;
     }
     case "get":
       return kv.get(key);
     case "get_many":
-      return { many: Object.fromEntries([...(await kv.getMany(line.keys))].map(([key, one]) => [key, show(one)])) };
+      return {
+        many: Object.fromEntries([...(await kv.getMany(line.keys))].map(([key, one]) => [key, formatFound(one)])),
+      };
     case "keys": {
       const keys = [];
       for await (const one of kv.keys(line.prefix)) keys.push(one);
@@ -87,7 +129,7 @@ async function carryOut(line: Line): Promise<unknown> {
       return kv.update(
         key,
         (all) => [...new Set([line.item, ...all.flatMap((one) => text(one).split(","))])].sort().join(),
-        options,
+        expiry,
       );
     case "create":
       return kv.create(key, value, options);
@@ -98,15 +140,37 @@ async function carryOut(line: Line): Promise<unknown> {
     case "get_and_touch":
       return kv.getAndTouch(key, { ttlMs: line.ttl_ms ?? 0 });
     case "counter_add":
-      return { number: await kv.counter(key).add(line.by) };
+      return { number: await kv.counter(key).add(line.by, expiry) };
     case "counter_get":
       return { number: await kv.counter(key).get() };
     case "set_add":
-      return kv.set(key).add(line.members);
+      return kv.set(key).add(line.members, expiry);
     case "set_remove":
       return kv.set(key).remove(line.members);
     case "set_members":
       return { members: [...(await kv.set(key).members())] };
+    case "flag_enable":
+      return kv.flag(key).enable(expiry);
+    case "flag_disable":
+      return kv.flag(key).disable();
+    case "flag_get":
+      return { flag: await kv.flag(key).get() };
+    case "register_set":
+      return kv.register(key).set(value, expiry);
+    case "register_get": {
+      const register = await kv.register(key).get();
+      return { register: register && text(register) };
+    }
+    case "map_update":
+      return kv.map(key).update(line.changes, expiry);
+    case "map_get":
+      return { map: formatMap(await kv.map(key).get()) };
+    case "put_many":
+      return kv.putMany(line.items, options);
+    case "delete_many":
+      return kv.deleteMany(line.keys);
+    case "ping":
+      return kv.ping();
     case "ensure_bucket":
       return kv.ensureBucket(line.conflict, options);
     case "watch":
@@ -114,12 +178,12 @@ async function carryOut(line: Line): Promise<unknown> {
     case "watch_prefix":
       return follow(kv.watchPrefix(line.prefix), line);
     default:
-      throw new Error(`there is no call ${line.call}`);
+      throw new Error(`unknown call ${line.call}`);
   }
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
-  const result = await carryOut(JSON.parse(line)).catch(failed);
+  const result = await execute(JSON.parse(line)).catch(formatError);
   if (result instanceof Found) last.set(result.key, result);
-  console.log(JSON.stringify(result instanceof Found ? { found: show(result) } : (result ?? { done: true })));
+  console.log(JSON.stringify(result instanceof Found ? { found: formatFound(result) } : (result ?? { done: true })));
 }

@@ -1,0 +1,202 @@
+// The express-session store over HTTP, and the Keyv cases that Keyv's own suite does not cover.
+
+import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
+import type { AddressInfo } from "node:net";
+import { after, type TestContext, test } from "node:test";
+import { promisify } from "node:util";
+import { DynamoStore } from "dynamo-kv/express-session";
+import { KeyvDynamo } from "dynamo-kv/keyv";
+import { Ring } from "dynamo-kv/testing";
+import express from "express";
+import session, { type SessionData, type SessionOptions } from "express-session";
+import { Keyv } from "keyv";
+import { all, assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./help.js";
+
+declare module "express-session" {
+  interface SessionData {
+    user?: string;
+    note?: string;
+  }
+}
+
+const ring = await Ring.start({ nodes: 3, partitions: 8 });
+after(() => ring.stop());
+
+async function lwwClient() {
+  const client = ring.client(LONG_TIMEOUTS);
+  await client.ensureBucket("lww");
+  return client;
+}
+
+/** Starts an application. A request with `hold` emits `held` after loading its session, and waits for `release`. */
+async function serve(t: TestContext, options: Partial<SessionOptions> = {}) {
+  const client = await lwwClient();
+  const store = new DynamoStore({ client });
+  const events = new EventEmitter();
+  const errors: unknown[] = [];
+  const defaults = { secret: "test", resave: false, saveUninitialized: false, cookie: { maxAge: HOUR_MS } };
+  const app = express().use(session({ ...defaults, store, ...options }));
+  app.get("/logout", (request, response, next) =>
+    request.session.destroy((error) => (error ? next(error) : response.end())),
+  );
+  app.get("/", async (request, response) => {
+    const { user, note, hold, save } = request.query;
+    if (typeof user === "string") request.session.user = user;
+    if (save) await promisify(request.session.save).call(request.session);
+    if (hold) await new Promise((resolve) => events.once("release", resolve).emit("held"));
+    if (typeof note === "string") request.session.note = note;
+    response.send(request.session.user ?? "anonymous");
+  });
+  // A failed save is reported after the response has started.
+  app.use((error: unknown, _request: unknown, response: express.Response, _next: unknown) => {
+    errors.push(error);
+    if (!response.headersSent) response.sendStatus(500);
+  });
+  const server = app.listen(0, "127.0.0.1");
+  await once(server, "listening");
+  t.after(() => server.close().closeAllConnections());
+  let cookie = "";
+  const visit = async (path = "/") => {
+    const response = await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}${path}`, {
+      headers: { cookie },
+    });
+    cookie ||= response.headers.get("set-cookie")?.split(";")[0] ?? "";
+    const body = await response.text();
+    assert.deepEqual(errors, []);
+    return body;
+  };
+  const stored = async () => client.get((await all(client.keys()))[0] ?? assert.fail("no session is stored"));
+  return { client, store, events, visit, stored };
+}
+
+test("parallel requests all find the session, and touches do not discard a save", async (t) => {
+  const { visit, stored } = await serve(t);
+  await visit("/?user=alice");
+  for (const note of numbers(3)) {
+    const users = await Promise.all(numbers(12).map((n) => visit(n === "6" ? `/?note=${note}` : "/")));
+    assert.deepEqual(users, Array(12).fill("alice"));
+    assert.equal((await stored()).json<SessionData>()?.note, note);
+  }
+  assert.deepEqual(await Promise.all(numbers(40).map((n) => visit(`/?note=n${n}`))), Array(40).fill("alice"));
+  assert.match((await stored()).json<SessionData>()?.note ?? "", /^n\d+$/);
+});
+
+for (const [action, query, options] of [
+  ["touch", "", {}],
+  ["save", "&note=x", {}],
+  ["resave", "", { resave: true }],
+] as const) {
+  test(`the ${action} of a request that overlaps a logout does not revive the session`, async (t) => {
+    const { client, events, visit } = await serve(t, options);
+    await visit("/?user=alice");
+    const held = once(events, "held");
+    const overlapping = visit(`/?hold=1${query}`);
+    await held;
+    await visit("/logout");
+    events.emit("release");
+    assert.equal(await overlapping, "alice");
+    assert.deepEqual([await visit(), await all(client.keys())], ["anonymous", []]);
+  });
+}
+
+test("the second save of a new session does not revive it", async (t) => {
+  const { client, store, events, visit } = await serve(t);
+  const held = once(events, "held");
+  const login = visit("/?user=alice&save=1&hold=1&note=x");
+  await held;
+  assert.equal(await promisify(store.length).call(store), 1);
+  await promisify(store.clear).call(store);
+  events.emit("release");
+  await login;
+  assert.deepEqual(await all(client.keys()), []);
+});
+
+test("the TTL follows the cookie, and a request renews it", async (t) => {
+  const { client, visit, stored } = await serve(t);
+  await visit("/?user=alice");
+  const found = await stored();
+  assertTtl(found, HOUR_MS);
+  await client.touch(found, { ttlMs: HOUR_MS / 2 });
+  await visit();
+  assertTtl(await stored(), HOUR_MS);
+  const withoutExpiry = await serve(t, { cookie: {} });
+  await withoutExpiry.visit("/?user=bob");
+  assertTtl(await withoutExpiry.stored(), 24 * HOUR_MS);
+});
+
+test("an explicit save keeps a session that was renewed beyond the stored cookie's expiry", async (t) => {
+  const { client, visit, stored } = await serve(t);
+  await visit("/?user=alice");
+  const cookie = { originalMaxAge: HOUR_MS, expires: new Date(Date.now() - HOUR_MS) };
+  await client.put((await stored()).key, JSON.stringify({ cookie, user: "alice" }), { ttlMs: HOUR_MS });
+  await visit("/?save=1");
+  assert.equal(await visit(), "alice");
+});
+
+test("all, length and clear cover only live sessions with the store's prefix", async () => {
+  const client = await lwwClient();
+  const store = new DynamoStore({ client, prefix: "app:" });
+  const set = promisify(store.set).bind(store);
+  const data = (user: string, ttlMs = HOUR_MS) => ({
+    user,
+    cookie: { originalMaxAge: ttlMs, expires: new Date(Date.now() + ttlMs) },
+  });
+  await client.put("other", "not a session");
+  await Promise.all([...numbers(120), "expired", "expiring"].map((id) => set(id, data(id))));
+  await set("expired", data("expired", -1));
+  await promisify(store.touch).call(store, "expiring", data("expiring", 100));
+  await until(async () => (await promisify(store.get).call(store, "expiring")) === null);
+  const sessions = (await promisify(store.all).call(store)) ?? [];
+  assert.deepEqual(
+    sessions.map(({ id, user }) => `${id}=${user}`).sort(),
+    numbers(120)
+      .map((n) => `${n}=${n}`)
+      .sort(),
+  );
+  assert.equal(await promisify(store.length).call(store), 120);
+  await promisify(store.clear).call(store);
+  assert.deepEqual(await all(client.keys()), ["other"]);
+});
+
+test("a malformed session id is no session, but an outage is an error", async () => {
+  const client = await lwwClient();
+  const store = new DynamoStore({ client });
+  const data = { cookie: { originalMaxAge: null } };
+  for (const id of ["", "x".repeat(5000), "\ud800", undefined, {}] as string[]) {
+    assert.equal(await promisify(store.get).call(store, id), null);
+    await promisify(store.touch).call(store, id, data);
+    await promisify(store.destroy).call(store, id);
+    await assert.rejects(promisify(store.set).call(store, id, data), /session id/);
+  }
+  await client.close();
+  await assert.rejects(promisify(store.get).call(store, "a"), /closed/);
+});
+
+test("Keyv: setMany applies each entry's TTL on the server", async () => {
+  const client = await lwwClient();
+  const keyv = new Keyv({ store: new KeyvDynamo(client), throwOnErrors: true });
+  await keyv.set("expired", 0);
+  const entries = [
+    { key: "b", value: 0 },
+    { key: "a", value: 1, ttl: HOUR_MS },
+    { key: "b", value: 0, ttl: HOUR_MS },
+    { key: "b", value: 2 },
+    { key: "expired", value: 3, ttl: -1 },
+  ];
+  assert.deepEqual(await keyv.setMany(entries), Array(5).fill(true));
+  assert.deepEqual((await all(client.keys())).sort(), ["keyv/keyv:a", "keyv/keyv:b"]);
+  assert.deepEqual(await keyv.get(["a", "b", "a", "expired"]), [1, 2, 1, undefined]);
+  assertTtl(await client.get("keyv/keyv:a"), HOUR_MS);
+  assert.equal((await client.get("keyv/keyv:b")).expiresAt, undefined);
+});
+
+test("Keyv: clear covers exactly one namespace, also without key prefixes", async () => {
+  const client = await lwwClient();
+  const open = (namespace: string, useKeyPrefix: boolean) =>
+    new Keyv({ store: new KeyvDynamo(client), namespace, useKeyPrefix, throwOnErrors: true });
+  const caches = [open("a", true), open("b", false), open("a:b", true), open("b/c", false)];
+  for (const cache of caches) await cache.set("key", 1);
+  for (const cache of caches.slice(0, 2)) await cache.clear();
+  assert.deepEqual(await Promise.all(caches.map((cache) => cache.get("key"))), [undefined, undefined, 1, 1]);
+});
