@@ -1,14 +1,59 @@
 import signal
+import subprocess
+import sys
+import tarfile
 from collections.abc import Iterator
+from pathlib import Path
 
+import django
 import pytest
+from django.conf import settings
+
+from dynamo_kv import AsyncClient, Client
 
 
 @pytest.fixture
 def time_limit() -> Iterator[None]:
-    """A watch waits for ever, and a test must not."""
-    before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("it did not happen in 60 s"))
+    """Fails a test that hangs, because a watch itself never times out."""
+    previous = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("timed out after 60 s"))
     signal.alarm(60)
     yield
     signal.alarm(0)
-    signal.signal(signal.SIGALRM, before)
+    signal.signal(signal.SIGALRM, previous)
+
+
+@pytest.fixture
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raises the clients' default timeouts, so that a busy machine cannot fail a test."""
+    for defaults in Client.__init__.__kwdefaults__, AsyncClient.__init__.__kwdefaults__:
+        assert defaults
+        monkeypatch.setitem(defaults, "timeout", 60.0)
+        monkeypatch.setitem(defaults, "attempt_timeout", 10.0)
+
+
+@pytest.fixture(scope="session")
+def django_suites(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Configures Django, and makes its own session and cache tests importable.
+
+    Only Django's source distribution has the tests. It is cached in the virtual environment.
+    """
+    package = Path(sys.prefix) / f"django-{django.__version__}.tar.gz"
+    if not package.exists():
+        download = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--no-binary", "django"]
+        subprocess.run([*download, "-d", sys.prefix, f"django=={django.__version__}"], check=True)
+    directory, suites = tmp_path_factory.mktemp("django"), ["sessions_tests", "cache"]
+    with tarfile.open(package) as archive:
+        for member in archive:
+            match member.name.split("/"):
+                case [_, "tests", suite, name] if suite in suites and (file := archive.extractfile(member)):
+                    (directory / suite).mkdir(exist_ok=True)
+                    (directory / suite / name).write_bytes(file.read())
+    sys.path.append(str(directory))
+    settings.configure(
+        SECRET_KEY="test",
+        ALLOWED_HOSTS=["testserver"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        INSTALLED_APPS=["django.contrib.sessions", *suites],
+        SESSION_ENGINE="dynamo_kv.django",
+    )
+    django.setup()

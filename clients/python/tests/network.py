@@ -1,4 +1,4 @@
-"""Addresses of a test's own, behind which a real node is."""
+"""A TCP proxy that gives a real node additional addresses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 
 class Forward:
-    """Listens at an address, and passes on to a node what comes."""
+    """Forwards connections to a node, and counts them."""
 
     def __init__(self, host: str, port: int, to: str) -> None:
         self.connections = 0

@@ -1,4 +1,4 @@
-"""Carries out the calls of the vectors (clients/vectors/README.md), with `--async` by the other client."""
+"""Executes the calls of the conformance vectors (clients/vectors/README.md). `--async` selects the asyncio client."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 import dynamo_kv
-from dynamo_kv import AsyncClient, Client, Conflict, Error, Found, Quorum
+from dynamo_kv import AsyncClient, Client, Conflict, Error, Found, MapChange, MapValue, Quorum
 
 KINDS = {
     dynamo_kv.Conflict: "conflict",
@@ -17,10 +17,30 @@ KINDS = {
     dynamo_kv.Unavailable: "unavailable",
     dynamo_kv.Denied: "denied",
 }
+CRDTS = ("counter", "set", "flag", "register", "map")
+ERROR_FIELDS = ("operation", "bucket", "key", "reason", "node", "attempts", "outcome")
+# The answer's field for calls whose result is neither a `Found` nor None.
+RESULT_FIELDS = {
+    "get_many": "many",
+    "keys": "keys",
+    "counter_add": "number",
+    "counter_get": "number",
+    "set_members": "members",
+    "flag_get": "flag",
+    "register_get": "register",
+    "map_get": "map",
+}
 
 
 def merge(item: str) -> Any:
     return lambda values: ",".join(sorted({item, *b",".join(values).decode().split(",")} - {""}))
+
+
+def map_change(change: dict[str, Any]) -> Any:
+    field = change.pop("field")
+    [(name, argument)] = change.items()
+    arguments = [] if name == "remove" else argument if isinstance(argument, list) else [argument]
+    return getattr(MapChange, name)(field, *arguments)
 
 
 class Program:
@@ -31,65 +51,67 @@ class Program:
         self.silence = 0.0
 
     async def answer(self, line: dict[str, Any]) -> dict[str, Any]:
-        so_far: dict[str, Any] = {}
+        call = line.pop("call")
+        answer: dict[str, Any] = {}
         try:
-            if line["call"].startswith("watch"):
-                await self.watch(line, so_far)
-                return so_far
-            return show(await self.carry_out(line))
+            if call.startswith("watch"):
+                await self.watch(call, line, answer)
+                return answer
+            result = await self.execute(call, line)
         except Error as error:
-            told = {
-                name: getattr(error, name)
-                for name in ("operation", "bucket", "key", "reason", "node", "attempts", "outcome")
-            }
+            details = {name: getattr(error, name) for name in ERROR_FIELDS if getattr(error, name) is not None}
             if isinstance(error, Conflict):
-                told["there"] = show(error.there)["found"]
-            return so_far | {
-                "error": {"kind": KINDS[type(error)]} | {name: one for name, one in told.items() if one is not None}
-            }
+                details["there"] = error.there
+            return answer | {"error": {"kind": KINDS[type(error)]} | details}
+        if call in RESULT_FIELDS:
+            return {RESULT_FIELDS[call]: result}
+        return {"done": True} if result is None else {"found": result}
 
-    async def watch(self, line: dict[str, Any], answer: dict[str, Any]) -> None:
-        watch = getattr(self.kv, line["call"])(line.get("key", line.get("prefix")), silence=self.silence)
-        told = answer["told"] = []
-        if line["call"] == "watch_prefix":
-            told += [{"key": key} | show(found)["found"] for key, found in (await self.wait(watch.initial())).items()]
-            told.append({"ready": True})
-        while len(told) < line["take"]:
-            if told:
+    async def watch(self, call: str, line: dict[str, Any], answer: dict[str, Any]) -> None:
+        watch = getattr(self.kv, call)(line.get("key", line.get("prefix")), silence=self.silence)
+        events = answer["told"] = []
+        if call == "watch_prefix":
+            events += [{"key": key} | to_json(found) for key, found in (await self.wait(watch.initial())).items()]
+            events.append({"ready": True})
+        while len(events) < line["take"]:
+            if events:
                 await asyncio.sleep(line.get("pause_ms", 0) / 1000)
             found = next(watch) if self.kind is Client else await anext(watch)
-            told.append({"key": found.key} | show(found)["found"])
+            events.append({"key": found.key} | to_json(found))
         answer.update(followed=watch.followed, replicas=watch.replicas)
         await self.wait(watch.close())
 
-    async def carry_out(self, line: dict[str, Any]) -> Any:
-        call, key = line.pop("call"), line.pop("key", "")
+    async def execute(self, call: str, line: dict[str, Any]) -> Any:
         quorum = Quorum(**line.pop("quorum", {}))
         if call == "open":
             if self.kv:
                 await self.wait(self.kv.close())
             self.last, self.silence = {}, line["silence_ms"] / 1000
-            times = {"timeout": line["operation_ms"] / 1000, "attempt_timeout": line["attempt_ms"] / 1000}
-            self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], quorum=quorum, **times)
+            timeouts = {"timeout": line["operation_ms"] / 1000, "attempt_timeout": line["attempt_ms"] / 1000}
+            self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], quorum=quorum, **timeouts)
             return None
         kv = self.kv.with_options(quorum=quorum)
-        if "ttl_ms" in line:
-            line["ttl"] = line.pop("ttl_ms") / 1000
+        for name in "ttl", "initial_ttl":
+            if f"{name}_ms" in line:
+                line[name] = line.pop(f"{name}_ms") / 1000
         if "item" in line:
             line["merge"] = merge(line.pop("item"))
+        if "conflict" in line:
+            line["policy"] = line.pop("conflict")
+        if "changes" in line:
+            line["changes"] = [map_change(change) for change in line["changes"]]
+        if "key" not in line:
+            return await self.wait(getattr(kv, call)(**line))
+        key = line.pop("key")
+        kind, _, method = call.partition("_")
+        if kind in CRDTS:
+            members = line.pop("members", [])
+            return await self.wait(getattr(getattr(kv, kind)(key), method)(*members, **line))
         seen = self.last.get(key) if line.pop("seen", False) or call in ("replace", "touch") else None
-        if call in ("get_many", "keys"):
-            return await self.wait(getattr(kv, call)(*line.values()))
-        if call == "ensure_bucket":
-            return await self.wait(kv.ensure_bucket(line.pop("conflict"), **line))
-        if call.startswith(("counter_", "set_")):
-            kind, _, method = call.partition("_")
-            arguments = line.get("members", list(line.values()))
-            return await self.wait(getattr(getattr(kv, kind)(key), method)(*arguments))
         if seen is not None and call == "put":
             line["seen"] = seen
-        else:
-            key = key if seen is None else seen
+        elif seen is not None:
+            key = seen
         found = await self.wait(getattr(kv, call)(key, **line))
         if isinstance(found, Found):
             self.last[found.key] = found
@@ -97,34 +119,28 @@ class Program:
 
     async def wait(self, result: Any) -> Any:
         if inspect.isasyncgen(result):
-            return [one async for one in result]
+            return [item async for item in result]
         if inspect.isgenerator(result):
             return list(result)
         return await result if inspect.isawaitable(result) else result
 
 
-def show(result: Any) -> dict[str, Any]:
-    if isinstance(result, Found):
-        found = {
-            "values": [value.decode() for value in result.values],
-            "context": result.context.decode(),
-            "deleted": result.deleted,
-            "expires_at_ms": round(result.expires_at.timestamp() * 1000) if result.expires_at else 0,
-        }
-        return {"found": found}
-    if isinstance(result, dict):
-        return {"many": {key: show(found)["found"] for key, found in result.items()}}
-    if isinstance(result, set):
-        return {"members": sorted(result)}
-    if isinstance(result, list):
-        return {"keys": result}
-    return {"done": True} if result is None else {"number": result}
+def to_json(value: Any) -> Any:
+    """Converts the types that `json` cannot serialize."""
+    if isinstance(value, Found):
+        data = {kind: getattr(value, kind) for kind in CRDTS if getattr(value, kind) is not None}
+        expiry = round(value.expires_at.timestamp() * 1000) if value.expires_at else 0
+        found = {"values": value.values, "context": value.context, "deleted": value.deleted, "expires_at_ms": expiry}
+        return found | ({"data": data} if data else {})
+    if isinstance(value, MapValue):
+        return vars(value)
+    return value.decode() if isinstance(value, bytes) else sorted(value)
 
 
 async def main() -> None:
     program = Program(AsyncClient if "--async" in sys.argv else Client)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        print(json.dumps(await program.answer(json.loads(line))), flush=True)
+        print(json.dumps(await program.answer(json.loads(line)), default=to_json), flush=True)
 
 
 asyncio.run(main())

@@ -17,7 +17,7 @@ from dynamo_kv._gate import LIMIT_INITIAL, LIMIT_MIN, Gate
 
 
 class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
-    """Answers each request with an empty reply after 20 ms, and rejects requests beyond its limit as a node does."""
+    """Sends an empty reply after 20 ms, and rejects requests beyond its limit as a node does."""
 
     def __init__(self) -> None:
         self.slots = threading.Semaphore(LIMIT_INITIAL)
@@ -26,7 +26,7 @@ class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         self.endpoint = ""
 
     def service(self, call: grpc.HandlerCallDetails) -> Any:
-        def answer(_: bytes, context: grpc.ServicerContext) -> bytes:
+        def respond(_: bytes, context: grpc.ServicerContext) -> bytes:
             is_forced = self.forced_rejections > 0
             self.forced_rejections -= is_forced
             if is_forced or not self.slots.acquire(blocking=False):
@@ -37,7 +37,7 @@ class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
             self.slots.release()
             return b""
 
-        return grpc.unary_unary_rpc_method_handler(answer)
+        return grpc.unary_unary_rpc_method_handler(respond)
 
 
 @pytest.fixture

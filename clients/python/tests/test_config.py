@@ -1,4 +1,4 @@
-"""Where the client looks for nodes, and for who it is."""
+"""Endpoints, credentials and argument checks."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from dynamo_kv import AsyncClient, Client, Invalid
-from dynamo_kv._config import Credentials, Place, find
+from dynamo_kv._config import Credentials, Endpoint, load_config
 from dynamo_kv._nodes import Nodes
 
 
 @pytest.fixture(autouse=True)
-def _nothing_set(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _clean_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("DYNAMO_ENDPOINT", raising=False)
     monkeypatch.delenv("DYNAMO_CREDENTIALS", raising=False)
-    monkeypatch.setattr("dynamo_kv._config.POD_FOLDER", tmp_path / "pod")
+    monkeypatch.setattr("dynamo_kv._config.POD_DIRECTORY", tmp_path / "pod")
 
 
 @pytest.mark.parametrize(
-    ("text", "places"),
+    ("text", "endpoints"),
     [
         ("n1:7700", [("n1", 7700)]),
         (" http://n1:7700/ , n2:7701,", [("n1", 7700), ("n2", 7701)]),
@@ -28,18 +28,18 @@ def _nothing_set(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ("n1:7700,n1:7700", [("n1", 7700)]),
     ],
 )
-def test_endpoints(text: str, places: list[tuple[str, int]]) -> None:
-    assert find(text, None) == (tuple(Place(*place) for place in places), None)
+def test_endpoints(text: str, endpoints: list[tuple[str, int]]) -> None:
+    assert load_config(text, None) == (tuple(Endpoint(*endpoint) for endpoint in endpoints), None)
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
-        ("", "where are the nodes"),
-        (" , ", "where are the nodes"),
-        ("n1", "lacks the port"),
-        ("[::1]", "lacks the port"),
-        (":7700", "lacks the port"),
+        ("", "no endpoint is configured"),
+        (" , ", "no endpoint is configured"),
+        ("n1", "needs a host and a port"),
+        ("[::1]", "needs a host and a port"),
+        (":7700", "needs a host and a port"),
         ("n1:http", "not HOST:PORT"),
         ("n1:0", "not HOST:PORT"),
         ("n1:70000", "not HOST:PORT"),
@@ -49,29 +49,29 @@ def test_endpoints(text: str, places: list[tuple[str, int]]) -> None:
         ("https://n1:7700", "needs credentials"),
     ],
 )
-def test_endpoints_that_cannot_be(text: str, why: str) -> None:
-    with pytest.raises(Invalid, match=why):
-        find(text, None)
+def test_invalid_endpoints_are_rejected(text: str, message: str) -> None:
+    with pytest.raises(Invalid, match=message):
+        load_config(text, None)
 
 
-def test_the_order_of_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_override_environment_and_pod_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pod = tmp_path / "pod"
     pod.mkdir()
     (pod / "endpoint").write_text("https://pod:1\n")
-    places, credentials = find(None, None)
-    assert places == (Place("pod", 1),)
+    endpoints, credentials = load_config(None, None)
+    assert endpoints == (Endpoint("pod", 1),)
     assert credentials
-    assert credentials.folder == pod
+    assert credentials.directory == pod
     monkeypatch.setenv("DYNAMO_ENDPOINT", "variable:1")
     monkeypatch.setenv("DYNAMO_CREDENTIALS", str(tmp_path))
-    places, credentials = find(None, None)
-    assert places == (Place("variable", 1),)
+    endpoints, credentials = load_config(None, None)
+    assert endpoints == (Endpoint("variable", 1),)
     assert credentials
-    assert credentials.folder == tmp_path
-    assert find("http://argument:1", None) == ((Place("argument", 1),), None)
+    assert credentials.directory == tmp_path
+    assert load_config("http://argument:1", None) == ((Endpoint("argument", 1),), None)
 
 
-def test_folders_that_cannot_be_used(tmp_path: Path) -> None:
+def test_incomplete_credentials_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match=r"ca\.crt is missing"):
         Client(endpoint="n1:7700", credentials=tmp_path)
     (tmp_path / "tls.crt").write_text("x")
@@ -79,42 +79,42 @@ def test_folders_that_cannot_be_used(tmp_path: Path) -> None:
         Client(endpoint="n1:7700", credentials=tmp_path)
 
 
-def test_a_token_that_cannot_be_one_is_not_shown(tmp_path: Path) -> None:
+def test_an_invalid_token_is_not_revealed(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret\nsecret")
-    with pytest.raises(Invalid, match="is no token") as raised:
+    with pytest.raises(Invalid, match="token is invalid") as raised:
         Credentials(tmp_path).token()
     assert "secret" not in str(raised.value)
 
 
-def test_each_event_loop_has_connections_of_its_own() -> None:
+def test_each_event_loop_has_its_own_connections() -> None:
     kv = AsyncClient(endpoint="127.0.0.1:1")
 
     async def nodes() -> Nodes:
         return kv._driver.nodes()
 
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
-    of_first = first.run_until_complete(nodes())
-    assert second.run_until_complete(nodes()) is not of_first
-    assert first.run_until_complete(nodes()) is of_first
+    first_pool = first.run_until_complete(nodes())
+    assert second.run_until_complete(nodes()) is not first_pool
+    assert first.run_until_complete(nodes()) is first_pool
     first.close()
     second.close()
     asyncio.run(nodes())
-    # What closed loops had is gone.
+    # The pools of closed loops are dropped.
     assert len(kv._driver._nodes) == 1
 
 
-def test_errors_can_be_printed_whatever_the_key_is() -> None:
-    error = Invalid("no", operation="get", bucket="b", key=b"\xff".decode(errors="surrogateescape"))
-    assert str(error).encode() == b"get b/\\udcff: no"
+def test_errors_escape_unprintable_keys() -> None:
+    error = Invalid("no", operation="get", bucket="b", key=b"\xff\n".decode(errors="surrogateescape"))
+    assert str(error).encode() == b"get b/\\udcff\\n: no"
 
 
-def test_values_that_are_none() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     kv = Client(endpoint="127.0.0.1:1")
-    with pytest.raises(TypeError, match=r"not dict; json\.dumps"):
+    with pytest.raises(TypeError, match=r"not dict; .* json\.dumps"):
         kv.put("a", {"x": 1})  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="a key is str or bytes, not int"):
+    with pytest.raises(TypeError, match="must be str or bytes, not int"):
         kv.get(7)  # type: ignore[arg-type]
-    with pytest.raises(Invalid, match="the ttl is 0 s"):
+    with pytest.raises(Invalid, match="ttl is 0 s"):
         kv.put("a", "x", ttl=0)
-    with pytest.raises(Invalid, match="no policy 'last'"):
+    with pytest.raises(Invalid, match="unknown policy 'last'"):
         kv.ensure_bucket("last")  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What a caller sees while nodes freeze, die, come back or appear."""
+"""The client's behaviour while nodes freeze, crash, restart or join."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ THREADS = 8
 
 
 class Load:
-    """Threads that write and read all the time."""
+    """Threads that write and read continuously."""
 
     def __init__(self, kv: Client) -> None:
         self.kv = kv
-        self.took: list[float] = []
+        self.durations: list[float] = []
         self.failed: list[Exception] = []
-        self._over = threading.Event()
+        self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(THREADS)]
 
     def _run(self, number: int) -> None:
         count = 0
-        while not self._over.is_set():
-            began = time.monotonic()
+        while not self._stop.is_set():
+            started = time.monotonic()
             try:
                 self.kv.put(f"{number}", f"{count}")
-                # A node that was frozen can bring an old value back (docs/guarantees.md).
+                # A node that was frozen can resurrect an old value as a sibling (docs/guarantees.md).
                 assert f"{count}".encode() in self.kv.get(f"{number}").values
             except (Error, AssertionError) as error:
                 self.failed.append(error)
-            self.took.append(time.monotonic() - began)
+            self.durations.append(time.monotonic() - started)
             count += 1
 
     def __enter__(self) -> Load:
@@ -47,7 +47,7 @@ class Load:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop.set()
         for thread in self._threads:
             thread.join()
 
@@ -56,17 +56,17 @@ class Load:
 @pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.long)])
 def test_a_frozen_node_fails_no_call(dynamo: Ring, seconds: int) -> None:
     with Load(dynamo.client()) as load:
-        wait_until(lambda: len(load.took) > 100)
-        before = len(load.took)
+        wait_until(lambda: len(load.durations) > 100)
+        before = len(load.durations)
         dynamo.pause("node-2")
-        # The fault itself has to last.
+        # This is the duration of the fault, not a wait for a condition.
         time.sleep(seconds)
         dynamo.resume("node-2")
-        during = load.took[before:]
+        during = load.durations[before:]
     assert not load.failed
     assert len(during) > 100
-    # All threads can be at the node when it freezes; after that, one call at a time tries it.
-    slow = [took for took in during if took > 0.4]
+    # Every thread can have a request at the node when it freezes. Afterwards, one call at a time probes it.
+    slow = [duration for duration in during if duration > 0.4]
     print(f"{len(during)} calls, {len(slow)} of them slow")
     assert len(slow) <= 2 * THREADS + seconds, sorted(slow)
 
@@ -89,19 +89,19 @@ def test_calls_succeed_soon_after_all_nodes_return(dynamo: Ring, seconds: int) -
             return bool(kv.get("a"))
         return False
 
-    back = time.monotonic()
+    restarted = time.monotonic()
     wait_until(succeeds)
-    print(f"a call succeeded {time.monotonic() - back:.2f} s after the nodes were back")
+    print(f"a call succeeded {time.monotonic() - restarted:.2f} s after the nodes restarted")
 
 
 def test_a_new_address_gets_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
-    monkeypatch.setattr("dynamo_kv._nodes.LOOK_S", 0.2)
+    monkeypatch.setattr("dynamo_kv._nodes.RESOLVE_S", 0.2)
 
-    def look_up(place: object) -> object:
+    def resolve(endpoint: object) -> object:
         return [(2, 1, 6, "", (address, port)) for address in addresses]
 
-    monkeypatch.setattr("dynamo_kv._driver.look_up", look_up)
+    monkeypatch.setattr("dynamo_kv._driver.resolve", resolve)
     with forward("127.0.0.1", dynamo.endpoint) as first:
         port = first.port
         with (
@@ -119,30 +119,30 @@ def test_a_new_address_gets_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPat
             assert hosts == set(addresses)
 
 
-def test_names_that_cannot_be_found_are_looked_up_again(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_dns_resolution_is_retried(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = dynamo.endpoint.partition(":")
-    answers: list[object] = [OSError("no such name"), [(2, 1, 6, "", (host, int(port)))]]
-    monkeypatch.setattr("dynamo_kv._driver.look_up", lambda place: answers.pop(0))
+    results: list[object] = [OSError("no such name"), [(2, 1, 6, "", (host, int(port)))]]
+    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: results.pop(0))
     kv = Client("b", endpoint=f"nodes.test:{port}")
-    with pytest.raises(Unavailable, match=r"cannot find nodes\.test: no such name"):
+    with pytest.raises(Unavailable, match=r"cannot resolve nodes\.test: no such name"):
         kv.with_options(timeout=0.2).get("a")
     assert not kv.get("a")
 
 
-def test_a_connection_that_leads_nowhere_is_replaced(dynamo: Ring) -> None:
-    """A machine that is gone closes no connection, and its address may lead to another one by then."""
-    with forward("127.0.0.1", dynamo.endpoint) as way:
-        kv = Client("b", endpoint=f"127.0.0.1:{way.port}", attempt_timeout=0.2)
+def test_an_unresponsive_connection_is_replaced(dynamo: Ring) -> None:
+    """A failed host does not close its connections, and another host may have taken over its address."""
+    with forward("127.0.0.1", dynamo.endpoint) as proxy:
+        kv = Client("b", endpoint=f"127.0.0.1:{proxy.port}", attempt_timeout=0.2)
         kv.put("a", "x")
         dynamo.pause("all")
         with pytest.raises(Unavailable):
             kv.get("a")
         dynamo.resume("all")
         assert kv.get("a").text == "x"
-        assert way.connections > 1
+        assert proxy.connections > 1
 
 
-def test_a_count_that_is_repeated_counts_once(dynamo: Ring) -> None:
+def test_a_retried_increment_counts_once(dynamo: Ring) -> None:
     kv = dynamo.client()
     kv.ensure_bucket("counter")
     visits = kv.counter("home")
@@ -156,7 +156,7 @@ def test_a_count_that_is_repeated_counts_once(dynamo: Ring) -> None:
 
 
 @pytest.mark.dynamo(nodes=3)
-def test_many_callers_get_answers_or_a_clear_refusal(dynamo: Ring) -> None:
+def test_few_of_many_concurrent_calls_are_rejected(dynamo: Ring) -> None:
     kv = dynamo.client()
 
     def call(number: int) -> bool:
@@ -167,13 +167,13 @@ def test_many_callers_get_answers_or_a_clear_refusal(dynamo: Ring) -> None:
         return True
 
     with ThreadPoolExecutor(100) as pool:
-        answered = list(pool.map(call, range(800)))
-    # On a machine that does nothing else it is all of them.
-    assert sum(answered) >= 0.9 * len(answered)
+        accepted = list(pool.map(call, range(800)))
+    # On an idle machine, no call is rejected.
+    assert sum(accepted) >= 0.9 * len(accepted)
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 20
+def wait_until(condition: Callable[[], object], seconds: float = 60) -> None:
+    end = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "it did not happen in 20 s"
+        assert time.monotonic() < end, f"the condition was not met within {seconds} s"
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""What the package is made of."""
+"""Generated code, tracing and installation."""
 
 from __future__ import annotations
 
@@ -30,28 +30,29 @@ def test_both_clients_have_the_same_methods() -> None:
     assert twin.TWIN.read_text() == twin.twin(twin.SOURCE.read_text()), "run clients/python/generate"
 
 
-def test_the_generated_code_is_that_of_the_protocol(tmp_path: Path) -> None:
+def test_generated_code_matches_the_protocol(tmp_path: Path) -> None:
     output = tmp_path / "set"
     command = [sys.executable, "-m", "grpc_tools.protoc", "-I", str(PROTO), "-o", str(output), "dynamo/v1/kv.proto"]
     subprocess.run(command, check=True)
-    [now] = descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes()).file
-    ours = descriptor_pb2.FileDescriptorProto.FromString(_kv_pb2.DESCRIPTOR.serialized_pb)
+    [current] = descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes()).file
+    generated = descriptor_pb2.FileDescriptorProto.FromString(_kv_pb2.DESCRIPTOR.serialized_pb)
 
     def messages(file: descriptor_pb2.FileDescriptorProto) -> str:
-        # Names of types have the package in them, and only some compilers write the names for JSON.
+        # Type names include the package, and only some protoc versions emit JSON names.
         text = "".join(map(str, [*file.message_type, *file.service]))
         return re.sub(r"\.dynamo(\.v1|_kv)\.", ".", re.sub(r"\n *json_name: .*", "", text))
 
-    assert messages(ours) == messages(now), "run clients/python/generate"
+    assert messages(generated) == messages(current), "run clients/python/generate"
 
 
-def test_own_generated_code_goes_beside_it(tmp_path: Path) -> None:
+def test_an_application_can_generate_its_own_protocol_code(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "grpc_tools.protoc", "-I", str(PROTO), "--python_out", str(tmp_path)]
     subprocess.run([*command, "dynamo/v1/kv.proto"], check=True)
     program = "import dynamo_kv; from dynamo.v1 import kv_pb2"
     subprocess.run([sys.executable, "-c", program], check=True, env=os.environ | {"PYTHONPATH": str(tmp_path)})
 
 
+@pytest.mark.usefixtures("long_timeouts")
 def test_calls_are_spans(dynamo: Ring) -> None:
     spans = InMemorySpanExporter()
     provider = TracerProvider()
@@ -61,9 +62,9 @@ def test_calls_are_spans(dynamo: Ring) -> None:
     kv.get("alice")
     with pytest.raises(Invalid):
         kv.put("x" * 5000, "")
-    got, failed = spans.get_finished_spans()
-    assert got.name == "get carts"
-    assert got.attributes == {
+    succeeded, failed = spans.get_finished_spans()
+    assert succeeded.name == "get carts"
+    assert succeeded.attributes == {
         "db.system.name": "dynamo-kubernetes",
         "db.operation.name": "get",
         "db.collection.name": "carts",
@@ -78,15 +79,15 @@ def test_calls_are_spans(dynamo: Ring) -> None:
     [("git", ["grpcio==1.60.0", "protobuf==4.25.0"]), ("wheel", ["grpcio", "protobuf"])],
     ids=["git-oldest", "wheel-newest"],
 )
-def test_it_installs_without_protoc(dynamo: Ring, tmp_path: Path, source: str, versions: list[str]) -> None:
+def test_installs_without_protoc(dynamo: Ring, tmp_path: Path, source: str, versions: list[str]) -> None:
     environment = tmp_path / "venv"
     venv.create(environment, with_pip=True)
     python = environment / "bin/python"
     if source == "git":
         package = f"dynamo-kv @ git+file://localhost{ROOT}#subdirectory=clients/python"
     else:
-        folder = ROOT / "clients/python"
-        subprocess.run([python, "-m", "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, folder], check=True)
+        directory = ROOT / "clients/python"
+        subprocess.run([python, "-m", "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, directory], check=True)
         [wheel] = tmp_path.glob("*.whl")
         package = str(wheel)
     subprocess.run([python, "-m", "pip", "install", "-q", package, *versions], check=True)

@@ -1,102 +1,113 @@
-"""The programs of README.md, run as they stand there; those with redis-py do the same."""
+"""Extracts the README's examples and runs them against a real cluster."""
 
 from __future__ import annotations
 
 import contextlib
-import io
+import os
 import re
+import subprocess
+import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import fakeredis
 import pytest
-import redis
 
-from dynamo_kv.testing import Ring
+from dynamo_kv import Client, Conflict, Unavailable
+from dynamo_kv.testing import Ring, new_bucket
 
-PAGE = (Path(__file__).parent.parent / "README.md").read_text()
+from .test_faults import wait_until
 
-
-def blocks(heading: str) -> list[str]:
-    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-
-
-def run(program: str) -> dict[str, Any]:
-    names: dict[str, Any] = {}
-    exec(program, names)
-    return names
+README = (Path(__file__).parent.parent / "README.md").read_text()
+EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAMS = [example for example in EXAMPLES if "def test_" not in example]
+# Prepended to each example, so that a busy machine cannot fail it.
+LONG_TIMEOUTS = "__import__('dynamo_kv').Client.__init__.__kwdefaults__.update(timeout=60, attempt_timeout=10)\n"
+THREADS = 6
 
 
-def lines(program: str) -> int:
-    """Of code: without imports and empty lines."""
-    return sum(1 for line in program.splitlines() if line and not line.startswith(("import", "from")))
+@pytest.mark.parametrize("program", PROGRAMS, ids=range(len(PROGRAMS)))
+def test_example_prints_the_output_in_its_comments(dynamo: Ring, program: str) -> None:
+    command = [sys.executable, "-c", LONG_TIMEOUTS + program]
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=120).stdout
+    expected = re.findall(r"print\(.*  # (.*)", program)
+    assert expected
+    assert output.splitlines() == expected
 
 
-@pytest.fixture(autouse=True)
-def _fake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis, "Redis", fakeredis.FakeRedis)
+def test_pytest_example_passes(tmp_path: Path) -> None:
+    [example] = set(EXAMPLES) - set(PROGRAMS)
+    (tmp_path / "test_example.py").write_text(LONG_TIMEOUTS + example)
+    environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], check=True, cwd=tmp_path, env=environment, timeout=240)
 
 
-def test_the_first_program(dynamo: Ring) -> None:
-    output = io.StringIO()
-    with contextlib.redirect_stdout(output):
-        run(re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[0])
-    assert output.getvalue() == "open\n"
+@pytest.fixture(scope="module", params=["healthy", "frozen"])
+def recipes(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
+    """Returns the functions of the three recipes, on a cluster that is healthy or has one of three nodes frozen."""
+    with Ring(3) as ring, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DYNAMO_ENDPOINT", ring.endpoint)
+        patch.delenv("DYNAMO_CREDENTIALS", raising=False)
+        assert Client.__init__.__kwdefaults__
+        patch.setitem(Client.__init__.__kwdefaults__, "timeout", 60.0)
+        patch.setitem(Client.__init__.__kwdefaults__, "attempt_timeout", 1.0 if request.param == "frozen" else 10.0)
+        functions: dict[str, Any] = {}
+        for function in "login", "items", "allowed":
+            exec(next(program for program in PROGRAMS if f"def {function}(" in program), functions)
+        if request.param == "frozen":
+            ring.pause("node-2")
+            wait_until(lambda: can_write_conditionally(ring), seconds=120)
+        yield functions
+        ring.heal()
 
 
-def test_carts(dynamo: Ring) -> None:
-    ours, theirs = map(run, blocks("A cart"))
-    assert ours["cart"].members() == theirs["carts"].smembers("cart:alice") == {"milk"}
+def can_write_conditionally(ring: Ring) -> bool:
+    """Returns true if both running nodes complete conditional writes, so have detected the frozen one."""
+    first, _, third = ring.endpoint.split(",")
+    try:
+        for endpoint in first, third:
+            with Client(new_bucket(), endpoint=endpoint, timeout=4) as kv:
+                for number in range(10):
+                    with contextlib.suppress(Conflict):
+                        kv.create(str(number), "probe")
+    except Unavailable:
+        return False
+    return True
 
 
-def test_sessions(dynamo: Ring) -> None:
-    for names in map(run, blocks("A session store")):
-        token = names["login"]("alice")
-        assert names["user_of"](token) == "alice"
-        assert names["user_of"](token) == "alice"
-        names["logout"](token)
-        assert names["user_of"](token) is None
+def test_parallel_requests_all_find_the_user(recipes: dict[str, Any]) -> None:
+    token = recipes["login"]("bob")
+    with ThreadPoolExecutor(THREADS) as pool:
+        assert set(pool.map(recipes["user_of"], [token] * 36)) == {"bob"}
+    assert [recipes["user_of"](cookie) for cookie in ["", "unknown", "x" * 5000]] == [None] * 3
 
 
-def test_parallel_requests_stay_logged_in(dynamo: Ring) -> None:
-    names = run(blocks("A session store")[0])
-    token = names["login"]("alice")
-    with ThreadPoolExecutor(6) as pool:
-        assert set(pool.map(names["user_of"], [token] * 60)) == {"alice"}
-    assert [names["user_of"](cookie) for cookie in ["", "unknown", "x" * 5000]] == [None] * 3
+def test_logout_wins_over_parallel_requests(recipes: dict[str, Any]) -> None:
+    with ThreadPoolExecutor(THREADS) as pool:
+        for _ in range(8):
+            token = recipes["login"]("bob")
+            calls = [pool.submit(recipes[name], token) for name in ["user_of", "user_of", "logout", "user_of"]]
+            assert {call.result() for call in calls} <= {"bob", None}
+            assert recipes["user_of"](token) is None
 
 
-def test_limits(dynamo: Ring) -> None:
-    for names in map(run, blocks("A rate limiter")):
-        # A minute can end meanwhile, and the count begins anew.
-        allowed = [names["allowed"]("alice", 3) for _ in range(8)]
-        assert allowed[:3] == [True] * 3
-        assert not all(allowed)
+def test_parallel_additions_lose_no_item(recipes: dict[str, Any]) -> None:
+    items = [f"item-{number:02}" for number in range(18)]
+    with ThreadPoolExecutor(THREADS) as pool:
+        list(pool.map(lambda item: recipes["add"]("bob", item), items))
+    assert recipes["items"]("bob") == items
 
 
-@pytest.mark.usefixtures("time_limit")
-@pytest.mark.parametrize("which", [0, 1], ids=["ours", "redis"])
-def test_flags(dynamo: Ring, which: int) -> None:
-    names = run(blocks("Feature flags")[which])
-
-    def apply(name: str, on: bool) -> None:
-        if not on:
-            raise InterruptedError(name)
-        names["turn"](name, "off")
-
-    names["turn"]("shop", "on")
-    with pytest.raises(InterruptedError, match="shop"):
-        names["follow"](apply)
+def test_rate_limiter_counts_parallel_requests(recipes: dict[str, Any]) -> None:
+    with ThreadPoolExecutor(THREADS) as pool:
+        allowed = list(pool.map(lambda _: recipes["allowed"]("bob", 10, 3600), range(60)))
+    # Each of the three nodes sees at least its own increments.
+    assert 1 <= sum(allowed) <= 3 * 10
+    assert recipes["limits"].counter("bob").get() >= 60
+    assert not recipes["allowed"]("bob", 10, 3600)
 
 
-def test_the_lines_are_counted() -> None:
-    for heading in ["A cart", "A session store", "A rate limiter", "Feature flags"]:
-        ours, theirs = map(lines, blocks(heading))
-        assert f"| {heading.removeprefix('A ').lower()} | {ours} | {theirs} |" in PAGE
-
-
-def test_the_fixture(dynamo: Ring) -> None:
-    names = run(blocks("Tests with a real cluster")[0])
-    names["test_cart"](dynamo)
+def test_rate_limiter_window_ends_despite_continuous_requests(recipes: dict[str, Any]) -> None:
+    wait_until(lambda: not recipes["allowed"]("carol", 1, 1))
+    wait_until(lambda: recipes["allowed"]("carol", 1, 1))

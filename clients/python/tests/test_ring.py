@@ -1,4 +1,4 @@
-"""Calls at a real cluster."""
+"""Client calls on a real cluster."""
 
 from __future__ import annotations
 
@@ -22,13 +22,15 @@ from dynamo_kv.testing import Ring
 
 from .network import forward
 
+pytestmark = pytest.mark.usefixtures("long_timeouts")
+
 
 def test_values(dynamo: Ring) -> None:
     kv = dynamo.client()
     absent = kv.get("a")
     assert not absent
     assert absent.values == ()
-    with pytest.raises(LookupError, match="a: it holds no value"):
+    with pytest.raises(LookupError, match="a: the key has no value"):
         _ = absent.value
     kv.put("a", "first")
     kv.put("a", "second", ttl=timedelta(minutes=1))
@@ -50,12 +52,12 @@ def test_values(dynamo: Ring) -> None:
     kv.delete("a")
 
 
-def test_values_go(dynamo: Ring) -> None:
+def test_values_expire(dynamo: Ring) -> None:
     kv = dynamo.client()
     kv.put("a", "x", ttl=0.3)
     end = time.monotonic() + 20
     while kv.get("a"):
-        assert time.monotonic() < end, "the value stays"
+        assert time.monotonic() < end, "the value did not expire"
 
 
 def test_many_keys(dynamo: Ring) -> None:
@@ -70,12 +72,12 @@ def test_many_keys(dynamo: Ring) -> None:
     assert sorted(kv.keys("cart:")) == sorted(names[:250])
     all = list(kv.keys())
     assert len(all) == 253
-    odd = next(name for name in all if name not in names)
-    assert kv.get(odd).text == "no text"
+    binary = next(name for name in all if name not in names)
+    assert kv.get(binary).text == "no text"
 
 
-def test_a_listing_has_parts(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dynamo_kv._operations.LISTED", 7)
+def test_a_listing_continues_across_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dynamo_kv._operations.LISTING_KEYS", 7)
     kv = dynamo.client()
     names = {str(number) for number in range(30)}
     for name in names:
@@ -96,7 +98,7 @@ def test_large_values(dynamo: Ring) -> None:
     assert raised.value.outcome == "not_applied"
 
 
-def test_one_of_many_creates(dynamo: Ring) -> None:
+def test_one_of_many_concurrent_creates_succeeds(dynamo: Ring) -> None:
     kv = dynamo.client()
 
     def create(number: int) -> Found | Conflict:
@@ -135,7 +137,7 @@ def test_a_logout_wins_over_a_renewal(dynamo: Ring) -> None:
 
 
 def test_concurrent_updates_in_an_lww_bucket_lose_nothing(dynamo: Ring) -> None:
-    kv = dynamo.client().with_options(timeout=30, attempt_timeout=10)
+    kv = dynamo.client()
     kv.ensure_bucket("lww")
     kv.put("cart", "a", ttl=600)
     expiry = kv.get("cart").expires_at
@@ -204,10 +206,30 @@ def test_quorums_of_one_work_with_one_node_of_three(dynamo: Ring) -> None:
     dynamo.kill("node-2")
     dynamo.kill("node-3")
     with pytest.raises(Unavailable):
-        kv.add("other", "x")
-    alone = kv.with_options(quorum=Quorum(r=1, w="one"), timeout=30)
+        kv.with_options(timeout=1).add("other", "x")
+    alone = kv.with_options(quorum=Quorum(r=1, w="one"))
     alone.add("a", "x")
     assert alone.get("a").text == "x"
+
+
+def test_ensure_bucket_warns_about_another_ttl_and_keeps_it(dynamo: Ring, caplog: pytest.LogCaptureFixture) -> None:
+    kv = dynamo.client("rollout")
+    for ttl in 1800, 3600, None, 1800:
+        kv.ensure_bucket("lww", ttl=ttl)
+    assert caplog.messages == [
+        f"bucket rollout keeps its TTL (1800s) instead of the requested one ({ttl}); "
+        f"to change it, run `dynamoctl bucket set rollout --ttl {ttl}`"
+        for ttl in ["3600s", "never"]
+    ]
+
+
+def test_ping_fails_while_the_cluster_is_unreachable(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    kv.ping()
+    dynamo.pause("all")
+    with pytest.raises(Unavailable) as raised:
+        kv.with_options(timeout=0.2).ping()
+    assert (raised.value.operation, raised.value.outcome) == ("ping", None)
 
 
 def test_replace(dynamo: Ring) -> None:
@@ -251,7 +273,7 @@ def test_asyncio(dynamo: Ring) -> None:
             await kv.create("1", "y")
 
     kv = dynamo.async_client()
-    # Each has an event loop of its own.
+    # Each run has its own event loop.
     asyncio.run(use(kv))
     asyncio.run(use(kv))
 
@@ -262,11 +284,11 @@ def test_asyncio(dynamo: Ring) -> None:
     asyncio.run(end())
 
 
-def test_a_client_goes_on_after_a_fork(dynamo: Ring) -> None:
+def test_a_client_survives_a_fork(dynamo: Ring) -> None:
     program = """
         import os, sys
         from dynamo_kv import Client
-        kv = Client("fork")
+        kv = Client("fork", timeout=30, attempt_timeout=10)
         kv.put("parent", "1")
         for number in range(3):
             child = os.fork()
@@ -281,7 +303,7 @@ def test_a_client_goes_on_after_a_fork(dynamo: Ring) -> None:
 
 @pytest.mark.dynamo(nodes=3)
 @pytest.mark.parametrize("count", [3, pytest.param(40, marks=pytest.mark.long)])
-def test_fresh_processes_write_at_once(dynamo: Ring, count: int) -> None:
+def test_new_processes_can_write_immediately(dynamo: Ring, count: int) -> None:
     program = """
         import os
         from dynamo_kv import Client
@@ -296,14 +318,14 @@ def test_fresh_processes_write_at_once(dynamo: Ring, count: int) -> None:
     assert not failed, f"{len(failed)} processes failed\n{failed[0]}"
 
 
-def test_ipv6_and_lists(dynamo: Ring) -> None:
-    with forward("::1", dynamo.endpoint) as way, socket.create_server(("127.0.0.1", 0)) as nobody:
-        port = nobody.getsockname()[1]
-        nobody.close()
-        kv = Client("b", endpoint=f"http://[::1]:{way.port}/, 127.0.0.1:{port}")
+def test_ipv6_and_endpoint_lists(dynamo: Ring) -> None:
+    with forward("::1", dynamo.endpoint) as proxy, socket.create_server(("127.0.0.1", 0)) as closed:
+        port = closed.getsockname()[1]
+        closed.close()
+        kv = Client("b", endpoint=f"http://[::1]:{proxy.port}/, 127.0.0.1:{port}")
         for _ in range(5):
             kv.put("a", "x")
-        assert way.connections == 1
+        assert proxy.connections == 1
 
 
 def test_errors_survive_pickling(dynamo: Ring) -> None:
@@ -325,7 +347,7 @@ def secure() -> Iterator[Ring]:
         yield ring
 
 
-def test_a_folder_is_enough(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_credentials_directory_is_enough_to_connect(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DYNAMO_ENDPOINT", raising=False)
     assert secure.credentials
     assert not Client("b", credentials=secure.credentials).get("absent")
@@ -334,14 +356,14 @@ def test_a_folder_is_enough(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> No
     assert kv.put("a", "x")
 
 
-def test_files_as_people_save_them(secure: Ring, tmp_path: Path) -> None:
+def test_credentials_can_have_a_byte_order_mark(secure: Ring, tmp_path: Path) -> None:
     assert secure.credentials
     for file in filter(Path.is_file, Path(secure.credentials).iterdir()):
         (tmp_path / file.name).write_text(file.read_text(), encoding="utf-16" if file.name == "ca.crt" else "utf-8-sig")
     assert not Client("b", credentials=tmp_path).get("absent")
 
 
-def test_who_is_refused(secure: Ring, tmp_path: Path) -> None:
+def test_missing_or_invalid_credentials_are_denied(secure: Ring, tmp_path: Path) -> None:
     assert secure.credentials
     shutil.copy(Path(secure.credentials) / "ca.crt", tmp_path)
     with pytest.raises(Denied) as raised:
@@ -357,9 +379,9 @@ def test_who_is_refused(secure: Ring, tmp_path: Path) -> None:
         Client("b", endpoint=f"http://{secure.endpoint}").get("a")
 
 
-def test_the_certificate_must_have_the_name(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_certificate_must_match_the_host_name(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = secure.endpoint.partition(":")
-    monkeypatch.setattr("dynamo_kv._driver.look_up", lambda place: [(2, 1, 6, "", (host, int(port)))])
+    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: [(2, 1, 6, "", (host, int(port)))])
     kv = Client("b", endpoint=f"elsewhere.test:{port}", credentials=secure.credentials, timeout=1)
     with pytest.raises(Unavailable) as raised:
         kv.add("a", "x")

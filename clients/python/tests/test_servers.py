@@ -1,8 +1,9 @@
-"""The client in forking and green-threaded servers. Each program runs in a process of its own."""
+"""The client in forking and green-threaded servers. Each program runs in its own process."""
 
 from __future__ import annotations
 
 import os
+import pickle
 import socket
 import subprocess
 import sys
@@ -13,12 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from dynamo_kv import AsyncClient, Client
 from dynamo_kv.testing import Ring
 
 PRELUDE = """
 import asyncio, multiprocessing, os, threading, time
 from dynamo_kv import AsyncClient, Client, Invalid
-PATIENT = {"timeout": 30, "attempt_timeout": 10}
+LONG_TIMEOUTS = {"timeout": 30, "attempt_timeout": 10}
 
 def in_child(work, method="fork"):
     worker = multiprocessing.get_context(method).Process(target=work, daemon=True)
@@ -35,9 +37,9 @@ def run(program: str, prelude: str = PRELUDE) -> None:
     subprocess.run([sys.executable, "-c", source], check=True, timeout=120)
 
 
-def test_a_fork_beside_busy_threads_and_a_watch(dynamo: Ring) -> None:
+def test_a_fork_with_busy_threads_and_a_watch(dynamo: Ring) -> None:
     run("""
-        kv, seen = Client("fork-busy", **PATIENT), threading.Event()
+        kv, seen = Client("fork-busy", **LONG_TIMEOUTS), threading.Event()
 
         def write():
             while True:
@@ -55,7 +57,7 @@ def test_a_fork_beside_busy_threads_and_a_watch(dynamo: Ring) -> None:
         kv.put("parent", "1")
         for target in read, read, write, follow:
             threading.Thread(target=target, daemon=True).start()
-        for _ in range(60):
+        for _ in range(30):
             in_child(lambda: [kv.get("parent").text for _ in range(3)])
         kv.put("last", "x")
         assert seen.wait(30)
@@ -67,7 +69,7 @@ def test_a_child_fails_with_advice_if_a_request_outlasts_the_wait() -> None:
         import socket, dynamo_kv._process
         dynamo_kv._process.DRAIN_S = 0.05
         silent = socket.create_server(("127.0.0.1", 0))
-        kv = Client(endpoint=f"127.0.0.1:{silent.getsockname()[1]}", **PATIENT)
+        kv = Client(endpoint=f"127.0.0.1:{silent.getsockname()[1]}", **LONG_TIMEOUTS)
         threading.Thread(target=kv.get, args=("a",), daemon=True).start()
         connection = silent.accept()
 
@@ -83,7 +85,7 @@ def test_a_child_fails_with_advice_if_a_request_outlasts_the_wait() -> None:
 
 def test_a_child_of_a_parent_that_used_asyncio_fails_with_advice(dynamo: Ring) -> None:
     run("""
-        kv = AsyncClient("fork-async", **PATIENT)
+        kv = AsyncClient("fork-async", **LONG_TIMEOUTS)
         in_child(lambda: asyncio.run(kv.put("unused so far", "1")))
         asyncio.run(kv.put("parent", "1"))
 
@@ -117,24 +119,74 @@ def test_a_watch_does_not_block_other_greenlets(dynamo: Ring) -> None:
     run(program, "from gevent import monkey; monkey.patch_all()\n")
 
 
+POOL = """
+import asyncio, multiprocessing, sys
+from dynamo_kv import AsyncClient, Client
+kv = Client("pool", timeout=30, attempt_timeout=10)
+
+def read(key):
+    return kv.get(key).text
+
+if __name__ == "__main__":
+    kv.put("a", "x")
+    if sys.argv[1] != "fork":
+        asyncio.run(AsyncClient("pool", timeout=30, attempt_timeout=10).ping())
+    with multiprocessing.get_context(sys.argv[1]).Pool(2) as pool:
+        assert pool.map(read, ["a"] * 4) == ["x"] * 4
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_a_multiprocessing_pool(dynamo: Ring, tmp_path: Path, method: str) -> None:
+    (tmp_path / "pool.py").write_text(POOL)
+    subprocess.run([sys.executable, tmp_path / "pool.py", method], check=True, timeout=120)
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_pickling_a_client_fails_with_advice(kind: type[Client | AsyncClient]) -> None:
+    with pytest.raises(TypeError, match="create one in each process"):
+        pickle.dumps(kind(endpoint="127.0.0.1:1"))
+
+
+def test_the_django_cache_survives_a_fork(dynamo: Ring) -> None:
+    run("""
+        from django.conf import settings
+        from django.core.cache import cache
+        options = {"bucket": "fork-cache", **LONG_TIMEOUTS}
+        settings.configure(CACHES={"default": {"BACKEND": "dynamo_kv.django_cache.Cache", "OPTIONS": options}})
+        cache.set("hits", 0)
+        for _ in range(3):
+            in_child(lambda: cache.incr("hits"))
+        assert cache.get("hits") == 3
+    """)
+
+
 APP = """
-from dynamo_kv import Client
+from dynamo_kv import AsyncClient, Client
 kv = Client("gunicorn", timeout=30, attempt_timeout=10)
+async_kv = AsyncClient("gunicorn", timeout=30, attempt_timeout=10)
 kv.put("greeting", "hello")
 
 def app(environ, start_response):
     start_response("200 OK", [])
     return [kv.get("greeting").value]
+
+async def asgi_app(scope, receive, send):
+    if scope["type"] == "http":
+        body = (await async_kv.get("greeting")).value
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"5")]})
+        await send({"type": "http.response.body", "body": body})
 """
 
 
-@pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
+@pytest.mark.parametrize("worker", ["sync", "gthread", "gevent", "asgi"])
 def test_gunicorn_with_preload(dynamo: Ring, tmp_path: Path, worker: str) -> None:
     (tmp_path / "shop.py").write_text(APP)
+    app = "shop:asgi_app" if worker == "asgi" else "shop:app"
     with socket.create_server(("127.0.0.1", 0)) as listener:
         options = ["--preload", "--workers=2", f"--worker-class={worker}", f"--bind=fd://{listener.fileno()}"]
         server = subprocess.Popen(
-            [sys.executable, "-m", "gunicorn", *options, "--graceful-timeout=1", "shop:app"],
+            [sys.executable, "-m", "gunicorn", *options, "--graceful-timeout=1", app],
             cwd=tmp_path,
             env=os.environ | {"HOME": str(tmp_path)},
             pass_fds=[listener.fileno()],

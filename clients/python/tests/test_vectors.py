@@ -1,4 +1,4 @@
-"""Both clients do what clients/vectors says."""
+"""Both clients pass the conformance vectors in clients/vectors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watches at a real cluster. clients/vectors has the rules."""
+"""Watches on a real cluster. The conformance vectors cover the detailed rules."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from dynamo_kv.testing import Ring
 
 from .test_faults import wait_until
 
-pytestmark = pytest.mark.usefixtures("time_limit")
+pytestmark = pytest.mark.usefixtures("time_limit", "long_timeouts")
 
 
 def until(watch: Watch, *values: bytes) -> Found:
-    """A change may be told twice."""
+    """Returns the next event with these values, skipping duplicates of earlier events."""
     return next(found for found in watch if found.values == values)
 
 
@@ -29,7 +29,7 @@ def streams() -> int:
     return sum(thread.name == "dynamo-kv-watch" for thread in threading.enumerate())
 
 
-def test_a_value_and_then_its_end(dynamo: Ring) -> None:
+def test_a_value_and_its_expiry_are_delivered(dynamo: Ring) -> None:
     kv = dynamo.client()
     with kv.watch("a") as watch:
         assert not next(watch)
@@ -49,7 +49,7 @@ def test_a_prefix(dynamo: Ring) -> None:
         first = watch.initial()
         assert first.keys() == {"flag:a", "flag:\udcff"}
         kv.put("other", "off")
-        # What a watch tells is as good as what a get returns.
+        # An event's context is valid for a conditional write.
         kv.replace(first["flag:a"], "off")
         assert until(watch, b"off").key == "flag:a"
         kv.delete("flag:\udcff")
@@ -65,19 +65,19 @@ def test_a_counter(dynamo: Ring) -> None:
 
 @pytest.mark.dynamo(nodes=3)
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_it_goes_on_without_its_node(dynamo: Ring, fault: str) -> None:
+def test_a_watch_fails_over(dynamo: Ring, fault: str) -> None:
     kv = dynamo.client()
     for key in "ab":
         kv.put(key, "x")
     with kv.watch_prefix(silence=3) as watch:
         assert watch.initial().keys() == {"a", "b"}
         assert watch.replicas == 3
-        assert watch._watching._connected
-        number = dynamo.endpoint.split(",").index(str(watch._watching._connected.node.address)) + 1
+        assert watch._state._connection
+        number = dynamo.endpoint.split(",").index(str(watch._state._connection.node.address)) + 1
         getattr(dynamo, fault)(f"node-{number}")
-        patient = kv.with_options(timeout=20)
-        patient.delete("a")
-        patient.put("b", "y")
+        writer = kv.with_options(attempt_timeout=1)
+        writer.delete("a")
+        writer.put("b", "y")
         last: dict[str, tuple[bytes, ...]] = {}
         while last != {"a": (), "b": (b"y",)}:
             found = next(watch)
@@ -85,7 +85,7 @@ def test_it_goes_on_without_its_node(dynamo: Ring, fault: str) -> None:
         assert watch.followed > 0
 
 
-def test_ways_to_end_it(dynamo: Ring) -> None:
+def test_a_watch_ends_when_dropped_or_closed(dynamo: Ring) -> None:
     kv = dynamo.client()
     for _ in kv.watch("a"):
         assert streams()
@@ -103,24 +103,24 @@ def test_ways_to_end_it(dynamo: Ring) -> None:
     wait_until(lambda: not streams())
 
 
-def test_what_no_node_allows(dynamo: Ring) -> None:
+def test_an_invalid_bucket_ends_the_watch(dynamo: Ring) -> None:
     with pytest.raises(Invalid, match="watch No Such Name/a"):
         next(dynamo.client("No Such Name").watch("a"))
 
 
 def test_an_outage_is_logged(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dynamo_kv._driver.look_up", lambda place: OSError("no such name"))
+    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: OSError("no such name"))
     monkeypatch.setattr("dynamo_kv._watch.PAUSE_MAX_S", 0.01)
     with ThreadPoolExecutor(1) as pool, Client(endpoint="nodes.test:7700").watch("a") as watch:
         pool.submit(list, watch)
-        wait_until(lambda: "cannot find nodes.test" in caplog.text)
+        wait_until(lambda: "cannot resolve nodes.test" in caplog.text)
 
 
-def test_it_goes_on_after_a_fork(dynamo: Ring) -> None:
+def test_a_watch_survives_a_fork(dynamo: Ring) -> None:
     program = """
         import os, signal
         from dynamo_kv import Client
-        kv = Client("fork")
+        kv = Client("fork", timeout=30, attempt_timeout=10)
         watch = kv.watch("watched")
         next(watch)
         child = os.fork()
@@ -139,13 +139,13 @@ def test_asyncio(dynamo: Ring) -> None:
         kv = dynamo.async_client()
         async with kv.watch("a") as watch:
             assert not await anext(watch)
-            stream = watch._watching._connected
-            # Who gives up waiting keeps the stream, and misses nothing.
+            stream = watch._state._connection
+            # A cancelled wait keeps the stream open, and loses no event.
             with pytest.raises(asyncio.TimeoutError):
                 await asyncio.wait_for(anext(watch), 0.05)
             await kv.put("a", "x")
             assert (await anext(watch)).text == "x"
-            assert watch._watching._connected is stream
+            assert watch._state._connection is stream
 
             async def rest() -> list[Found]:
                 return [found async for found in watch]

@@ -1,4 +1,4 @@
-"""Makes the asynchronous client from the other one, so that both have the same methods. `../generate` calls it."""
+"""Generates the asynchronous client from the synchronous one, so that both have the same API. Run by `../generate`."""
 
 from __future__ import annotations
 
@@ -9,43 +9,36 @@ from pathlib import Path
 PACKAGE = Path(__file__).parent.parent / "src/dynamo_kv"
 SOURCE, TWIN = PACKAGE / "_client.py", PACKAGE / "_async_client.py"
 
-CHANGES = [
+CLASSES = "Client|Counter|Set|Flag|Register|Map|Watch|Handle"
+REPLACEMENTS = [
     (r"  # noqa: UP028.*", ""),
-    (
-        r'^"""The client whose calls wait\..*?"""',
-        '"""The client for asyncio. Made from _client.py by `clients/python/generate`."""',
-    ),
+    (r'\A""".*"""', '"""The asyncio client. Generated from _client.py by `clients/python/generate`."""'),
     (r"from \._driver import Driver", "from ._driver_async import AsyncDriver"),
     (r"\bDriver\(", "AsyncDriver("),
-    (r"^(class |    return |.*?-> |.*?: )(Client|Counter|Set|Watch)\b", r"\1Async\2"),
-    (r"\b(Counter|Set|Watch)\(self", r"Async\1(self"),
-    (r"return (self\.(_client\.)?_driver\.run)", r"return await \1"),
-    (r"= (self\._driver\.run)", r"= await \1"),
+    (rf"(^class |return |-> |: |\()({CLASSES})\b", r"\1Async\2"),
+    (r"(return|=) (self\._driver\.run)", r"\1 await \2"),
     (r"        self\.(_driver\.)?close\(\)", r"        await self.\1close()"),
     (r"-> Iterator\[", "-> AsyncIterator["),
-    (r"Callable, Iterable, Iterator$", "AsyncIterator, Callable, Iterable"),
+    (r"Callable, Iterable, Iterator,", "AsyncIterator, Callable, Iterable,"),
     (r"def __(enter|exit|iter|next)__", r"def __a\1__"),
     (r"StopIteration", "StopAsyncIteration"),
-    (
-        r"Make one for the whole program: threads can share it, and it survives a fork\.",
-        "Make one for the whole program.",
-    ),
+    (r": it is thread-safe and survives a fork\.", "."),
 ]
-# What does no I/O stays as it is.
-WAITS = {"__init__", "__aiter__", "with_options", "counter", "set", "watch", "watch_prefix", "followed", "replicas"}
+# Methods without I/O stay synchronous.
+SYNCHRONOUS = {"__init__", "__aiter__", "with_options", "watch", "watch_prefix", "followed", "replicas"}
+HANDLE_FACTORY = re.compile(r"\(self, key: Key\) -> Async")
 
 
 def twin(source: str) -> str:
-    """The text of the asynchronous client."""
-    for pattern, replacement in CHANGES:
-        source = re.sub(
-            pattern, replacement, source, flags=re.MULTILINE | re.DOTALL if '^"' in pattern else re.MULTILINE
-        )
+    """Returns the source of the asynchronous client."""
+    for pattern, replacement in REPLACEMENTS:
+        source = re.sub(pattern, replacement, source, flags=re.MULTILINE)
 
     def define(match: re.Match[str]) -> str:
-        return match[0] if match[1] in WAITS else f"    async def {match[1]}("
+        is_synchronous = match[1] in SYNCHRONOUS or HANDLE_FACTORY.match(source, match.end())
+        return match[0] if is_synchronous else f"    async def {match[1]}"
 
-    return re.sub(r"^    def (\w+)\(", define, source, flags=re.MULTILINE)
+    return re.sub(r"^    def (\w+)", define, source, flags=re.MULTILINE)
 
 
 if __name__ == "__main__" and "--write" in sys.argv:

@@ -1,14 +1,15 @@
-"""Client of Dynamo for Kubernetes.
+"""The Python client of Dynamo for Kubernetes.
 
 >>> from dynamo_kv import Client
 >>> kv = Client(bucket="sessions")
 >>> kv.put("7f3a", "alice", ttl=30)  # doctest: +SKIP
 """
 
-from ._async_client import AsyncClient, AsyncCounter, AsyncSet, AsyncWatch
-from ._client import Client, Counter, Set, Watch
+from ._async_client import AsyncClient, AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet, AsyncWatch
+from ._client import Client, Counter, Flag, Map, Register, Set, Watch
+from ._crdts import MapChange
 from ._errors import Conflict, Denied, Error, Invalid, Outcome, Unavailable
-from ._found import Absent, Data, Found, Key, Value
+from ._found import Absent, Data, Found, Key, MapValue, Value
 from ._operations import Policy
 from ._quorum import Quorum, Replicas
 
@@ -16,6 +17,9 @@ __all__ = [
     "Absent",
     "AsyncClient",
     "AsyncCounter",
+    "AsyncFlag",
+    "AsyncMap",
+    "AsyncRegister",
     "AsyncSet",
     "AsyncWatch",
     "Client",
@@ -24,12 +28,17 @@ __all__ = [
     "Data",
     "Denied",
     "Error",
+    "Flag",
     "Found",
     "Invalid",
     "Key",
+    "Map",
+    "MapChange",
+    "MapValue",
     "Outcome",
     "Policy",
     "Quorum",
+    "Register",
     "Replicas",
     "Set",
     "Unavailable",

@@ -1,257 +1,81 @@
-"""One operation: which attempts it makes, and what its caller is told in the end.
-
-Nothing here does I/O. An operation is a generator: it yields what is to be done, and is sent what came of it. So both
-clients carry out the same operations.
-"""
+"""The retry loop of one operation: node selection, deadlines, backoff, and the final error."""
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Generator
-from concurrent.futures import Future
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from operator import methodcaller
 from types import TracebackType
-from typing import Any, Generic, Protocol, TypeVar
-
-import grpc
-from google.protobuf.message import Message
+from typing import Any, TypeVar
 
 from . import _kv_pb2 as kv
-from ._errors import Denied, Error, Invalid, Outcome, Unavailable
-from ._found import name_out
+from ._errors import Error, Invalid, Outcome, Unavailable
+from ._failures import OUTCOMES_BY_SEVERITY, Failure, is_overloaded, write_outcome
+from ._found import decode_name
 from ._nodes import Node, Nodes
+from ._steps import LIST_KEYS, Attempt, AwaitAdmission, AwaitResolution, Method, Pause, Q, R, Steps
 from ._tracing import Span
 
-Q = TypeVar("Q")
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 E = TypeVar("E", bound=Error)
 
-# The first pause before another attempt is random up to this; the bound doubles up to the second.
+# Backoff with full jitter. The upper bound starts at the minimum and doubles up to the maximum.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
-# No node answers in less.
+# No attempt starts with less time left.
 ATTEMPT_MIN_S = 0.005
-# Repetitions after a refusal because of too much load: so many are free, and each operation earns a part of another.
-FREE, EARNED = 10.0, 0.2
-
-AGAIN = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
-# Without a reason these come from the connection, not from the node.
-AGAIN_WITHOUT_REASON = AGAIN | {"UNKNOWN", "INTERNAL"}
-AGAIN_REASONS = {"OVERLOADED", "DISK_FULL"}
-# Refusals that a node gives before it sends or stores anything.
-NOT_APPLIED = {
-    "INVALID_ARGUMENT",
-    "NOT_FOUND",
-    "ALREADY_EXISTS",
-    "PERMISSION_DENIED",
-    "UNAUTHENTICATED",
-    "FAILED_PRECONDITION",
-    "OUT_OF_RANGE",
-    "RESOURCE_EXHAUSTED",
-    "UNIMPLEMENTED",
-}
-DENIED = {"PERMISSION_DENIED", "UNAUTHENTICATED"}
-INVALID = {"INVALID_ARGUMENT", "FAILED_PRECONDITION", "OUT_OF_RANGE", "UNIMPLEMENTED"}
-INVALID_REASONS = {"TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"}
-WORSE: list[Outcome] = ["not_applied", "unknown", "partial"]
-# What gRPC says if it has not even sent a request
-# (https://github.com/grpc/grpc/blob/master/src/core/load_balancing/pick_first/pick_first.cc).
-NOT_CONNECTED = "failed to connect to all addresses"
-
-
-@dataclass(frozen=True)
-class Method(Generic[Q, R]):
-    """A call of the service."""
-
-    name: str
-    reply: type[R]
-    writes: bool = False
-    stream: bool = False
-
-    @property
-    def path(self) -> str:
-        """As it goes over the wire."""
-        return f"/dynamo.v1.KeyValue/{self.name}"
-
-    def on(self, channel: Any) -> Any:
-        """What carries it out on a channel, of either kind."""
-        make = channel.unary_stream if self.stream else channel.unary_unary
-        serialize = methodcaller("SerializeToString")
-        return make(self.path, request_serializer=serialize, response_deserializer=self.reply.FromString)
-
-
-GET = Method[kv.GetRequest, kv.GetResponse]("Get", kv.GetResponse)
-BATCH_GET = Method[kv.BatchGetRequest, kv.BatchGetResponse]("BatchGet", kv.BatchGetResponse)
-REPLICA_GET = Method[kv.ReplicaGetRequest, kv.ReplicaGetResponse]("ReplicaGet", kv.ReplicaGetResponse)
-LIST_KEYS = Method[kv.ListKeysRequest, kv.ListKeysResponse]("ListKeys", kv.ListKeysResponse, stream=True)
-WATCH = Method[kv.WatchRequest, kv.WatchEvent]("Watch", kv.WatchEvent, stream=True)
-PUT = Method[kv.PutRequest, kv.PutResponse]("Put", kv.PutResponse, writes=True)
-PUT_IF = Method[kv.PutIfRequest, kv.PutIfResponse]("PutIf", kv.PutIfResponse, writes=True)
-DELETE = Method[kv.DeleteRequest, kv.DeleteResponse]("Delete", kv.DeleteResponse, writes=True)
-UPDATE = Method[kv.UpdateRequest, kv.UpdateResponse]("Update", kv.UpdateResponse, writes=True)
-ENSURE_BUCKET = Method[kv.EnsureBucketRequest, kv.EnsureBucketResponse](
-    "EnsureBucket", kv.EnsureBucketResponse, writes=True
-)
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """To do: send a request to a node.
-
-    Answered by the reply or a Failure; for a listing by a list, and a Failure or None. A watch is answered at once by
-    a Stream, and its timeout is that of each event.
-    """
-
-    node: Node
-    method: Method[Any, Any]
-    request: Any
-    timeout: float
-    headers: tuple[tuple[str, str], ...]
-
-
-@dataclass(frozen=True)
-class Pause:
-    """To do: wait so long."""
-
-    seconds: float
-
-
-@dataclass(frozen=True)
-class LookUp:
-    """To do: wait until names have been looked up, at most so long."""
-
-    seconds: float
-
-
-@dataclass(frozen=True)
-class AwaitTurn:
-    """To do: wait until the gate admits the request, at most so long."""
-
-    turn: Future[None]
-    seconds: float
-
-
-class Stream(Protocol):
-    """The events of a watch at one node."""
-
-    def receive(self) -> Any:
-        """The next event, or a Failure."""
-
-    def cancel(self) -> None:
-        """Ends it at once."""
-
-
-@dataclass(frozen=True)
-class Receive:
-    """To do: wait for the next event. Answered by it, or a Failure."""
-
-    stream: Stream
-
-
-Steps = Generator[Attempt | AwaitTurn | Pause | LookUp | Receive, Any, T]
-
-
-@dataclass(frozen=True)
-class Failure:
-    """Of one attempt."""
-
-    code: str
-    message: str
-    reason: str = ""
-    outcome: Outcome = "not_applied"
-
-    @staticmethod
-    def of(error: Any) -> Failure:
-        """What gRPC raised."""
-        code, message = error.code().name, error.details() or ""
-        # Not of the object itself: the keys of the first releases are pairs.
-        trailers = dict(iter(error.trailing_metadata() or ()))
-        reason, told = trailers.get("dynamo-reason", ""), trailers.get("dynamo-outcome", "")
-        unsent = code in NOT_APPLIED or (not reason and message.startswith(NOT_CONNECTED))
-        guessed: Outcome = "not_applied" if unsent and not told else "unknown"
-        outcome = next((known for known in WORSE if known == told), guessed)
-        if code == "UNIMPLEMENTED" and not message:
-            message = "UNIMPLEMENTED: the node's release does not have this call"
-        return Failure(code, message or code, reason, outcome)
-
-    @staticmethod
-    def within(error: kv.Error) -> Failure:
-        """Of one key of a batch."""
-        code = next((code.name for code in grpc.StatusCode if code.value[0] == error.code), "UNKNOWN")
-        return Failure(code, error.message or code, error.reason)
-
-    def is_momentary(self) -> bool:
-        """Whether another node, or the same one later, may do better."""
-        return self.code in (AGAIN if self.reason else AGAIN_WITHOUT_REASON) or self.reason in AGAIN_REASONS
-
-    def kind(self) -> type[Error]:
-        """How the caller is told."""
-        if self.code in DENIED:
-            return Denied
-        return Invalid if self.code in INVALID or self.reason in INVALID_REASONS else Unavailable
-
-
-SILENT = Failure("DEADLINE_EXCEEDED", "the node is silent")
-ENDED = Failure("UNAVAILABLE", "the stream has ended")
-# The reason keeps the node from being treated as failed.
-FORKED = Failure("UNAVAILABLE", "the stream was closed for a fork", "FORKED")
-
-
-def outcome_of(answer: Any) -> Outcome:
-    """What one attempt to write has done. An operation can still fail after one that succeeded."""
-    if isinstance(answer, Failure):
-        return answer.outcome
-    refused = isinstance(answer, kv.PutIfResponse) and answer.HasField("there")
-    return "not_applied" if refused else "unknown"
+# The capacity of the retry budget, and the amount that each operation adds to it.
+BUDGET_MAX, BUDGET_PER_OPERATION = 10.0, 0.2
+# The range of `Request.timeout_ms`.
+TIMEOUT_MS_MAX = 2**32 - 1
 
 
 class Budget:
-    """Of repetitions that a busy cluster can bear."""
+    """A token bucket that limits retries after ``OVERLOADED``."""
 
     def __init__(self) -> None:
-        # Without a lock, which another thread could hold during a fork. A change that is lost does no harm.
-        self._left = FREE
+        # There is no lock, because another thread could hold it during a fork. A lost update is harmless.
+        self._tokens = BUDGET_MAX
 
-    def earn(self) -> None:
-        """An operation begins."""
-        self._left = min(FREE, self._left + EARNED)
+    def deposit(self) -> None:
+        """Credits one new operation."""
+        self._tokens = min(BUDGET_MAX, self._tokens + BUDGET_PER_OPERATION)
 
     def take(self) -> bool:
-        """Whether there is one left."""
-        if self._left < 1:
+        """Takes the token for one retry. Returns false if there is none."""
+        if self._tokens < 1:
             return False
-        self._left -= 1
+        self._tokens -= 1
         return True
 
 
 @dataclass(frozen=True)
 class Shared:
-    """What all operations of a client share."""
+    """The state that all operations of a client share."""
 
     nodes: Callable[[], Nodes]
     budget: Budget = field(default_factory=Budget)
 
 
 class Operation:
-    """The attempts of one operation, and the truth about them."""
+    """The attempts of one client call, and their combined outcome."""
 
     def __init__(
         self, shared: Shared, name: str, bucket: str, key: bytes, timeout: float, attempt_timeout: float
     ) -> None:
-        self._shared, self._name, self._bucket, self._key = shared, name, bucket, key
-        # Time is left for a second attempt.
+        self._shared, self._name, self._bucket = shared, name, bucket
+        self.key = key
+        """The key that errors report. A batch sets it to the key that failed."""
+        # Leaves time for a second attempt.
         self._timeout, self._attempt_timeout = timeout, min(attempt_timeout, timeout / 2)
         self._attempts = 0
-        self._has_begun = self._is_throttled = False
+        self._has_started = self._is_throttled = self._is_batch = False
         self._op_id = b""
         self._outcome: Outcome | None = None
-        self._last: tuple[Failure, str] | None = None
-        self._said: tuple[Failure, str] | None = None
+        self._last_failure: tuple[Failure, str] | None = None
+        self._last_with_reason: tuple[Failure, str] | None = None
         self._span = Span(name, bucket)
-        shared.budget.earn()
-        self.renew()
+        shared.budget.deposit()
+        self.reset_deadline()
 
     def __enter__(self) -> Operation:
         return self
@@ -259,95 +83,109 @@ class Operation:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if isinstance(error, Invalid) and not error.operation:
+            # Argument checks do not know the operation that they run in.
+            error.operation, error.outcome = self._name, self._outcome
+            error.bucket, error.key = error.bucket or self._bucket or "default", error.key or decode_name(self.key)
         self._span.end(error)
 
-    def renew(self) -> None:
-        """Something was achieved: the time begins anew for what is left to do."""
+    def reset_deadline(self) -> None:
+        """Restarts the timeout and the backoff, after the operation has made progress."""
         self._deadline = time.monotonic() + self._timeout
-        self._asked: dict[Node, int] = {}
+        self._attempts_by_node: dict[Node, int] = {}
         self._pause = PAUSE_MIN_S
 
-    def about(self, key: bytes) -> None:
-        """Errors name this key of several."""
-        self._key = key
-
-    def writes(self, op_id: bytes = b"") -> Operation:
-        """Errors tell what became of the write, also those before it is sent."""
-        self._outcome, self._op_id = self._outcome or "not_applied", op_id
+    def as_write(self, op_id: bytes = b"", *, is_batch: bool = False) -> Operation:
+        """Makes every error report an outcome, even before the write is sent. A batch's is never ``partial``."""
+        self._outcome, self._op_id, self._is_batch = self._outcome or "not_applied", op_id, is_batch
         return self
 
-    def send(self, method: Method[Q, R], request: Q) -> Steps[R]:
-        """Sends a request until a node answers, or the time is over."""
-        self._attempts = 0
-        while True:
-            node, began, answer = yield from self._attempt(method, request)
-            if not isinstance(answer, Failure):
-                reply: R = answer
-                return reply
-            yield from self.failed(answer, node, began)
+    def record_outcome(self, outcome: Outcome) -> None:
+        """Merges the outcome of one attempt into that of the operation."""
+        if self._is_batch and outcome == "partial":
+            outcome = "unknown"
+        if OUTCOMES_BY_SEVERITY.index(outcome) >= OUTCOMES_BY_SEVERITY.index(self._outcome or "not_applied"):
+            self._outcome = outcome
 
-    def pages(self, request: kv.ListKeysRequest) -> Steps[list[kv.ListKeysResponse]]:
-        """Some pages of a listing: those that arrived, if there are any."""
+    def start_request(self) -> None:
+        """Resets the attempt count, which errors report for the last request only."""
+        self._attempts = 0
+
+    def send(self, method: Method[Q, R], request: Q) -> Steps[R]:
+        """Sends a unary request, with retries, until a node replies or the deadline passes."""
+        self.start_request()
         while True:
-            node, began, (pages, failure) = yield from self._attempt(LIST_KEYS, request)
+            node, started, result = yield from self.attempt(method, request)
+            if not isinstance(result, Failure):
+                reply: R = result
+                return reply
+            yield from self.back_off(result, node, started)
+
+    def list_pages(self, request: kv.ListKeysRequest) -> Steps[list[kv.ListKeysResponse]]:
+        """Returns the next pages of a listing. If the stream fails after some pages, returns those."""
+        while True:
+            node, started, (pages, failure) = yield from self.attempt(LIST_KEYS, request)
             if failure is None:
                 return list(pages)
-            # Only the last page has no token. Nodes of the first release also sent such a one before a failure.
-            arrived = [page for page in pages if page.next_page_token]
-            if not arrived or not failure.is_momentary():
-                yield from self.failed(failure, node, began)
+            # Only the last page has no token, but nodes of the first release also send such a page before an error.
+            resumable = [page for page in pages if page.next_page_token]
+            if not resumable or not failure.is_retryable():
+                yield from self.back_off(failure, node, started)
                 continue
             if failure.code != "DEADLINE_EXCEEDED":
-                self._judge(node, failure, began)
-            return arrived
+                self._update_health(node, failure, started)
+            return resumable
 
-    def _attempt(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
+    def attempt(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
+        """Makes one attempt. Returns the node, the start time, and the result as described for ``Attempt``."""
         gate = self._shared.nodes().gate
-        # Operations that have begun go first. Otherwise, in a burst, every put would read and none would write in time.
-        ticket, overloaded = gate.enter(first=self._has_begun), False
+        # Started operations go first. Otherwise, in a burst, every put would read and none would write in time.
+        ticket, overloaded = gate.enter(first=self._has_started), False
         try:
-            if ticket.turn:
+            if ticket.admission:
                 # A request sent at the last moment would only be cancelled, which wastes the node's time.
-                yield AwaitTurn(ticket.turn, max(0, self._deadline - time.monotonic() - self._attempt_timeout / 2))
-            if not ticket.admitted and self._attempts:
-                raise self._error()
+                wait = max(0, self._deadline - time.monotonic() - self._attempt_timeout / 2)
+                yield AwaitAdmission(ticket.admission, wait)
+            if not ticket.admitted and self._attempts and self._last_failure:
+                raise self._final_error()
             if not ticket.admitted:
                 raise self.error(Unavailable, "timed out queueing behind this client's other calls; raise `timeout`")
-            self._has_begun = True
-            node, began, answer = yield from self._ask(method, request)
-            failure = answer[1] if method.stream else answer
-            overloaded = isinstance(failure, Failure) and failure.reason == "OVERLOADED"
-            return node, began, answer
+            self._has_started = True
+            node, started, result = yield from self._send_to_next_node(method, request)
+            overloaded = is_overloaded(result)
+            return node, started, result
         finally:
             self._is_throttled = gate.leave(ticket, overloaded)
 
-    def _ask(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
+    def _send_to_next_node(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
         while True:
             now = time.monotonic()
-            left = self._deadline - now
-            if left < ATTEMPT_MIN_S:
-                raise self._error()
-            node = self._shared.nodes().choose(self._asked)
+            remaining = self._deadline - now
+            if remaining < ATTEMPT_MIN_S:
+                raise self._final_error()
+            node = self._shared.nodes().choose(self._attempts_by_node)
             if node is None:
-                yield LookUp(left)
+                yield AwaitResolution(remaining)
                 if self._shared.nodes().choose({}) is None:
-                    self._last = (Failure("UNAVAILABLE", self._shared.nodes().problem or "no node is known"), "")
-                    yield Pause(min(0.1, left))
+                    self._last_failure = (Failure("UNAVAILABLE", self._shared.nodes().last_error), "")
+                    yield Pause(min(0.1, remaining))
                 continue
             headers = self._headers()
-            self._asked[node] = self._asked.get(node, 0) + 1
+            self._attempts_by_node[node] = self._attempts_by_node.get(node, 0) + 1
             self._attempts += 1
-            timeout = min(left, self._attempt_timeout)
-            answer = yield Attempt(node, method, request, timeout, headers)
-            failure = answer[1] if method.stream else answer
-            if not isinstance(failure, Failure):
-                self._shared.nodes().answered(node)
-                self._said = None
-            if method.writes:
-                told: list[Outcome] = [self._outcome or "not_applied", outcome_of(answer)]
-                worst: Outcome = max(told, key=WORSE.index)
-                self._outcome = worst
-            return node, now, answer
+            timeout = min(remaining, self._attempt_timeout)
+            if isinstance(request, kv.Requests):
+                # Multiplexed requests do not inherit the deadline and trace context of their stream.
+                for entry in request.requests:
+                    entry.timeout_ms = max(1, round(min(timeout * 1000, TIMEOUT_MS_MAX)))
+                    entry.traceparent = dict(headers).get("traceparent", "")
+            result = yield Attempt(node, method, request, timeout, headers)
+            if not isinstance(result[1] if method.is_stream else result, Failure):
+                self._shared.nodes().mark_healthy(node)
+                self._last_with_reason = None
+            if method.is_write:
+                self.record_outcome(write_outcome(result))
+            return node, now, result
 
     def _headers(self) -> tuple[tuple[str, str], ...]:
         try:
@@ -355,46 +193,52 @@ class Operation:
         except Invalid as problem:
             raise self.error(Invalid, str(problem)) from problem
 
-    def failed(self, failure: Failure, node: Node | None = None, began: float = 0.0) -> Steps[None]:
-        """Waits before the next attempt. Raises what the caller is told, if there should be none."""
-        if node is not None:
-            self._judge(node, failure, began)
-        self._last = (failure, str(node.address) if node else "")
+    def back_off(
+        self, failure: Failure, node: Node, started: float | None, *, has_progressed: bool = False
+    ) -> Steps[None]:
+        """Pauses before a retry, or raises the operation's error if there must be no retry.
+
+        ``started`` is None for the failure of a batch entry, which does not affect the node's health. A batch that
+        ``has_progressed`` needs no retry budget, because each retry is smaller than the previous attempt.
+        """
+        if started is not None:
+            self._update_health(node, failure, started)
+        self._last_failure = (failure, str(node.address))
         if failure.reason:
-            self._said = self._last
-        if not failure.is_momentary():
-            raise self._error()
-        if failure.reason == "OVERLOADED" and not self._is_throttled and not self._shared.budget.take():
-            raise self._error()
+            self._last_with_reason = self._last_failure
+        if not failure.is_retryable():
+            raise self._final_error()
+        needs_budget = failure.reason == "OVERLOADED" and not self._is_throttled and not has_progressed
+        if needs_budget and not self._shared.budget.take():
+            raise self._final_error()
         pause = random.uniform(0, self._pause)
         self._pause = min(self._pause * 2, PAUSE_MAX_S)
         if time.monotonic() + pause > self._deadline - ATTEMPT_MIN_S:
-            raise self._error()
+            raise self._final_error()
         yield Pause(pause)
 
-    def _judge(self, node: Node, failure: Failure, began: float) -> None:
-        """What a failure says of the node."""
-        if failure.reason or not failure.is_momentary():
-            self._shared.nodes().answered(node)
+    def _update_health(self, node: Node, failure: Failure, started: float) -> None:
+        if failure.reason or not failure.is_retryable():
+            self._shared.nodes().mark_healthy(node)
             return
-        silent = failure.code == "DEADLINE_EXCEEDED"
-        # An attempt that ended with the time of the operation may have been too short for any node.
-        if not silent or self._deadline - began >= self._attempt_timeout:
-            self._shared.nodes().put_aside(node, began, silent)
+        timed_out = failure.code == "DEADLINE_EXCEEDED"
+        # An attempt that the operation's deadline cut short may have been too short for any node.
+        if not timed_out or self._deadline - started >= self._attempt_timeout:
+            self._shared.nodes().mark_failed(node, started, timed_out)
 
-    def _error(self) -> Error:
-        """The last failure; if that is only a connection that broke, what a node has said before."""
-        last = self._last or (Failure("DEADLINE_EXCEEDED", "there was no time to ask a node"), "")
-        failure, node = (self._said or last) if last[0].is_momentary() else last
-        return self.error(failure.kind(), failure.message, reason=failure.reason, node=node)
+    def _final_error(self) -> Error:
+        """Reports the last failure. If that is a connection error, prefers an earlier error from a node."""
+        last = self._last_failure or (Failure("DEADLINE_EXCEEDED", "timed out before a request could be sent"), "")
+        failure, node = (self._last_with_reason or last) if last[0].is_retryable() else last
+        return self.error(failure.error_type(), failure.message, reason=failure.reason, node=node)
 
     def error(self, kind: type[E], message: str, *, reason: str = "", node: str = "") -> E:
-        """An error that names this operation."""
+        """Returns an error with this operation's details."""
         error = kind(
             message,
             operation=self._name,
             bucket=self._bucket or "default",
-            key=name_out(self._key),
+            key=decode_name(self.key),
             reason=reason,
             node=node,
             attempts=self._attempts,

@@ -1,4 +1,4 @@
-"""The client whose calls wait. `clients/python/generate` makes _async_client.py from this file."""
+"""The synchronous client. `clients/python/generate` derives _async_client.py from this file."""
 
 from __future__ import annotations
 
@@ -6,34 +6,36 @@ import copy
 import dataclasses
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
 from types import TracebackType
 from typing import TypeVar
 
+from . import _batches as batches
 from ._attempts import Shared
-from ._config import find
+from ._config import load_config
+from ._crdts import Crdt, MapChange
 from ._driver import Driver
 from ._errors import Error
-from ._found import Found, Key, Value
+from ._found import Found, Key, MapValue, Ttl, Value, encode_name
 from ._operations import Operations, Policy
 from ._quorum import Quorum, settings_of
-from ._watch import Watching
+from ._watch import WatchState
 
 K = TypeVar("K", bound=Key)
 
 
 class Client:
-    """A bucket of a cluster. Make one for the whole program: threads can share it, and it survives a fork.
+    """A client for one bucket. Create one per application: it is thread-safe and survives a fork.
 
-    ``endpoint`` is ``HOST:PORT``, several with commas. If it is not given, ``DYNAMO_ENDPOINT`` says it, or the folder
-    of credentials. That folder is ``credentials``, or ``DYNAMO_CREDENTIALS``, or in a pod ``/var/run/dynamo``.
+    ``endpoint`` is a comma-separated list of ``HOST:PORT``. It defaults to ``DYNAMO_ENDPOINT``, then to the endpoint
+    in the credentials directory. ``credentials`` defaults to ``DYNAMO_CREDENTIALS``, then to ``/var/run/dynamo``.
 
-    A call takes at most ``timeout`` seconds. A node that does not answer within ``attempt_timeout``, or half of
-    ``timeout``, is passed over for another one. ``quorum`` overrides the bucket's consistency settings.
+    A call takes at most ``timeout`` seconds. It fails over to another node after ``attempt_timeout``, or half of
+    ``timeout`` if that is less. ``quorum`` overrides the bucket's consistency settings. TTLs are in seconds.
 
-    All calls raise ``Unavailable`` if the cluster cannot do it in time, ``Denied`` if it does not let you, and
-    ``Invalid`` if it never can.
+    Every call can raise ``Unavailable`` (retries have failed), ``Denied`` (authentication or authorization failed) and
+    ``Invalid`` (the request can never succeed).
     """
 
     def __init__(
@@ -46,9 +48,9 @@ class Client:
         attempt_timeout: float = 0.5,
         quorum: Quorum | None = None,
     ) -> None:
-        self._driver = Driver(*find(endpoint, credentials))
-        self._do = Operations(Shared(self._driver.nodes), bucket, timeout, attempt_timeout, quorum or Quorum())
-        self._watches: weakref.WeakSet[Watching] = weakref.WeakSet()
+        self._driver = Driver(*load_config(endpoint, credentials))
+        self._ops = Operations(Shared(self._driver.nodes), bucket, timeout, attempt_timeout, quorum or Quorum())
+        self._watches: weakref.WeakSet[WatchState] = weakref.WeakSet()
 
     def with_options(
         self,
@@ -63,19 +65,19 @@ class Client:
         Only the fields that are set in ``quorum`` override this client's.
         """
         other = copy.copy(self)
-        other._do = dataclasses.replace(
-            self._do,
-            bucket=self._do.bucket if bucket is None else bucket,
-            timeout=self._do.timeout if timeout is None else timeout,
-            attempt_timeout=self._do.attempt_timeout if attempt_timeout is None else attempt_timeout,
-            quorum=dataclasses.replace(self._do.quorum, **settings_of(quorum or Quorum())),
+        other._ops = dataclasses.replace(
+            self._ops,
+            bucket=self._ops.bucket if bucket is None else bucket,
+            timeout=self._ops.timeout if timeout is None else timeout,
+            attempt_timeout=self._ops.attempt_timeout if attempt_timeout is None else attempt_timeout,
+            quorum=dataclasses.replace(self._ops.quorum, **settings_of(quorum or Quorum())),
         )
         return other
 
     def close(self) -> None:
-        """Ends the watches and connections. Programs that are about to end need not call this."""
-        for watching in list(self._watches):
-            watching.close()
+        """Closes all watches and connections. Not needed before the process exits."""
+        for state in list(self._watches):
+            state.close()
         self._driver.close()
 
     def __enter__(self) -> Client:
@@ -86,160 +88,181 @@ class Client:
     ) -> None:
         self.close()
 
-    # --- Read
+    # --- Reads
 
     def get(self, key: Key) -> Found:
-        """What a key holds. Falsy if that is nothing."""
-        return self._driver.run(self._do.get(key))
+        """Reads a key. The result is falsy if the key is absent."""
+        return self._driver.run(self._ops.get(key))
 
     def get_many(self, keys: Iterable[K]) -> dict[K, Found]:
-        """What many keys hold."""
-        return self._driver.run(self._do.get_many(keys))
+        """Reads many keys, in batches of 100. The result has an entry for every key, falsy if the key is absent."""
+        return self._driver.run(batches.get_many(self._ops, keys))
 
     def keys(self, prefix: Key = "") -> Iterator[str]:
-        """All keys that begin so, in no order. Those that are written meanwhile may be missing."""
+        """Yields all keys with this prefix, unordered. Keys written during the listing may be missing."""
         token = b""
         while True:
-            names, token = self._driver.run(self._do.keys(prefix, token))
+            names, token = self._driver.run(self._ops.keys(prefix, token))
             for name in names:  # noqa: UP028 - asyncio has no `yield from`
                 yield name
             if not token:
                 return
 
-    # --- Watch
+    def ping(self) -> None:
+        """Checks that the credentials work and that a read quorum for one key is reachable. For readiness probes."""
+        return self._driver.run(self._ops.ping())
+
+    # --- Watches
 
     def watch(self, key: Key, *, silence: float = 6.0) -> Watch:
-        """Yields what a key holds, then each change. That is falsy while the key is absent, deleted or expired.
+        """Yields a key's current state, then each change. An event is falsy if the key is absent, deleted or expired.
 
-        Of changes in quick succession perhaps only the last is told. The watch leaves a node that fails, or says
-        nothing for ``silence`` seconds, and keeps trying for ever. Nodes speak every 2 seconds.
+        Intermediate values may be skipped. The watch reconnects indefinitely if its node fails or sends nothing for
+        ``silence`` seconds. Nodes send a heartbeat every 2 seconds.
         """
-        return Watch(self, Watching(self._do, key, False, silence))
+        return Watch(self, WatchState(self._ops, key, False, silence))
 
     def watch_prefix(self, prefix: Key = "", *, silence: float = 6.0) -> Watch:
-        """Yields each key that begins so, then each change, as ``watch`` does. A falsy one is gone."""
-        return Watch(self, Watching(self._do, prefix, True, silence))
+        """Yields each key with this prefix, then each change, like ``watch``. A falsy event is a removed key."""
+        return Watch(self, WatchState(self._ops, prefix, True, silence))
 
-    # --- Write
+    # --- Writes
 
-    def put(
-        self,
-        key: Key,
-        value: Value,
-        *,
-        seen: Found | None = None,
-        ttl: float | timedelta | None = None,
-    ) -> Found:
-        """Replaces what is there. With ``seen``, exactly that: what others have written since stays beside it.
+    def put(self, key: Key, value: Value, *, seen: Found | None = None, ttl: Ttl = None) -> Found:
+        """Replaces the current values. With ``seen``, replaces exactly those values; later writes become siblings.
 
-        After ``ttl`` seconds the value is gone. Without, the bucket says how long it stays.
+        The value expires after ``ttl``, which defaults to the bucket's TTL.
         """
-        return self._driver.run(self._do.put(key, value, seen, ttl))
+        return self._driver.run(self._ops.put(key, value, seen, ttl))
 
-    def add(self, key: Key, value: Value, *, ttl: float | timedelta | None = None) -> Found:
-        """Adds a value beside those that are there, without a look at them."""
-        return self._driver.run(self._do.add(key, value, ttl))
+    def put_many(self, items: Mapping[K, Value] | Iterable[tuple[K, Value]], *, ttl: Ttl = None) -> None:
+        """Replaces the values of many keys, like ``put``. If a key occurs twice, its last value wins.
+
+        Each batch of 100 keys has its own timeout. The call is not atomic: after an error with the outcome ``unknown``,
+        some keys may have been written. It is safe to repeat.
+        """
+        return self._driver.run(batches.put_many(self._ops, items, ttl))
+
+    def add(self, key: Key, value: Value, *, ttl: Ttl = None) -> Found:
+        """Writes without reading first. In a ``siblings`` bucket, the value becomes a sibling of existing values."""
+        return self._driver.run(self._ops.add(key, value, ttl))
 
     def delete(self, what: Key | Found) -> None:
-        """Deletes a key; or exactly what was found, so that what others have written since stays."""
-        return self._driver.run(self._do.delete(what))
+        """Deletes a key. Given a ``Found``, deletes exactly those values, so that later writes survive."""
+        return self._driver.run(self._ops.delete(what))
+
+    def delete_many(self, keys: Iterable[Key]) -> None:
+        """Deletes many keys, and ignores absent ones. Batches, timeouts and errors are as for ``put_many``."""
+        return self._driver.run(batches.delete_many(self._ops, keys))
 
     def update(
-        self,
-        key: Key,
-        merge: Callable[[list[bytes]], Value],
-        *,
-        ttl: float | timedelta | None = None,
+        self, key: Key, merge: Callable[[list[bytes]], Value], *, ttl: Ttl = None, initial_ttl: Ttl = None
     ) -> Found:
-        """Reads all values of a key, has ``merge`` make one of them, and writes that.
+        """Reads all values of a key, passes them to ``merge``, and writes the result.
 
-        If others write at the same time, ``merge`` is called again with what is there then, its own result included. So
-        it must be idempotent: a union is right, a sum is not. For sums there is ``counter``.
+        After a concurrent write, ``merge`` runs again on the new values, which can include its own result. It must
+        therefore be idempotent: a union is correct, a sum is not. Use ``counter`` for sums.
 
         In an ``lww`` bucket the write is conditional, and raises ``Conflict`` after losing 32 rounds to other writers.
-        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+
+        ``ttl`` restarts with every update; ``initial_ttl`` applies only if the key has no value. Without either, the
+        bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
         """
-        return self._driver.run(self._do.update(key, merge, ttl))
+        return self._driver.run(self._ops.update(key, merge, ttl, initial_ttl))
 
-    # --- Write only if nothing else is there
+    # --- Conditional writes
 
-    def create(self, key: Key, value: Value, *, ttl: float | timedelta | None = None) -> Found:
+    def create(self, key: Key, value: Value, *, ttl: Ttl = None) -> Found:
         """Writes if the key has no value, else raises ``Conflict``.
 
         Not a lock: two conditional writes can both succeed around a node restart or during a network partition.
         """
-        return self._driver.run(self._do.create(key, value, ttl))
+        return self._driver.run(self._ops.create(key, value, ttl))
 
-    def replace(self, found: Found, value: Value, *, ttl: float | timedelta | None = None) -> Found:
-        """Writes if nothing has changed since ``found``, else raises ``Conflict``."""
-        return self._driver.run(self._do.replace(found, value, ttl))
+    def replace(self, found: Found, value: Value, *, ttl: Ttl = None) -> Found:
+        """Writes if the key is unchanged since ``found`` (compare-and-swap), else raises ``Conflict``."""
+        return self._driver.run(self._ops.replace(found, value, ttl))
 
-    def touch(self, found: Found, ttl: float | timedelta | None = None) -> Found:
+    def touch(self, found: Found, ttl: Ttl = None) -> Found:
         """Sets a new TTL. Raises ``Conflict`` if the value was changed, deleted, or touched by another caller.
 
-        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
+        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry. Raises ``Absent``
+        if ``found`` has no value.
         """
-        return self._driver.run(self._do.touch(found, ttl))
+        return self._driver.run(self._ops.touch(found, ttl))
 
     def get_and_touch(self, key: Key, ttl: float | timedelta) -> Found:
         """Reads a key and renews its TTL, like Redis's ``GETEX``. Concurrent calls all return the value.
 
         The result is falsy if the key is absent, has expired, or was deleted concurrently with its last write.
         """
-        return self._driver.run(self._do.get_and_touch(key, ttl))
+        return self._driver.run(self._ops.get_and_touch(key, ttl))
 
-    # --- Data types, in buckets of theirs
+    # --- CRDTs and buckets
 
     def counter(self, key: Key) -> Counter:
-        """A number that many can add to at once, in a bucket of the policy ``counter``."""
+        """Returns a handle for a counter. The bucket must have the policy ``counter``."""
         return Counter(self, key)
 
     def set(self, key: Key) -> Set:
-        """A set that many can change at once, in a bucket of the policy ``set``."""
+        """Returns a handle for a set. The bucket must have the policy ``set``."""
         return Set(self, key)
 
-    def ensure_bucket(self, policy: Policy, *, ttl: float | timedelta | None = None) -> None:
-        """Gives the bucket its policy if it has none, and values their usual time to live. For the start of a program.
+    def flag(self, key: Key) -> Flag:
+        """Returns a handle for a flag. The bucket must have the policy ``flag``."""
+        return Flag(self, key)
 
-        Raises ``Invalid`` with the reason ``OTHER_POLICY`` if the bucket has another one. Needs the right ``admin``.
+    def register(self, key: Key) -> Register:
+        """Returns a handle for a register. The bucket must have the policy ``register``."""
+        return Register(self, key)
+
+    def map(self, key: Key) -> Map:
+        """Returns a handle for a map. The bucket must have the policy ``map``."""
+        return Map(self, key)
+
+    def ensure_bucket(self, policy: Policy, *, ttl: Ttl = None) -> None:
+        """Creates the bucket's policy and default TTL if it has no policy, which needs the ``admin`` right.
+
+        Raises ``Invalid`` with the reason ``OTHER_POLICY`` if the bucket has a different conflict rule. If only the TTL
+        differs, the bucket keeps its TTL and the client logs a warning.
         """
-        return self._driver.run(self._do.ensure_bucket(policy, ttl))
+        return self._driver.run(self._ops.ensure_bucket(policy, ttl))
 
 
 class Watch:
-    """Changes, for one reader. It ends with ``close``, with its client, or when nothing refers to it any more."""
+    """An iterator of changes, for one consumer. It ends when it or its client is closed, or it is garbage-collected."""
 
-    def __init__(self, client: Client, watching: Watching) -> None:
-        self._driver, self._watching = client._driver, watching
-        client._watches.add(watching)
-        weakref.finalize(self, watching.close)
+    def __init__(self, client: Client, state: WatchState) -> None:
+        self._driver, self._state = client._driver, state
+        client._watches.add(state)
+        weakref.finalize(self, state.close)
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Found:
-        found = self._driver.run(self._watching.next())
+        found = self._driver.run(self._state.next())
         if found is None:
             raise StopIteration
         return found
 
     def initial(self) -> dict[str, Found]:
-        """Waits for all that was there when the watch began, and returns it. A loop after this gets only changes."""
-        return self._driver.run(self._watching.initial())
+        """Waits for the initial snapshot and returns it. Iterating afterwards yields only changes."""
+        return self._driver.run(self._state.initial())
 
     @property
     def followed(self) -> int:
-        """How many replicas the node hears, as of the last event that was read. 0 while no node is heard."""
-        return self._watching.followed
+        """The number of replicas that the node receives changes from, as of the last event. 0 while disconnected."""
+        return self._state.followed
 
     @property
     def replicas(self) -> int:
-        """How many replicas there are."""
-        return self._watching.replicas
+        """The bucket's replication factor."""
+        return self._state.replicas
 
     def close(self) -> None:
-        """Ends the watch, and a loop that waits for it."""
-        self._watching.close()
+        """Closes the watch, and ends a loop that is waiting for it."""
+        self._state.close()
 
     def __enter__(self) -> Watch:
         return self
@@ -250,39 +273,104 @@ class Watch:
         self.close()
 
 
-class Counter:
-    """A number that many can add to at once."""
+class Handle:
+    """A handle for the CRDT at one key.
+
+    Writes that add or assign take one of two TTLs for the whole value: ``ttl`` restarts with the write, and
+    ``initial_ttl`` applies only if the write creates the value. Without either, the bucket's TTL restarts; if the
+    bucket has none, the value keeps its expiry. Reading a key that holds another kind of value raises ``Invalid``.
+    """
 
     def __init__(self, client: Client, key: Key) -> None:
-        self._client, self._key = client, key
+        self._driver, self._crdt = client._driver, Crdt(client._ops, encode_name(key))
 
-    def add(self, by: int = 1, *, again: Error | None = None) -> int:
+
+class Counter(Handle):
+    """A signed 64-bit counter. Concurrent increments add up."""
+
+    def add(self, by: int = 1, *, ttl: Ttl = None, initial_ttl: Ttl = None, again: Error | None = None) -> int:
         """Increments the counter and returns the coordinator's view of it. Concurrent calls can get the same number.
 
         To retry a failed call, pass its error as ``again``. Retries are deduplicated within the coordinator's last 256
         updates of the key.
         """
-        return self._client._driver.run(self._client._do.count(self._key, by, again))
+        return self._driver.run(self._crdt.counter_add(by, ttl, initial_ttl, again))
 
     def get(self) -> int:
-        """What it is."""
-        return self._client._driver.run(self._client._do.counter(self._key))
+        """Returns the value, or 0 if the key is absent."""
+        return self._driver.run(self._crdt.counter_get())
 
 
-class Set:
-    """A set that many can change at once. Its members are text."""
+class Set(Handle):
+    """A set of strings. An addition wins over a concurrent removal."""
 
-    def __init__(self, client: Client, key: Key) -> None:
-        self._client, self._key = client, key
-
-    def add(self, *members: Key) -> None:
+    def add(self, *members: Key, ttl: Ttl = None, initial_ttl: Ttl = None) -> None:
         """Adds members."""
-        return self._client._driver.run(self._client._do.add_members(self._key, members))
+        return self._driver.run(self._crdt.set_add(members, ttl, initial_ttl))
 
     def remove(self, *members: Key) -> None:
-        """Removes members. Who adds one at the same time wins."""
-        return self._client._driver.run(self._client._do.remove_members(self._key, members))
+        """Removes members. Reads the set first."""
+        return self._driver.run(self._crdt.set_remove(members))
 
     def members(self) -> set[str]:
-        """All members."""
-        return self._client._driver.run(self._client._do.members(self._key))
+        """Returns all members, or an empty set if the key is absent."""
+        return self._driver.run(self._crdt.set_members())
+
+
+class Flag(Handle):
+    """A boolean. Enabling wins over a concurrent disabling."""
+
+    def enable(self, *, ttl: Ttl = None, initial_ttl: Ttl = None) -> None:
+        """Enables the flag."""
+        return self._driver.run(self._crdt.flag_enable(ttl, initial_ttl))
+
+    def disable(self) -> None:
+        """Disables the flag. Reads it first."""
+        return self._driver.run(self._crdt.flag_disable())
+
+    def get(self) -> bool:
+        """Returns the state, or false if the key is absent."""
+        return self._driver.run(self._crdt.flag_get())
+
+
+class Register(Handle):
+    """A single value. The last write wins, by the nodes' clocks."""
+
+    def set(self, value: Value, *, ttl: Ttl = None, initial_ttl: Ttl = None) -> None:
+        """Assigns the value."""
+        return self._driver.run(self._crdt.register_set(value, ttl, initial_ttl))
+
+    def get(self) -> bytes | None:
+        """Returns the value, or None if the key is absent."""
+        return self._driver.run(self._crdt.register_get())
+
+
+class Map(Handle):
+    """Named counters, sets, flags and registers. Each field merges by the rules of its type."""
+
+    def get(self) -> MapValue:
+        """Returns all fields, or an empty map if the key is absent."""
+        return self._driver.run(self._crdt.map_get())
+
+    def update(
+        self, changes: Iterable[MapChange], *, ttl: Ttl = None, initial_ttl: Ttl = None, again: Error | None = None
+    ) -> None:
+        """Applies up to 1,000 changes atomically and in order. Reads the map first if a change removes something.
+
+        To retry a failed call, pass the same changes and its error as ``again``; see ``Counter.add``.
+        """
+        return self._driver.run(self._crdt.map_update(changes, ttl, initial_ttl, again))
+
+    def increment(
+        self, field: Key, by: int = 1, *, ttl: Ttl = None, initial_ttl: Ttl = None, again: Error | None = None
+    ) -> None:
+        """Adds to a counter field."""
+        return self._driver.run(self._crdt.map_update([MapChange.increment(field, by)], ttl, initial_ttl, again))
+
+    def set(self, field: Key, value: Value, *, ttl: Ttl = None, initial_ttl: Ttl = None) -> None:
+        """Assigns a register field."""
+        return self._driver.run(self._crdt.map_update([MapChange.register(field, value)], ttl, initial_ttl, None))
+
+    def remove(self, field: Key) -> None:
+        """Removes the fields of every type with this name."""
+        return self._driver.run(self._crdt.map_update([MapChange.remove(field)], None, None, None))

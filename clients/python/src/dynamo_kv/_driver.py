@@ -1,4 +1,4 @@
-"""Carries out the steps of operations, and waits for each."""
+"""Executes the steps of operations with blocking I/O."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ import math
 import os
 import threading
 import time
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import grpc
 
-from ._attempts import ENDED, FORKED, SILENT, WATCH, Attempt, AwaitTurn, Failure, LookUp, Pause, Receive, Steps
-from ._config import Credentials, Place
-from ._nodes import Nodes, look_up
-from ._process import process
+from ._config import Credentials, Endpoint
+from ._failures import FORKED, STREAM_ENDED, STREAM_TIMED_OUT, Failure
+from ._nodes import Nodes, resolve
+from ._process import NOT_PICKLABLE, process
+from ._steps import WATCH, Attempt, AwaitAdmission, AwaitResolution, Pause, Receive, Steps
 
 T = TypeVar("T")
 
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
-    """A channel to one node."""
+    """Opens a channel to one node."""
     process.cooperate_with_gevent()
     if credentials is None:
         return grpc.insecure_channel(target, options)
@@ -28,42 +29,45 @@ def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) 
 
 
 class Driver:
-    """For programs that wait."""
+    """The driver of the synchronous client."""
 
-    def __init__(self, places: tuple[Place, ...], credentials: Credentials | None) -> None:
-        self._home = os.getpid(), Nodes(places, credentials, open_channel)
-        self._left_behind: list[Nodes] = []
+    def __init__(self, endpoints: tuple[Endpoint, ...], credentials: Credentials | None) -> None:
+        self._pool = os.getpid(), Nodes(endpoints, credentials, open_channel)
+        self._inherited: list[Nodes] = []
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLABLE)
 
     def nodes(self) -> Nodes:
-        """Those of this process."""
-        pid, nodes = self._home
+        """Returns the connection pool of the current process."""
+        pid, nodes = self._pool
         if pid != os.getpid():
-            # Kept, because ending channels of another process would wait for threads that are not here.
-            self._left_behind.append(nodes)
-            nodes = nodes.anew()
-            self._home = os.getpid(), nodes
+            # The parent's channels are kept: closing them would wait for threads that the fork has not copied.
+            self._inherited.append(nodes)
+            nodes = nodes.fresh_copy()
+            self._pool = os.getpid(), nodes
         return nodes
 
     def run(self, steps: Steps[T]) -> T:
-        """Carries out an operation."""
+        """Executes an operation and returns its result."""
         process.check()
-        self._look_up()
-        answer: Any = None
+        self._resolve_if_due()
+        step_result: Any = None
         try:
             while True:
-                step = steps.send(answer)
-                answer = None
+                step = steps.send(step_result)
+                step_result = None
                 if isinstance(step, Attempt):
                     with process.using_grpc():
-                        answer = self._attempt(step)
-                elif isinstance(step, AwaitTurn):
-                    concurrent.futures.wait([step.turn], min(step.seconds, threading.TIMEOUT_MAX))
+                        step_result = self._attempt(step)
+                elif isinstance(step, AwaitAdmission):
+                    concurrent.futures.wait([step.admission], min(step.seconds, threading.TIMEOUT_MAX))
                 elif isinstance(step, Pause):
                     time.sleep(step.seconds)
-                    # A watch can be at this for longer than nodes keep their addresses.
-                    self._look_up()
+                    # A watch can retry for so long that the nodes' addresses change.
+                    self._resolve_if_due()
                 elif isinstance(step, Receive):
-                    answer = step.stream.receive()
+                    step_result = step.stream.receive()
                 else:
                     self._wait(step)
         except StopIteration as end:
@@ -74,56 +78,56 @@ class Driver:
 
     def _attempt(self, attempt: Attempt) -> Any:
         method = attempt.method
-        call = self.nodes().call(attempt.node, method.path, method.on)
+        call = self.nodes().stub(attempt.node, method.path, method.bind)
         if method is WATCH:
             return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
-            answer = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
-            if not method.stream:
-                return answer
-            for reply in answer:
+            response = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
+            if not method.is_stream:
+                return response
+            for reply in response:
                 replies.append(reply)
         except grpc.RpcError as error:
-            failure = Failure.of(error)
-            return (replies, failure) if method.stream else failure
+            failure = Failure.from_rpc(error)
+            return (replies, failure) if method.is_stream else failure
         return replies, None
 
-    def _wait(self, step: LookUp) -> None:
-        if looking := self._look_up().looking:
-            looking.join(step.seconds)
+    def _wait(self, step: AwaitResolution) -> None:
+        if resolver := self._resolve_if_due().resolver:
+            resolver.join(step.seconds)
 
-    def _look_up(self) -> Nodes:
-        """Looks names up, if it is time to. Nobody waits for that who knows a node: it can take half a minute."""
+    def _resolve_if_due(self) -> Nodes:
+        """Starts DNS resolution if it is due. It runs in the background, because it can take 30 s."""
         nodes = self.nodes()
-        if nodes.is_due():
-            looking = threading.Thread(target=look_up_all, args=(nodes,), daemon=True, name="dynamo-kv-names")
-            looking.start()
-            nodes.looking = looking
+        if nodes.claim_resolution():
+            resolver = threading.Thread(target=resolve_all, args=(nodes,), daemon=True, name="dynamo-kv-resolver")
+            resolver.start()
+            nodes.resolver = resolver
         return nodes
 
     def close(self) -> None:
-        """Ends all connections."""
-        close_all(self.nodes().all_channels())
+        """Closes all connections."""
+        close_all(self.nodes().take_channels())
 
 
 class Events:
-    """The stream of a watch. gRPC has no timeout for one message, so a thread ends a stream that is silent."""
+    """The stream of a watch. gRPC has no per-message timeout, so a watchdog thread cancels an idle stream."""
 
     def __init__(self, call: Any, silence: float) -> None:
         self._call, self._silence, self._process = call, silence, os.getpid()
         self._deadline = math.inf
         self._cancelled_by: Failure | None = None
-        over = threading.Event()
+        done = threading.Event()
         process.streams.add(self._interrupt)
         call.add_done_callback(lambda _: process.streams.discard(self._interrupt))
-        call.add_done_callback(lambda _: over.set())
-        threading.Thread(target=self._guard, args=(over,), daemon=True, name="dynamo-kv-watch").start()
+        call.add_done_callback(lambda _: done.set())
+        threading.Thread(target=self._watchdog, args=(done,), daemon=True, name="dynamo-kv-watch").start()
 
-    def _guard(self, over: threading.Event) -> None:
-        while not over.wait(min(self._deadline - time.monotonic(), self._silence, threading.TIMEOUT_MAX)):
+    def _watchdog(self, done: threading.Event) -> None:
+        while not done.wait(min(self._deadline - time.monotonic(), self._silence, threading.TIMEOUT_MAX)):
             if time.monotonic() >= self._deadline:
-                self._cancelled_by = SILENT
+                self._cancelled_by = STREAM_TIMED_OUT
                 self.cancel()
                 return
 
@@ -132,25 +136,25 @@ class Events:
         self.cancel()
 
     def receive(self) -> Any:
-        """The next event, or a Failure."""
+        """Returns the next event, or a Failure."""
         self._deadline = time.monotonic() + self._silence
         try:
             with process.using_grpc():
-                return next(self._call, ENDED)
+                return next(self._call, STREAM_ENDED)
         except grpc.RpcError as error:
-            return self._cancelled_by or Failure.of(error)
+            return self._cancelled_by or Failure.from_rpc(error)
         finally:
             self._deadline = math.inf
 
     def cancel(self) -> None:
-        """Ends it at once, but not for the process that this one was forked from."""
+        """Cancels the stream, unless it belongs to the parent process."""
         if self._process == os.getpid():
             self._call.cancel()
 
 
-def look_up_all(nodes: Nodes) -> None:
-    """Looks all names up."""
-    close_all(nodes.found([(place, look_up(place)) for place in nodes.places]))
+def resolve_all(nodes: Nodes) -> None:
+    """Resolves all endpoints, and closes the channels that are no longer used."""
+    close_all(nodes.update_addresses([(endpoint, resolve(endpoint)) for endpoint in nodes.endpoints]))
 
 
 def close_all(channels: list[Any]) -> None:

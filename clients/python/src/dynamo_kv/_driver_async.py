@@ -1,4 +1,4 @@
-"""Carries out the steps of operations for programs on asyncio."""
+"""Executes the steps of operations on asyncio."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ import asyncio
 import os
 import time
 from socket import SOCK_STREAM
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import grpc
 import grpc.aio
 
-from ._attempts import ENDED, SILENT, WATCH, Attempt, AwaitTurn, Failure, LookUp, Pause, Receive, Steps
-from ._config import Credentials, Place
+from ._config import Credentials, Endpoint
+from ._failures import STREAM_ENDED, STREAM_TIMED_OUT, Failure
 from ._nodes import Nodes
-from ._process import process
+from ._process import NOT_PICKLABLE, process
+from ._steps import WATCH, Attempt, AwaitAdmission, AwaitResolution, Pause, Receive, Steps
 
 T = TypeVar("T")
 
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
-    """A channel to one node."""
+    """Opens a channel to one node."""
     process.uses_aio = True
     if credentials is None:
         return grpc.aio.insecure_channel(target, options)
@@ -28,43 +29,46 @@ def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) 
 
 
 class AsyncDriver:
-    """For programs on asyncio."""
+    """The driver of the asynchronous client."""
 
-    def __init__(self, places: tuple[Place, ...], credentials: Credentials | None) -> None:
-        self._first = Nodes(places, credentials, open_channel)
+    def __init__(self, endpoints: tuple[Endpoint, ...], credentials: Credentials | None) -> None:
+        self._template = Nodes(endpoints, credentials, open_channel)
         self._nodes: dict[tuple[int, asyncio.AbstractEventLoop], Nodes] = {}
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLABLE)
+
     def nodes(self) -> Nodes:
-        """Those of the running event loop: a channel works in no other. Some frameworks have one for each call."""
-        home = os.getpid(), asyncio.get_running_loop()
-        nodes = self._nodes.get(home)
+        """Returns the running event loop's connection pool. Some frameworks create a loop for each call."""
+        owner = os.getpid(), asyncio.get_running_loop()
+        nodes = self._nodes.get(owner)
         if nodes is None:
             for pid, loop in list(self._nodes):
                 # The parent's channels are kept: closing them would wait for threads that the fork has not copied.
-                if pid == home[0] and loop.is_closed():
+                if pid == owner[0] and loop.is_closed():
                     self._nodes.pop((pid, loop), None)
-            nodes = self._nodes[home] = self._first.anew()
+            nodes = self._nodes[owner] = self._template.fresh_copy()
         return nodes
 
     async def run(self, steps: Steps[T]) -> T:
-        """Carries out an operation."""
+        """Executes an operation and returns its result."""
         process.check()
-        self._look_up()
-        answer: Any = None
+        self._resolve_if_due()
+        step_result: Any = None
         try:
             while True:
-                step = steps.send(answer)
-                answer = None
+                step = steps.send(step_result)
+                step_result = None
                 if isinstance(step, Attempt):
-                    answer = await self._attempt(step)
-                elif isinstance(step, AwaitTurn):
-                    await asyncio.wait({asyncio.wrap_future(step.turn)}, timeout=step.seconds)
+                    step_result = await self._attempt(step)
+                elif isinstance(step, AwaitAdmission):
+                    await asyncio.wait({asyncio.wrap_future(step.admission)}, timeout=step.seconds)
                 elif isinstance(step, Pause):
                     await asyncio.sleep(step.seconds)
-                    # A watch can be at this for longer than nodes keep their addresses.
-                    self._look_up()
+                    # A watch can retry for so long that the nodes' addresses change.
+                    self._resolve_if_due()
                 elif isinstance(step, Receive):
-                    answer = await step.stream.receive()
+                    step_result = await step.stream.receive()
                 else:
                     await self._wait(step)
         except StopIteration as end:
@@ -75,39 +79,39 @@ class AsyncDriver:
 
     async def _attempt(self, attempt: Attempt) -> Any:
         method = attempt.method
-        call = self.nodes().call(attempt.node, method.path, method.on)
+        call = self.nodes().stub(attempt.node, method.path, method.bind)
         if method is WATCH:
             return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
-            answer = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
-            if not method.stream:
-                return await answer
-            async for reply in answer:
+            response = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
+            if not method.is_stream:
+                return await response
+            async for reply in response:
                 replies.append(reply)
         except grpc.RpcError as error:
-            failure = Failure.of(error)
-            return (replies, failure) if method.stream else failure
+            failure = Failure.from_rpc(error)
+            return (replies, failure) if method.is_stream else failure
         return replies, None
 
-    async def _wait(self, step: LookUp) -> None:
-        if looking := self._look_up().looking:
-            await asyncio.wait({looking}, timeout=step.seconds)
+    async def _wait(self, step: AwaitResolution) -> None:
+        if resolver := self._resolve_if_due().resolver:
+            await asyncio.wait({resolver}, timeout=step.seconds)
 
-    def _look_up(self) -> Nodes:
+    def _resolve_if_due(self) -> Nodes:
         nodes = self.nodes()
-        if nodes.is_due():
-            nodes.looking = asyncio.create_task(look_up_all(nodes))
+        if nodes.claim_resolution():
+            nodes.resolver = asyncio.create_task(resolve_all(nodes))
         return nodes
 
     async def close(self) -> None:
-        """Ends all connections."""
-        for channel in self.nodes().all_channels():
+        """Closes all connections."""
+        for channel in self.nodes().take_channels():
             await channel.close()
 
 
 class Events:
-    """The stream of a watch. A read outlasts a caller who gives up waiting: to cancel it would end the stream."""
+    """The stream of a watch. A read outlives a cancelled caller, because cancelling it would end the stream."""
 
     def __init__(self, call: Any, silence: float) -> None:
         self._call, self._silence = call, silence
@@ -116,38 +120,38 @@ class Events:
         self._deadline = 0.0
 
     async def receive(self) -> Any:
-        """The next event, or a Failure."""
+        """Returns the next event, or a Failure."""
         if self._reading is None:
             self._reading, self._deadline = asyncio.create_task(self._read()), time.monotonic() + self._silence
         await asyncio.wait({self._reading}, timeout=max(0, self._deadline - time.monotonic()))
         reading, self._reading = self._reading, None
         if not reading.done():
-            return SILENT
-        return ENDED if reading.cancelled() else reading.result()
+            return STREAM_TIMED_OUT
+        return STREAM_ENDED if reading.cancelled() else reading.result()
 
     async def _read(self) -> Any:
         try:
             event = await self._call.read()
         except grpc.RpcError as error:
-            return Failure.of(error)
-        return event if isinstance(event, WATCH.reply) else ENDED
+            return Failure.from_rpc(error)
+        return event if isinstance(event, WATCH.reply) else STREAM_ENDED
 
     def cancel(self) -> None:
-        """Ends it soon. The garbage collector can call this from any thread."""
+        """Schedules the cancellation. The garbage collector can call this from any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._call.cancel)
 
 
-async def look_up_all(nodes: Nodes) -> None:
-    """Looks all names up."""
-    found = await asyncio.gather(*(look_up(place) for place in nodes.places))
-    for channel in nodes.found(zip(nodes.places, found, strict=True)):
+async def resolve_all(nodes: Nodes) -> None:
+    """Resolves all endpoints, and closes the channels that are no longer used."""
+    results = await asyncio.gather(*(resolve(endpoint) for endpoint in nodes.endpoints))
+    for channel in nodes.update_addresses(zip(nodes.endpoints, results, strict=True)):
         await channel.close()
 
 
-async def look_up(place: Place) -> Any:
-    """The answer of getaddrinfo, or its error."""
+async def resolve(endpoint: Endpoint) -> Any:
+    """Returns the result of getaddrinfo, or its error."""
     try:
-        return await asyncio.get_running_loop().getaddrinfo(place.host, place.port, type=SOCK_STREAM)
+        return await asyncio.get_running_loop().getaddrinfo(endpoint.host, endpoint.port, type=SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return error if isinstance(error, OSError) else OSError(str(error))

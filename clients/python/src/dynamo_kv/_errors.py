@@ -1,4 +1,4 @@
-"""What can go wrong, in the words of a caller."""
+"""The client's exceptions."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from ._found import Found
 
-# Characters of a key in a message.
-KEY_SHOWN = 100
+# Longer keys are truncated in messages.
+KEY_CHARACTERS_MAX = 100
 
 Outcome = Literal["not_applied", "unknown", "partial"]
 
 
 class Error(Exception):
-    """An operation did not succeed. Whatever could be repeated in its time has been."""
+    """A failed operation. Retryable failures have already been retried."""
 
     operation: str = ""
     bucket: str = ""
     key: str = ""
     reason: str = ""
-    """A word for programs, such as ``QUORUM_NOT_MET``. Empty if no node gave one."""
+    """The machine-readable reason, such as ``QUORUM_NOT_MET``. Empty if no node returned one."""
     node: str = ""
     attempts: int = 0
     outcome: Outcome | None = None
-    """What became of a write. None for reads."""
+    """Whether a write was applied. None for reads."""
     op_id: bytes = b""
-    """By which nodes know that a write is a repetition, if the caller can repeat it."""
+    """The idempotency key of a write that can be retried with ``again``."""
 
     def __init__(
         self,
@@ -45,17 +45,17 @@ class Error(Exception):
         self.reason, self.node, self.attempts, self.outcome = reason, node, attempts, outcome
 
     def __str__(self) -> str:
-        key = self.key if len(self.key) <= KEY_SHOWN else self.key[:KEY_SHOWN] + "…"
-        # Logs take only text, and a key can have other bytes.
-        key = key.encode(errors="backslashreplace").decode()
-        what = " ".join(filter(None, [self.operation, "/".join(filter(None, [self.bucket, key]))]))
+        key = self.key if len(self.key) <= KEY_CHARACTERS_MAX else self.key[:KEY_CHARACTERS_MAX] + "…"
+        # A key can contain line breaks and invalid UTF-8, which must not reach a log.
+        key = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in key)
+        subject = " ".join(filter(None, [self.operation, "/".join(filter(None, [self.bucket, key]))]))
         details = [self.reason, self.node and f"node {self.node}"]
         if self.attempts > 1:
             details.append(f"{self.attempts} attempts")
         if self.outcome:
             details.append(OUTCOMES[self.outcome])
-        listed = ", ".join(filter(None, details))
-        return (f"{what}: " if what else "") + str(self.args[0]) + (f" ({listed})" if listed else "")
+        suffix = ", ".join(filter(None, details))
+        return (f"{subject}: " if subject else "") + str(self.args[0]) + (f" ({suffix})" if suffix else "")
 
 
 OUTCOMES = {
@@ -66,19 +66,19 @@ OUTCOMES = {
 
 
 class Conflict(Error):
-    """Something else is there, and was left so."""
+    """The condition of a conditional write failed."""
 
     there: Found
-    """What is there. Falsy if the key was deleted."""
+    """The key's current values. Falsy if the key was deleted or has expired."""
 
 
 class Invalid(Error, ValueError):
-    """The request, or the client's configuration, can never succeed as it is."""
+    """The request or the client's configuration is invalid. A retry cannot succeed."""
 
 
 class Unavailable(Error):
-    """No node could do it in time. Try again later."""
+    """The cluster could not complete the operation in time. A later retry may succeed."""
 
 
 class Denied(Error):
-    """The cluster does not know who this client is, or does not let it do this."""
+    """Authentication or authorization failed."""

@@ -1,8 +1,8 @@
-"""Keys and values on their way in and out."""
+"""The results of reads, and the conversion of keys, values and TTLs to and from the protocol."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 
 from . import _kv_pb2 as kv
@@ -10,28 +10,43 @@ from ._errors import Invalid
 
 Key = str | bytes
 Value = str | bytes | bytearray | memoryview
+Ttl = float | timedelta | None
 Data = int | bool | bytes | frozenset[str] | dict[str, "Data"]
 
-# What a datetime can hold.
-LAST_MS = int(datetime(9999, 12, 31, tzinfo=timezone.utc).timestamp() * 1000)
+# The end of the range of a datetime.
+DATETIME_MS_MAX = int(datetime(9999, 12, 31, tzinfo=timezone.utc).timestamp() * 1000)
+
+
+@dataclass(frozen=True)
+class MapValue:
+    """The fields of a map CRDT, by type. One name can have a field of each type."""
+
+    counters: dict[str, int] = field(default_factory=dict)
+    sets: dict[str, frozenset[str]] = field(default_factory=dict)
+    flags: dict[str, bool] = field(default_factory=dict)
+    registers: dict[str, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Found:
-    """What a key holds. Falsy if it holds nothing."""
+    """The values of a key and their causal context. Falsy if the key is absent."""
 
     bucket: str
     key: str
     values: tuple[bytes, ...]
-    """All values. There are several where writers did not see each other: ``update`` merges them."""
+    """All values. Concurrent writes leave several (siblings), which ``update`` merges."""
     context: bytes
-    """Names what was seen, so that a write replaces that and nothing else."""
+    """The opaque causal context. A write with this context replaces exactly these values."""
     deleted: bool = False
-    """Somebody deleted the key at the same time as another one wrote it."""
+    """True if a delete was concurrent with one of the values."""
     expires_at: datetime | None = None
-    """When the first of the values expires. Only a read tells it."""
+    """The earliest expiry of the values. Set only in the result of a read."""
     data: Data | None = None
-    """The value of a data type: of a counter, a set, a flag, a register or a map."""
+    """The value of a CRDT. ``counter``, ``set``, ``flag``, ``register`` and ``map`` give typed access to it."""
+    map: MapValue | None = None
+    """The value of a map, or None if the key holds no map."""
+    _latest_expiry_ms: int | None = field(default=None, repr=False, compare=False)
+    """See ``latest_expiry``. None in the result of a write."""
 
     def __bool__(self) -> bool:
         return bool(self.values) or self.data is not None
@@ -43,21 +58,41 @@ class Found:
             return self.values[0]
         if self.values:
             raise Invalid(
-                f"there are {len(self.values)} values, written at the same time; merge them with update(), "
-                "or see them in `values`",
+                f"the key has {len(self.values)} values from concurrent writes; merge them with update(), "
+                "or read `values`",
                 bucket=self.bucket,
                 key=self.key,
             )
-        raise Absent("the value is of a data type; see `data`" if self else "it holds no value", self)
+        raise Absent("the key holds a CRDT; read `data`" if self else "the key has no value", self)
 
     @property
     def text(self) -> str:
-        """The only value, as text."""
+        """``value``, decoded as UTF-8."""
         return self.value.decode()
+
+    @property
+    def counter(self) -> int | None:
+        """The value of a counter, or None if the key holds no counter."""
+        return self.data if type(self.data) is int else None
+
+    @property
+    def set(self) -> frozenset[str] | None:
+        """The members of a set, or None if the key holds no set."""
+        return self.data if isinstance(self.data, frozenset) else None
+
+    @property
+    def flag(self) -> bool | None:
+        """The state of a flag, or None if the key holds no flag."""
+        return self.data if isinstance(self.data, bool) else None
+
+    @property
+    def register(self) -> bytes | None:
+        """The value of a register, or None if the key holds no register."""
+        return self.data if isinstance(self.data, bytes) else None
 
 
 class Absent(LookupError):
-    """The value of a key was wanted that has none."""
+    """Raised on access to the value of a key that has none."""
 
     def __init__(self, message: str, found: Found) -> None:
         super().__init__(message, found)
@@ -67,62 +102,77 @@ class Absent(LookupError):
         return f"{found.bucket or 'default'}/{found.key}: {message}"
 
 
-def name_out(name: bytes) -> str:
-    """A name as text. Bytes that are no UTF-8 survive the way there and back, as those of file names do."""
+def decode_name(name: bytes) -> str:
+    """Decodes a key, member or field name. Invalid UTF-8 round-trips through surrogates, as in file names."""
     return name.decode("utf-8", "surrogateescape")
 
 
-def name_in(name: Key) -> bytes:
-    """A name as the cluster has it."""
+def encode_name(name: Key) -> bytes:
+    """Encodes a key, member or field name."""
     if isinstance(name, bytes):
         return name
     if isinstance(name, str):
         return name.encode("utf-8", "surrogateescape")
-    raise TypeError(f"a key is str or bytes, not {type(name).__name__}")
+    raise TypeError(f"a key, member or field name must be str or bytes, not {type(name).__name__}")
 
 
-def value_in(value: Value) -> bytes:
-    """A value as the cluster has it."""
+def encode_value(value: Value) -> bytes:
+    """Encodes a value; text as UTF-8."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise TypeError(f"a value is str or bytes, not {type(value).__name__}; json.dumps() makes text of most things")
+    raise TypeError(f"a value must be str or bytes, not {type(value).__name__}; serialize it, e.g. with json.dumps()")
 
 
-def ttl_in(ttl: float | timedelta | None) -> int:
-    """A time to live in milliseconds; 0: as the bucket says."""
+def encode_ttl(ttl: Ttl, name: str = "ttl") -> int:
+    """Converts a TTL to milliseconds. None becomes 0, which selects the bucket's TTL."""
     if ttl is None:
         return 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not 0 < seconds < 1e12:
-        raise Invalid(f"the ttl is {seconds} s; it must be more than 0, and is left out for values that stay")
+        raise Invalid(f"{name} is {seconds} s; it must be positive and below 1e12 s, or None for the default")
     return max(1, round(seconds * 1000))
 
 
-def found_out(bucket: str, key: bytes, reply: kv.GetResponse) -> Found:
-    """A reply as the caller sees it."""
-    ends = [version.expires_at_ms for version in reply.versions] + [reply.typed_expires_at_ms]
+def encode_ttls(ttl: Ttl, initial_ttl: Ttl) -> tuple[int, int]:
+    """Converts both TTL options to milliseconds. Raises ``Invalid`` if both are set."""
+    if ttl is not None and initial_ttl is not None:
+        raise Invalid("ttl and initial_ttl are mutually exclusive; pass at most one")
+    return encode_ttl(ttl), encode_ttl(initial_ttl, "initial_ttl")
+
+
+def latest_expiry(reply: kv.GetResponse) -> int:
+    """Returns when the last sibling expires, in Unix milliseconds; 0 if there is none or one never expires."""
+    expiries = [version.expires_at_ms for version in reply.versions]
+    return max(expiries, default=0) if all(expiries) else 0
+
+
+def decode_found(bucket: str, key: bytes, reply: kv.GetResponse) -> Found:
+    """Converts the reply to a read."""
+    expiries = [version.expires_at_ms for version in reply.versions] + [reply.typed_expires_at_ms]
     return Found(
         bucket=bucket,
-        key=name_out(key),
+        key=decode_name(key),
         values=tuple(version.value for version in reply.versions),
         context=reply.context,
         deleted=reply.deleted_concurrently,
-        expires_at=time_out(min(filter(None, ends), default=0)),
-        data=data_out(reply.typed) if reply.HasField("typed") else None,
+        expires_at=decode_expiry(min(filter(None, expiries), default=0)),
+        data=decode_data(reply.typed),
+        map=decode_map(reply.typed.map) if reply.typed.HasField("map") else None,
+        _latest_expiry_ms=latest_expiry(reply),
     )
 
 
-def time_out(milliseconds: int) -> datetime | None:
-    """A moment; 0 is never."""
-    if not 0 < milliseconds < LAST_MS:
+def decode_expiry(milliseconds: int) -> datetime | None:
+    """Converts Unix milliseconds. Returns None for 0, which means never, and beyond the range of a datetime."""
+    if not 0 < milliseconds < DATETIME_MS_MAX:
         return None
     return datetime.fromtimestamp(milliseconds / 1000, timezone.utc)
 
 
-def data_out(typed: kv.TypedValue) -> Data | None:
-    """The value of a data type; None for one that this release does not know."""
+def decode_data(typed: kv.TypedValue) -> Data | None:
+    """Converts a CRDT value. Returns None if it is unset, or of a type that this release does not know."""
     kind = typed.WhichOneof("value")
     if kind == "counter":
         return typed.counter
@@ -131,8 +181,24 @@ def data_out(typed: kv.TypedValue) -> Data | None:
     if kind == "register":
         return typed.register.value
     if kind == "set":
-        return frozenset(map(name_out, typed.set.members))
+        return frozenset(map(decode_name, typed.set.members))
     if kind == "map":
-        fields = ((name_out(field.name), data_out(field.value)) for field in typed.map.fields)
+        fields = ((decode_name(entry.name), decode_data(entry.value)) for entry in typed.map.fields)
         return {name: value for name, value in fields if value is not None}
     return None
+
+
+def decode_map(value: kv.MapValue) -> MapValue:
+    """Converts a map. Skips fields of a type that this release does not know."""
+    result = MapValue()
+    for entry in value.fields:
+        name, data = decode_name(entry.name), decode_data(entry.value)
+        if isinstance(data, bool):
+            result.flags[name] = data
+        elif isinstance(data, int):
+            result.counters[name] = data
+        elif isinstance(data, frozenset):
+            result.sets[name] = data
+        elif isinstance(data, bytes):
+            result.registers[name] = data
+    return result

@@ -11,12 +11,12 @@ LIMIT_INITIAL, LIMIT_MIN, LIMIT_MAX = 64, 8, 8192
 
 
 class Ticket:
-    """One request's place at the gate."""
+    """One request's slot or queue position."""
 
     def __init__(self) -> None:
         self.admitted = False
         self.abandoned = False
-        self.turn: Future[None] | None = None
+        self.admission: Future[None] | None = None
         """Completes on admission. None if the request was admitted at once."""
 
 
@@ -40,7 +40,7 @@ class Gate:
                 self._in_flight += 1
                 ticket.admitted = True
             else:
-                ticket.turn = Future()
+                ticket.admission = Future()
                 (self._queue.appendleft if first else self._queue.append)(ticket)
         return ticket
 
@@ -66,7 +66,7 @@ class Gate:
                 if not waiting.abandoned:
                     self._in_flight += 1
                     waiting.admitted = True
-                    admitted.append(waiting.turn)
-        for turn in filter(None, admitted):
-            turn.set_result(None)
+                    admitted.append(waiting.admission)
+        for admission in filter(None, admitted):
+            admission.set_result(None)
         return is_throttling

@@ -23,6 +23,7 @@ from ._errors import Invalid
 # How long a fork waits for requests in flight, and how often waiters poll.
 DRAIN_S, POLL_S = 5.0, 0.001
 ADVICE = "use the 'spawn' or 'forkserver' start method, or make the first call after the fork"
+NOT_PICKLABLE = "a client cannot be pickled; create one in each process, for example at module level"
 
 
 class Process:

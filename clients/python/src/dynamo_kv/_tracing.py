@@ -1,6 +1,6 @@
-"""Spans, if the program has OpenTelemetry.
+"""Tracing spans, if OpenTelemetry is installed.
 
-The names are those of https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
+Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ try:
     from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
-    _TRACED = False
+    _HAS_OPENTELEMETRY = False
 else:
-    _TRACED = True
+    _HAS_OPENTELEMETRY = True
 
 
 class Span:
-    """Of one operation; nothing without OpenTelemetry."""
+    """The span of one operation. A no-op without OpenTelemetry."""
 
     def __init__(self, operation: str, bucket: str) -> None:
         self._span = None
-        if _TRACED:
+        if _HAS_OPENTELEMETRY:
             attributes = {
                 "db.system.name": "dynamo-kubernetes",
                 "db.operation.name": operation,
@@ -31,7 +31,7 @@ class Span:
             )
 
     def headers(self) -> tuple[tuple[str, str], ...]:
-        """By which nodes know that their work belongs to this span."""
+        """Returns the W3C trace context headers, which make this span the parent of the nodes' spans."""
         if self._span is None:
             return ()
         carrier: dict[str, str] = {}
@@ -39,7 +39,7 @@ class Span:
         return tuple(carrier.items())
 
     def end(self, error: BaseException | None) -> None:
-        """The operation has ended."""
+        """Ends the span, and records the operation's error."""
         if self._span is None:
             return
         if error is not None and not isinstance(error, GeneratorExit):

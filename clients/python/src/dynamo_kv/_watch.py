@@ -1,4 +1,4 @@
-"""One watch: what its caller has been told, and its stream of the moment. As steps that both clients carry out."""
+"""The state machine of a watch: reconnects and deduplication, as steps that both clients execute."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from collections import Counter, deque
 from dataclasses import dataclass
 
 from . import _kv_pb2 as kv
-from ._attempts import PAUSE_MAX_S, PAUSE_MIN_S, WATCH, Attempt, Failure, LookUp, Pause, Receive, Steps, Stream
+from ._attempts import PAUSE_MAX_S, PAUSE_MIN_S
 from ._errors import Error, Invalid, Unavailable
-from ._found import Found, Key, found_out, name_in, name_out
-from ._nodes import LOOK_S, REPLY_BYTES_MAX, Node, Nodes
+from ._failures import Failure
+from ._found import Found, Key, decode_found, decode_name, encode_name
+from ._nodes import REPLY_BYTES_MAX, RESOLVE_S, Node, Nodes
 from ._operations import Operations
+from ._steps import WATCH, Attempt, AwaitResolution, Pause, Receive, Steps, Stream
 
-# After so many failures in a row it is no restart of one node, and the log says so.
-FAILURES_LOGGED = 8
+# This many consecutive failures are more than the restart of one node, so a warning is logged.
+FAILURES_BEFORE_WARNING = 8
 # The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
 TOO_LARGE_PAUSE_MIN_S, TOO_LARGE_PAUSE_MAX_S = 0.25, 30.0
 
@@ -24,141 +26,141 @@ log = logging.getLogger("dynamo_kv")
 
 
 @dataclass
-class Connected:
-    """A stream, and where it comes from."""
+class Connection:
+    """An open stream and its node."""
 
     stream: Stream
     nodes: Nodes
     node: Node
-    unnamed: set[bytes]
-    """Keys that were there before, and that this stream has not named."""
+    unconfirmed: set[bytes]
+    """Previously delivered keys that this stream has not sent yet."""
 
 
-class Watching:
-    """It reads only while its caller waits. So gRPC's flow control bounds what waits for a slow one."""
+class WatchState:
+    """One watch. It reads only while its caller waits, so gRPC's flow control bounds the backlog of a slow caller."""
 
-    def __init__(self, do: Operations, what: Key, prefix: bool, silence: float) -> None:
+    def __init__(self, operations: Operations, target: Key, prefix: bool, silence: float) -> None:
         if not silence > 0:
-            raise Invalid("a timeout is more than 0 seconds")
-        self._do, self._what, self._prefix, self._silence = do, name_in(what), prefix, silence
+            raise Invalid("silence must be positive")
+        self._ops, self._target, self._prefix, self._silence = operations, encode_name(target), prefix, silence
         self._digests: dict[bytes, int] = {}
-        self._untold: deque[Found] = deque()
-        self._told = self._closed = False
-        self._connected: Connected | None = None
+        self._pending: deque[Found] = deque()
+        self._has_delivered = self._closed = False
+        self._connection: Connection | None = None
         # Since the last Ready.
-        self._asked: Counter[Node] = Counter()
+        self._attempts_by_node: Counter[Node] = Counter()
         self._failures = 0
         self._too_large_pause = TOO_LARGE_PAUSE_MIN_S
         self.ready = False
         self.followed = self.replicas = 0
 
     def next(self) -> Steps[Found | None]:
-        """The next change; None once the watch is closed."""
-        while not self._untold and not self._closed:
+        """Returns the next change, or None once the watch is closed."""
+        while not self._pending and not self._closed:
             yield from self._advance()
-        return None if self._closed else self._untold.popleft()
+        return None if self._closed else self._pending.popleft()
 
     def initial(self) -> Steps[dict[str, Found]]:
-        """What is left of the first picture."""
+        """Returns the part of the initial snapshot that has not been delivered yet."""
         while not self.ready and not self._closed:
             yield from self._advance()
         if not self.ready:
             raise self._error(Failure("CANCELLED", "the watch was closed"))
-        last = {found.key: found for found in self._untold}
-        self._untold.clear()
+        last = {found.key: found for found in self._pending}
+        self._pending.clear()
         return {key: found for key, found in last.items() if found}
 
     def close(self) -> None:
-        """Any thread may call this."""
+        """Closes the watch. Thread-safe."""
         self._closed = True
         self._disconnect()
 
     def _disconnect(self) -> None:
-        connected, self._connected, self.followed = self._connected, None, 0
-        if connected:
-            connected.stream.cancel()
+        connection, self._connection, self.followed = self._connection, None, 0
+        if connection:
+            connection.stream.cancel()
 
     def _advance(self) -> Steps[None]:
-        """Takes one event, or one step towards a stream."""
-        nodes, connected = self._do.shared.nodes(), self._connected
-        # A stream is of no use after a fork, or in another event loop.
-        if connected is None or connected.nodes is not nodes:
+        """Processes one event, or makes one attempt to connect."""
+        nodes, connection = self._ops.shared.nodes(), self._connection
+        # A stream is unusable after a fork, and in another event loop.
+        if connection is None or connection.nodes is not nodes:
             yield from self._connect(nodes)
             return
-        began = time.monotonic()
-        event = yield Receive(connected.stream)
+        started = time.monotonic()
+        event = yield Receive(connection.stream)
         if self._closed:
             return
         if isinstance(event, Failure):
-            if event.is_momentary() and not event.reason:
-                nodes.put_aside(connected.node, began, event.code == "DEADLINE_EXCEEDED")
-            yield from self._failed(event, connected.node)
+            if event.is_retryable() and not event.reason:
+                nodes.mark_failed(connection.node, started, event.code == "DEADLINE_EXCEEDED")
+            yield from self._back_off(event, connection.node)
         elif event.HasField("alive"):
-            nodes.answered(connected.node)
+            nodes.mark_healthy(connection.node)
             self.followed, self.replicas = event.alive.followed, event.alive.replicas
         elif event.HasField("changed"):
-            connected.unnamed.discard(event.changed.key)
-            yield from self._changed(event.changed)
+            connection.unconfirmed.discard(event.changed.key)
+            yield from self._on_changed(event.changed)
         elif event.HasField("ready"):
-            self._complete(connected.unnamed)
+            self._on_ready(connection.unconfirmed)
 
     def _connect(self, nodes: Nodes) -> Steps[None]:
-        node = nodes.choose(self._asked)
+        node = nodes.choose(self._attempts_by_node)
         if node is None:
-            yield LookUp(LOOK_S)
+            yield AwaitResolution(RESOLVE_S)
             if nodes.choose({}) is None:
-                yield from self._failed(Failure("UNAVAILABLE", nodes.problem or "no node is known"))
+                yield from self._back_off(Failure("UNAVAILABLE", nodes.last_error))
             return
-        self._asked[node] += 1
+        self._attempts_by_node[node] += 1
         try:
             headers = nodes.authorization()
         except Invalid as problem:
             self.close()
             raise self._error(Failure("INVALID_ARGUMENT", str(problem))) from problem
-        request = kv.WatchRequest(bucket=self._do.bucket, reply_bytes_max=REPLY_BYTES_MAX)
-        setattr(request, "prefix" if self._prefix else "key", self._what)
+        request = kv.WatchRequest(bucket=self._ops.bucket, reply_bytes_max=REPLY_BYTES_MAX)
+        setattr(request, "prefix" if self._prefix else "key", self._target)
         stream = yield Attempt(node, WATCH, request, self._silence, headers)
-        self._connected = Connected(stream, nodes, node, set(self._digests))
+        self._connection = Connection(stream, nodes, node, set(self._digests))
         if self._closed:
             self._disconnect()
 
-    def _changed(self, changed: kv.Changed) -> Steps[None]:
+    def _on_changed(self, changed: kv.Changed) -> Steps[None]:
         key = changed.key
         if self._digests.get(key) == changed.digest:
             return
-        found = found_out(self._do.bucket, key, changed.found)
+        found = decode_found(self._ops.bucket, key, changed.found)
         if changed.found.left_out:
             try:
-                found = yield from self._do.get(key)
+                found = yield from self._ops.get(key)
             except Unavailable as error:
-                yield from self._failed(Failure("UNAVAILABLE", str(error)))
+                yield from self._back_off(Failure("UNAVAILABLE", str(error)))
                 return
             except Error:
                 self.close()
                 raise
             except BaseException:
-                # The caller was interrupted, and may come back. A new stream names the key again.
+                # The caller was interrupted, and may resume. A new stream sends the key again.
                 self._disconnect()
                 raise
         if found:
             self._digests[key] = changed.digest
         elif self._digests.pop(key, None) is None:
             return
-        self._untold.append(found)
-        self._told = True
+        self._pending.append(found)
+        self._has_delivered = True
 
-    def _complete(self, gone: set[bytes]) -> None:
-        if not self._prefix and not self._told:
-            gone, self._told = {self._what}, True
-        for key in sorted(gone):
+    def _on_ready(self, removed: set[bytes]) -> None:
+        if not self._prefix and not self._has_delivered:
+            removed, self._has_delivered = {self._target}, True
+        for key in sorted(removed):
             self._digests.pop(key, None)
-            self._untold.append(Found(self._do.bucket, name_out(key), (), b""))
+            self._pending.append(Found(self._ops.bucket, decode_name(key), (), b""))
         self.ready, self._failures, self._too_large_pause = True, 0, TOO_LARGE_PAUSE_MIN_S
-        # Of nodes that do equally well, the one that has just failed comes last.
-        self._asked = Counter([self._connected.node] if self._connected else [])
+        # When this stream fails, the other healthy nodes are tried first.
+        self._attempts_by_node = Counter([self._connection.node] if self._connection else [])
 
-    def _failed(self, failure: Failure, node: Node | None = None) -> Steps[None]:
-        """Waits before the next stream. Raises what the caller is told, if there should be none."""
+    def _back_off(self, failure: Failure, node: Node | None = None) -> Steps[None]:
+        """Pauses before reconnecting. Closes the watch and raises the error if the failure is permanent."""
         self._disconnect()
         self._failures += 1
         if failure.reason == "WATCH_TOO_LARGE" and self.ready:
@@ -169,21 +171,23 @@ class Watching:
             while not self._closed and (left := resume_at - time.monotonic()) > 0:
                 yield Pause(min(left, PAUSE_MAX_S))
             return
-        # During an upgrade only some nodes can watch.
-        others = failure.code == "UNIMPLEMENTED" and not self._do.shared.nodes().all_among(self._asked)
-        if not failure.is_momentary() and not others:
+        # During a rolling upgrade, only some nodes support watches.
+        can_fail_over = failure.code == "UNIMPLEMENTED" and not self._ops.shared.nodes().has_tried_all(
+            self._attempts_by_node
+        )
+        if not failure.is_retryable() and not can_fail_over:
             self.close()
             raise self._error(failure, node)
-        if self._failures == FAILURES_LOGGED:
+        if self._failures == FAILURES_BEFORE_WARNING:
             log.warning("%s; the watch keeps trying", self._error(failure, node))
         yield Pause(random.uniform(0, min(PAUSE_MIN_S * 2 ** min(self._failures - 1, 8), PAUSE_MAX_S)))
 
     def _error(self, failure: Failure, node: Node | None = None) -> Error:
-        return failure.kind()(
+        return failure.error_type()(
             failure.message,
             operation="watch_prefix" if self._prefix else "watch",
-            bucket=self._do.bucket or "default",
-            key=name_out(self._what),
+            bucket=self._ops.bucket or "default",
+            key=decode_name(self._target),
             reason=failure.reason,
             node=str(node.address) if node else "",
             attempts=self._failures,

@@ -1,7 +1,7 @@
-"""Sessions of Django: ``SESSION_ENGINE = "dynamo_kv.django"``.
+"""A session backend for Django: ``SESSION_ENGINE = "dynamo_kv.django"``.
 
-The setting ``DYNAMO_SESSIONS`` may hold arguments of ``Client``. The bucket should keep siblings, as it does unless it
-is told otherwise: then a logout also wins over what the other side of a split has saved.
+The setting ``DYNAMO_SESSIONS`` may hold arguments of ``Client``. The bucket should keep siblings, which is the
+default: a logout then also wins over a save on the other side of a network partition.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ def _client() -> Client:
     return Client(**{"bucket": "django-sessions", **getattr(settings, "DYNAMO_SESSIONS", {})})
 
 
-def _forget_client(setting: str, **_: Any) -> None:
+def _on_setting_changed(setting: str, **_: Any) -> None:
     if setting == "DYNAMO_SESSIONS":
         _client.cache_clear()
 
 
-setting_changed.connect(_forget_client)
+setting_changed.connect(_on_setting_changed)
 
 
-def _lives(found: Found) -> bool:
+def _check_live(found: Found) -> bool:
     if found.deleted:
-        # A logout at the same moment as a save: it wins.
+        # A logout wins over a concurrent save.
         _client().delete(found)
     return bool(found) and not found.deleted
 
@@ -43,7 +43,7 @@ def _signed_at(value: bytes) -> bytes:
 
 
 class SessionStore(SessionBase):
-    """One key for each session.
+    """Stores each session under one key.
 
     The asynchronous methods are Django's, which call these in a thread. Under WSGI each asynchronous view has a new
     event loop, where an ``AsyncClient`` would have to connect again.
@@ -52,16 +52,16 @@ class SessionStore(SessionBase):
     _session_key: str | None
 
     def _validate_session_key(self, key: str | None) -> bool:
-        # A cookie can hold anything, also what nodes refuse as a key.
+        # A cookie can hold anything, including keys that the nodes reject.
         return bool(key and re.fullmatch(r"[!-~]{8,200}", key))
 
     def exists(self, session_key: str | None) -> bool:
-        """Whether there is such a session."""
-        return self._validate_session_key(session_key) and _lives(_client().get(session_key or ""))
+        """Returns true if the session exists."""
+        return self._validate_session_key(session_key) and _check_live(_client().get(session_key or ""))
 
     def load(self) -> Any:
-        """The session's data. While the cluster is unavailable this fails, and logs nobody out."""
-        if self.session_key and _lives(found := _client().get(self.session_key)):
+        """Returns the session's data. During an outage this raises an error instead of logging the user out."""
+        if self.session_key and _check_live(found := _client().get(self.session_key)):
             # A network partition can leave siblings. The latest wins, and the value breaks ties.
             latest = max(found.values, key=lambda value: (_signed_at(value), value))
             return self.decode(latest.decode(errors="replace"))
@@ -80,7 +80,7 @@ class SessionStore(SessionBase):
             return
 
     def save(self, must_create: bool = False) -> None:
-        """Writes the session. One that has ended meanwhile does not come back."""
+        """Writes the session. Raises ``UpdateError`` if it was deleted or has expired since it was loaded."""
         key = self.session_key
         if key is None:
             self.create()
@@ -98,24 +98,24 @@ class SessionStore(SessionBase):
             self._replace(_client().get(key), data, age)
 
     def _replace(self, found: Found, data: str, age: float) -> None:
-        while _lives(found):
+        while _check_live(found):
             try:
                 _client().replace(found, data, ttl=age)
                 return
             except Conflict as conflict:
                 found = conflict.there
-            # The last save wins, as in Django's own back ends. A concurrent save that is not older counts as the later
+            # The last save wins, as in Django's own backends. A concurrent save that is not older counts as the later
             # one, so this one is done. Retrying it would make n parallel saves cost n²/2 writes.
             if not found.deleted and any(_signed_at(value) >= _signed_at(data.encode()) for value in found.values):
                 return
         raise UpdateError
 
     def delete(self, session_key: str | None = None) -> None:
-        """Ends a session; this one, if no key is given."""
+        """Deletes a session, by default the current one."""
         key = self.session_key if session_key is None else session_key
         if key and self._validate_session_key(key):
             _client().delete(key)
 
     @classmethod
     def clear_expired(cls) -> None:
-        """Nothing to do: the nodes remove what has expired."""
+        """Does nothing, because the nodes remove expired sessions."""

@@ -1,12 +1,12 @@
-"""The fixture ``dynamo`` of pytest: a real cluster, which ``dynamo-local`` runs on this machine.
+"""The pytest fixture ``dynamo``: a real local cluster, run by ``dynamo-local``.
 
     def test_cart(dynamo):
         kv = dynamo.client()          # in a bucket of its own
         kv.put("alice", "milk")
         assert kv.get("alice").text == "milk"
 
-During the test ``DYNAMO_ENDPOINT`` leads there, so that the code under test finds it by itself. A test that needs
-several nodes says ``@pytest.mark.dynamo(nodes=3)``. All tests with the same number share them.
+During the test ``DYNAMO_ENDPOINT`` points to the cluster, so the code under test needs no configuration. For several
+nodes, use ``@pytest.mark.dynamo(nodes=3)``. All tests with the same node count share one cluster.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from .testing import Ring
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Makes the marker known."""
-    config.addinivalue_line("markers", "dynamo(nodes=1): how many nodes the fixture `dynamo` has")
+    """Registers the marker."""
+    config.addinivalue_line("markers", "dynamo(nodes=1): the number of nodes of the `dynamo` fixture")
 
 
 @pytest.fixture(scope="session")
@@ -35,7 +35,7 @@ def _dynamo_rings() -> Iterator[dict[int, Ring]]:
 def dynamo(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, _dynamo_rings: dict[int, Ring]
 ) -> Iterator[Ring]:
-    """A real cluster on this machine."""
+    """Provides a real local cluster, and restarts killed or paused nodes after the test."""
     marker = request.node.get_closest_marker("dynamo")
     nodes = marker.kwargs.get("nodes", 1) if marker else 1
     if nodes not in _dynamo_rings:

@@ -1,4 +1,4 @@
-"""A real cluster on this machine, for tests. It is there after about a second, and gone with the test run.
+"""A real local cluster for tests. It starts in about a second, and stops when the test process exits.
 
 >>> from dynamo_kv.testing import Ring
 >>> with Ring(nodes=3) as ring:  # doctest: +SKIP
@@ -29,24 +29,24 @@ STOP_S = 30.0
 
 
 class Ring:
-    """Nodes that ``dynamo-local`` runs. It is looked for in ``PATH``, or is what ``DYNAMO_LOCAL`` names.
+    """A cluster run by ``dynamo-local``. The binary is taken from ``DYNAMO_LOCAL``, or else from ``PATH``.
 
-    ``options`` are more of its options, such as ``--tls``.
+    ``options`` are additional command-line options, such as ``--tls``.
     """
 
     endpoint: str
-    """Where the nodes are: what ``DYNAMO_ENDPOINT`` is for."""
+    """The nodes' addresses, in the format of ``DYNAMO_ENDPOINT``."""
     credentials: str | None = None
-    """With ``--tls``: what ``DYNAMO_CREDENTIALS`` is for."""
+    """The credentials directory, with ``--tls``."""
 
     def __init__(self, nodes: int = 1, *options: str) -> None:
-        program = os.environ.get("DYNAMO_LOCAL") or "dynamo-local"
-        if shutil.which(program) is None:
-            raise FileNotFoundError(f"{program} is not there: put it into PATH, or name it in DYNAMO_LOCAL")
-        command = shlex.join([program, "--temporary", "--nodes", str(nodes), "--log-level", "error", *options])
+        binary = os.environ.get("DYNAMO_LOCAL") or "dynamo-local"
+        if shutil.which(binary) is None:
+            raise FileNotFoundError(f"{binary} not found: add it to PATH, or set DYNAMO_LOCAL to its path")
+        command = shlex.join([binary, "--temporary", "--nodes", str(nodes), "--log-level", "error", *options])
         self._log = tempfile.TemporaryFile("w+")  # noqa: SIM115 - closed with the ring
-        self._touched = False
-        # However this process ends, its end of the pipe closes, and the nodes are told to stop.
+        self._has_faults = False
+        # The pipe closes however this process exits, and the shell then sends `quit` to stop the nodes.
         self._process = subprocess.Popen(
             ["sh", "-c", f"{{ cat; echo quit; }} | {command}"],
             stdin=subprocess.PIPE,
@@ -66,38 +66,38 @@ class Ring:
             raise
 
     def client(self, bucket: str | None = None) -> Client:
-        """A client, in a bucket of its own unless you name one."""
+        """Returns a client, by default for a new bucket."""
         return Client(bucket or new_bucket(), endpoint=self.endpoint, credentials=self.credentials)
 
     def async_client(self, bucket: str | None = None) -> AsyncClient:
-        """A client for asyncio, in a bucket of its own unless you name one."""
+        """Returns an asyncio client, by default for a new bucket."""
         return AsyncClient(bucket or new_bucket(), endpoint=self.endpoint, credentials=self.credentials)
 
     def kill(self, nodes: str = "all") -> None:
-        """Ends nodes as a crash would. ``nodes`` is ``node-1``, ``zone-a`` or ``all``, here and below."""
-        self._tell("kill", nodes, "killed")
+        """Kills nodes, like a crash. ``nodes`` is ``node-1``, ``zone-a`` or ``all``, here and below."""
+        self._run_command("kill", nodes, "killed")
 
     def start(self, nodes: str = "all") -> None:
-        """Starts what does not run, and waits until it serves."""
-        self._tell("start", nodes, f"{nodes} runs and serves")
+        """Starts stopped nodes, and waits until they serve requests."""
+        self._run_command("start", nodes, f"{nodes} runs and serves")
 
     def pause(self, nodes: str) -> None:
-        """Freezes nodes: they are there, but answer nothing."""
-        self._tell("pause", nodes, "paused")
+        """Freezes nodes: they keep their connections open, but do not respond."""
+        self._run_command("pause", nodes, "paused")
 
     def resume(self, nodes: str) -> None:
-        """Lets them go on."""
-        self._tell("resume", nodes, "resumed")
+        """Resumes frozen nodes."""
+        self._run_command("resume", nodes, "resumed")
 
     def heal(self) -> None:
-        """Undoes what was done to nodes."""
-        if self._touched:
+        """Resumes and restarts all nodes."""
+        if self._has_faults:
             self.resume("all")
             self.start("all")
-            self._touched = False
+            self._has_faults = False
 
     def stop(self) -> None:
-        """Ends all nodes. Their data are gone."""
+        """Stops all nodes and deletes their data."""
         assert self._process.stdin
         self._process.stdin.close()
         try:
@@ -114,12 +114,12 @@ class Ring:
     ) -> None:
         self.stop()
 
-    def _tell(self, verb: str, nodes: str, answer: str) -> None:
+    def _run_command(self, verb: str, nodes: str, confirmation: str) -> None:
         assert self._process.stdin
-        self._touched = True
+        self._has_faults = True
         self._process.stdin.write(f"{verb} {nodes}\n")
         self._process.stdin.flush()
-        self._wait_for(f"({re.escape(answer)})", START_S)
+        self._wait_for(f"({re.escape(confirmation)})", START_S)
 
     def _read(self) -> None:
         assert self._process.stdout
@@ -128,7 +128,7 @@ class Ring:
         self._lines.put("")
 
     def _wait_for(self, pattern: str, seconds: float) -> str:
-        """What a line of the program's output has; an error with its messages if none has it."""
+        """Waits for a matching output line and returns the first group. On failure, the error includes the log."""
         end = time.monotonic() + seconds
         try:
             while line := self._lines.get(timeout=max(0.0, end - time.monotonic())):
@@ -137,9 +137,9 @@ class Ring:
         except queue.Empty:
             pass
         self._log.seek(0)
-        raise RuntimeError(f"dynamo-local did not say {pattern!r}; its messages:\n{self._log.read()}")
+        raise RuntimeError(f"dynamo-local did not print {pattern!r}; its log:\n{self._log.read()}")
 
 
 def new_bucket() -> str:
-    """A name that nobody else uses."""
+    """Returns a unique bucket name."""
     return f"test-{uuid.uuid4().hex[:12]}"

@@ -1,0 +1,102 @@
+"""Classifies failed attempts: whether to retry, which error to raise, and whether a write may have been applied."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from . import _kv_pb2 as kv
+from ._errors import Denied, Error, Invalid, Outcome, Unavailable
+
+RETRYABLE = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
+# Without a reason, these codes come from the connection and not from the node.
+RETRYABLE_WITHOUT_REASON = RETRYABLE | {"UNKNOWN", "INTERNAL"}
+RETRYABLE_REASONS = {"OVERLOADED", "DISK_FULL"}
+# A node returns these codes before it forwards or stores anything.
+NOT_APPLIED = {
+    "INVALID_ARGUMENT",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "UNAUTHENTICATED",
+    "FAILED_PRECONDITION",
+    "OUT_OF_RANGE",
+    "RESOURCE_EXHAUSTED",
+    "UNIMPLEMENTED",
+}
+DENIED = {"PERMISSION_DENIED", "UNAUTHENTICATED"}
+INVALID = {"INVALID_ARGUMENT", "FAILED_PRECONDITION", "OUT_OF_RANGE", "UNIMPLEMENTED"}
+INVALID_REASONS = {"TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"}
+OUTCOMES_BY_SEVERITY: list[Outcome] = ["not_applied", "unknown", "partial"]
+# gRPC's message for a request that was never sent
+# (https://github.com/grpc/grpc/blob/master/src/core/load_balancing/pick_first/pick_first.cc).
+NOT_CONNECTED = "failed to connect to all addresses"
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The error of one attempt, or of one entry of a batch."""
+
+    code: str
+    message: str
+    reason: str = ""
+    outcome: Outcome = "not_applied"
+
+    @staticmethod
+    def from_rpc(error: Any) -> Failure:
+        """Converts a ``grpc.RpcError``."""
+        code, message = error.code().name, error.details() or ""
+        # iter() is needed for older grpcio releases, whose `Metadata.keys()` returns pairs.
+        trailers = dict(iter(error.trailing_metadata() or ()))
+        reason, reported = trailers.get("dynamo-reason", ""), trailers.get("dynamo-outcome", "")
+        is_unsent = code in NOT_APPLIED or (not reason and message.startswith(NOT_CONNECTED))
+        inferred: Outcome = "not_applied" if is_unsent and not reported else "unknown"
+        outcome = next((known for known in OUTCOMES_BY_SEVERITY if known == reported), inferred)
+        if code == "UNIMPLEMENTED" and not message:
+            message = "UNIMPLEMENTED: the node's release does not support this call"
+        return Failure(code, message or code, reason, outcome)
+
+    @staticmethod
+    def from_entry(error: kv.Error) -> Failure:
+        """Converts the error of one entry of a batch."""
+        code = next((code.name for code in grpc.StatusCode if code.value[0] == error.code), "UNKNOWN")
+        state = error.outcome.state
+        is_not_applied = state == kv.WriteOutcome.STATE_NOT_APPLIED if state else code in NOT_APPLIED
+        return Failure(code, error.message or code, error.reason, "not_applied" if is_not_applied else "unknown")
+
+    def is_retryable(self) -> bool:
+        """Returns true if another node, or the same node later, may succeed."""
+        return self.code in (RETRYABLE if self.reason else RETRYABLE_WITHOUT_REASON) or self.reason in RETRYABLE_REASONS
+
+    def error_type(self) -> type[Error]:
+        """Returns the public exception class for this failure."""
+        if self.code in DENIED:
+            return Denied
+        return Invalid if self.code in INVALID or self.reason in INVALID_REASONS else Unavailable
+
+
+STREAM_TIMED_OUT = Failure("DEADLINE_EXCEEDED", "the node stopped sending heartbeats")
+STREAM_ENDED = Failure("UNAVAILABLE", "the node closed the stream")
+# The reason keeps the node from being treated as failed.
+FORKED = Failure("UNAVAILABLE", "the stream was closed for a fork", "FORKED")
+
+
+def write_outcome(result: Any) -> Outcome:
+    """Returns the effect of one write attempt. A success is ``unknown``, because the operation can still fail."""
+    if isinstance(result, Failure):
+        return result.outcome
+    is_conflict = isinstance(result, kv.PutIfResponse) and result.HasField("there")
+    return "not_applied" if is_conflict else "unknown"
+
+
+def is_overloaded(result: Any) -> bool:
+    """Returns true if the node rejected the request, or one of its entries, with ``OVERLOADED``."""
+    if isinstance(result, (tuple, list)):
+        return any(map(is_overloaded, result))
+    if isinstance(result, (kv.BatchGetResponse, kv.BatchPutResponse)):
+        return any(entry.error.reason == "OVERLOADED" for entry in result.results)
+    if isinstance(result, kv.Responses):
+        return any(entry.error.reason == "OVERLOADED" for entry in result.responses)
+    return isinstance(result, Failure) and result.reason == "OVERLOADED"
