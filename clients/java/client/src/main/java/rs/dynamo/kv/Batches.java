@@ -86,12 +86,12 @@ final class Batches {
             var entries = new ArrayList<Entry<Kv.PutRequest>>();
             var oversizedKeys = new ArrayList<String>();
             for (String key : keys) {
-                var reply = current.get(key).reply;
-                if (reply.getLeftOut() > 0) {
-                    // The context does not cover all siblings, so one write cannot replace them.
+                Found found = current.get(key);
+                if (found == null) {
+                    // The batch read returned no context that covers all siblings.
                     oversizedKeys.add(key);
                 } else {
-                    var request = Writes.putRequest(op, key, values.get(key), reply.getContext(), ttlMs);
+                    var request = Writes.putRequest(op, key, values.get(key), found.reply.getContext(), ttlMs);
                     entries.add(new Entry<>(key, request.build()));
                 }
             }

@@ -184,6 +184,7 @@ final class Crdts {
                 .setKey(Keys.toWire(op.key))
                 .setTtlMs(millis.ttl())
                 .setInitialTtlMs(millis.initialTtl())
+                .setKeepExpiry(true)
                 .setOpId(Writes.newId());
     }
 

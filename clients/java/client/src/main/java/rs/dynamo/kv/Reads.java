@@ -79,7 +79,7 @@ final class Reads {
                 "get_many",
                 "",
                 false,
-                op -> forEachChunk(op, all, chunk -> readBatch(op, chunk, found))
+                op -> forEachChunk(op, all, chunk -> readChunk(op, chunk, found))
                         .thenApply(nothing -> found));
     }
 
@@ -105,14 +105,24 @@ final class Reads {
         return done;
     }
 
-    /** Reads up to {@link #BATCH_KEYS_MAX} keys into {@code found}. */
+    private static CompletableFuture<Void> readChunk(Operation op, List<String> keys, Map<String, Found> found) {
+        return readBatch(op, keys, found).thenCompose(nothing -> {
+            var oversizedKeys =
+                    keys.stream().filter(key -> found.get(key) == null).toList();
+            return forEach(op, oversizedKeys, key -> {
+                op.key = key;
+                return read(op).thenAccept(complete -> found.put(key, complete));
+            });
+        });
+    }
+
+    /** Reads up to {@link #BATCH_KEYS_MAX} keys into {@code found}. Skips keys that are too large for a batch. */
     static CompletableFuture<Void> readBatch(Operation op, List<String> keys, Map<String, Found> found) {
         // Keep the default response size, so that each response arrives in time over a slow connection.
         var request = Kv.BatchGetRequest.newBuilder();
         keys.forEach(key -> request.addRequests(request(op, key)));
         op.key = "";
         return op.send(Methods.BATCH_GET, request.build()).thenCompose(reply -> {
-            var oversizedKeys = new ArrayList<String>();
             var retryKeys = new ArrayList<String>();
             Failure failure = null;
             for (int i = 0; i < keys.size() && (failure == null || failure.isRetryable()); i++) {
@@ -120,8 +130,9 @@ final class Reads {
                 var result = reply.getResults(i);
                 String reason = result.getError().getReason();
                 if (result.getResponse().getLeftOut() > 0 || reason.equals("VALUE_TOO_LARGE")) {
-                    oversizedKeys.add(key);
-                } else if (result.hasResponse()) {
+                    continue;
+                }
+                if (result.hasResponse()) {
                     found.put(key, found(op, key, result.getResponse()));
                 } else {
                     retryKeys.add(key);
@@ -140,10 +151,7 @@ final class Reads {
             if (!retryKeys.isEmpty()) {
                 done = done.thenCompose(paused -> readBatch(op, retryKeys, found));
             }
-            return done.thenCompose(retried -> forEach(op, oversizedKeys, key -> {
-                op.key = key;
-                return read(op).thenAccept(complete -> found.put(key, complete));
-            }));
+            return done;
         });
     }
 
