@@ -64,6 +64,7 @@ export async function putMany(
           if (result?.case === "response") operation.recordOutcome("unknown");
           else failures.set(request, result?.case ? Failure.fromEntry(result.value) : missingResponse());
         }
+        operation.hasProgress = failures.size < pending.length;
         pending = pending.filter((request) => failures.has(request));
         return failAttempt(operation, failures);
       });
@@ -104,6 +105,7 @@ export async function deleteMany(operation: Operation, entries: Entry[]): Promis
         const result = results.get(index) ?? streamFailure ?? missingResponse();
         if (result !== "done") failures.set(request, result);
       }
+      operation.hasProgress = failures.size < pending.length;
       pending = pending.filter((request) => failures.has(request));
       return failAttempt(operation, failures);
     });
@@ -134,6 +136,7 @@ async function batchGet(operation: Operation, chunk: Entry[]): Promise<Map<Entry
         if (reason !== "REPLY_FULL") failures.set(entry, new Failure(code, message, reason));
         return true;
       });
+      operation.hasProgress = pending.length < requests.length;
       return selectFailure(operation, failures);
     });
     if (pending.length > 0 && pending.length < countBefore) operation.restartTimeout();
@@ -157,6 +160,7 @@ function* writeChunks<T extends Entry>(operation: Operation, entries: T[]): Gene
     operation.key = NO_KEY;
     operation.restartTimeout();
     yield chunk;
+    operation.settings.shared.budget.deposit();
   }
 }
 

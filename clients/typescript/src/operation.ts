@@ -49,6 +49,8 @@ export class Operation {
   outcome: Outcome | undefined;
   /** A batch write reports `unknown` instead of `partial`, which describes the replicas of a single key. */
   isBatch = false;
+  /** Set by a batch attempt that completed some of its entries, so that its retry is smaller. */
+  hasProgress = false;
   opId = "";
   #attempts = 0;
   #hasStarted = false;
@@ -126,6 +128,7 @@ export class Operation {
           const startedAt = performance.now();
           this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
           this.#attempts++;
+          this.hasProgress = false;
           result = await attempt(nodes.channel(node), call);
           if (!(result instanceof Failure)) {
             nodes.onResponse(node);
@@ -133,7 +136,7 @@ export class Operation {
             return result;
           }
           this.signal?.throwIfAborted();
-          canShedLoad = gate.canShedLoad;
+          canShedLoad = gate.canShedLoad || this.hasProgress;
           if (result.isFromNode) nodes.onResponse(node);
           // An attempt that the operation's deadline cut short is no evidence against the node.
           else if (!result.isTimeout || call.timeoutMs === fullMs) nodes.eject(node, startedAt, result.isTimeout);
@@ -181,7 +184,8 @@ export class Operation {
     if (failure.reason) this.#lastWithReason = attempt;
     const pauseMs = Math.random() * this.#pauseMs;
     this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
-    // The gate probes above the nodes' capacity, so rejections are expected while it can still lower its limit.
+    // Rejections are expected, and need no budget, while the client can still reduce its load: the gate probes above
+    // the nodes' capacity, and a single batch can exceed it.
     const needsBudget = failure.reason === "OVERLOADED" && !canShedLoad;
     const canRetry = failure.isRetryable && (!needsBudget || this.settings.shared.budget.withdraw());
     if (!canRetry || pauseMs > this.#remainingMs - ATTEMPT_MIN_MS) throw this.#error();
