@@ -203,6 +203,10 @@ final class Batches {
                 }
             }
         }
+        if (remaining.size() < entries.size()) {
+            // A batch alone can exceed a node's concurrency limit. Such retries are bounded, because each is smaller.
+            op.exemptRetryFromBudget();
+        }
         return reported == null
                 ? completedFuture(null)
                 : op.pauseOrThrow(reported).thenCompose(paused -> resend.apply(remaining));

@@ -68,7 +68,7 @@ final class Operation {
     private Outcome outcome;
     private Failure lastFailure;
     private Failure lastFailureWithReason;
-    /** True if the last attempt was rejected as overloaded and its retry is exempt from the retry budget. */
+    /** True if a retry of the last attempt is exempt from the retry budget. */
     private boolean isRetryFree;
 
     Operation(Bucket bucket, Bucket.Call<?> call, Executor executor) {
@@ -159,6 +159,11 @@ final class Operation {
                     ? pauseOrThrow(result.failure()).thenCompose(paused -> pages(request))
                     : completedFuture(received);
         });
+    }
+
+    /** Exempts the retry of the last attempt from the retry budget. */
+    void exemptRetryFromBudget() {
+        isRetryFree = true;
     }
 
     /** Pauses before the next attempt, or throws the call's error if the failure must not be retried. */

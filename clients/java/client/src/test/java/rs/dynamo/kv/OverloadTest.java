@@ -16,8 +16,10 @@ import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.IntPredicate;
+import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 import rs.dynamo.kv.internal.Kv;
 
@@ -47,6 +49,24 @@ class OverloadTest {
     }
 
     @Test
+    void batchThatMakesProgressDoesNotUseRetryBudget() throws IOException {
+        try (var node = new FakeNode(index -> false, index -> false);
+                var kv = node.connect()) {
+            kv.deleteMany(IntStream.range(0, 13).mapToObj(i -> "k" + i).toList());
+            assertEquals(13, node.requests.get());
+        }
+    }
+
+    @Test
+    void batchWithoutProgressUsesRetryBudget() throws IOException {
+        try (var node = new FakeNode(index -> false, index -> true);
+                var kv = node.connect()) {
+            var error = assertThrows(UnavailableException.class, () -> kv.deleteMany(List.of("a", "b")));
+            assertEquals(11, error.attempts());
+        }
+    }
+
+    @Test
     void retriesAreFreeOnlyUntilLimitReachesMinimum() {
         var limiter = new ConcurrencyLimiter();
         assertTrue(limiter.acquire(false, TIMEOUT.toNanos()).join());
@@ -58,7 +78,10 @@ class OverloadTest {
         assertFalse(limiter.release(true));
     }
 
-    /** A node that holds, rejects or serves each Get, depending on the request's index. */
+    /**
+     * A node that holds, rejects or serves each call, depending on its index. It accepts at most one delete of a
+     * stream.
+     */
     private static final class FakeNode implements AutoCloseable {
         final AtomicInteger requests = new AtomicInteger();
         private final Server server;
@@ -70,6 +93,10 @@ class OverloadTest {
                         if (!isHeld.test(index)) {
                             respond(call, isRejected.test(index));
                         }
+                        return new ServerCall.Listener<>() {};
+                    })
+                    .addMethod(Methods.SERVE, (call, headers) -> {
+                        respondToDeletes(call, isRejected.test(requests.getAndIncrement()) ? 0 : 1);
                         return new ServerCall.Listener<>() {};
                     });
             server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0))
@@ -88,6 +115,24 @@ class OverloadTest {
                 call.sendMessage(Kv.GetResponse.getDefaultInstance());
                 call.close(Status.OK, trailers);
             }
+        }
+
+        private static void respondToDeletes(ServerCall<Kv.Requests, Kv.Responses> call, int accepted) {
+            var overloaded = Kv.Error.newBuilder()
+                    .setCode(Status.Code.RESOURCE_EXHAUSTED.value())
+                    .setReason("OVERLOADED");
+            var message = Kv.Responses.newBuilder();
+            for (int id = 1; id <= 100; id++) {
+                var response = message.addResponsesBuilder().setId(id);
+                if (id <= accepted) {
+                    response.setDelete(Kv.DeleteResponse.getDefaultInstance());
+                } else {
+                    response.setError(overloaded);
+                }
+            }
+            call.sendHeaders(new Metadata());
+            call.sendMessage(message.build());
+            call.close(Status.OK, new Metadata());
         }
 
         Client connect() {
