@@ -1,8 +1,9 @@
-// Asks the node how its cluster is, and shows the answer. What people wrote (names, keys, values) only ever
-// becomes text, never markup.
+// Polls the node, and renders the headline, the ring, the request figures, the tiles and the member table.
 
+import { refreshBuckets, renderCountStatus } from './buckets.js';
 import {
   WORST_FIRST,
+  analyze,
   count,
   latency,
   list,
@@ -13,194 +14,173 @@ import {
   span,
   subjects,
   sum,
-  understand,
   zoneName,
 } from './cluster.js';
+import { $, element, setText, syncChildren } from './dom.js';
+import { initLookup, refreshLookup, renderLookupAge } from './lookup.js';
 import { Ring, draw, hue } from './ring.js';
+import { Traffic } from './traffic.js';
 
-const EVERY_MS = 2000;
-/** Latencies and hints. */
-const REMEMBER_MS = 600_000;
-/** With more members, those that are well fold into a line for each zone. */
+const POLL_MS = 2000;
+/** The time span of the tiles' charts. */
+const HISTORY_MS = 600_000;
+/** With more members than this, the healthy ones collapse into one row per zone. */
 const OPEN_MAX = 12;
 
-/** @param {string} id @returns {HTMLElement} */
-const $ = (id) => document.getElementById(id);
-
-/** @type {?ReturnType<typeof understand>} */
+/** @type {?ReturnType<typeof analyze>} */
 let cluster = null;
-/** When the last answer came; 0: never. */
-let since = 0;
+/** The time of the last response; 0 before the first. */
+let receivedAt = 0;
 let failures = 0;
-let strange = false;
+let isOtherCluster = false;
 let timer = 0;
-/** What the person looks at. */
+/** The user's selections. */
 const view = { pinned: null, over: null, marked: [], tile: '', open: new Set(), filter: '' };
 /** @type {{at: number, get: ?number, put: ?number, hints: number}[]} */
-let past = [];
+let samples = [];
 
-/** @param {string} tag and classes: `td.old` @param {...(Node | string)} inside @returns {HTMLElement} */
-function make(tag, ...inside) {
-  const [type, ...classes] = tag.split('.');
-  const node = document.createElement(type);
-  node.classList.add(...classes);
-  node.append(...inside);
-  return node;
-}
+const traffic = new Traffic();
 
-/** Touches only what has changed, so that selections stay. @param {Node} node @param {string} text */
-function put(node, text) {
-  if (node.textContent !== text) node.textContent = text;
-}
+// --- Polling
 
-/** @type {WeakMap<Node, Map<string, HTMLElement>>} */
-const kept = new WeakMap();
-/**
- * Makes the children of a node those of a list, and keeps the ones that are there.
- * @template {{id: string}} T
- * @param {HTMLElement} parent @param {T[]} items
- * @param {(item: T) => HTMLElement} create @param {(node: HTMLElement, item: T) => void} update
- */
-function keep(parent, items, create, update) {
-  const before = kept.get(parent) ?? new Map();
-  const now = new Map(items.map((item) => [item.id, before.get(item.id) ?? create(item)]));
-  for (const [id, node] of before) if (!now.has(id)) node.remove();
-  let next = parent.firstElementChild;
-  for (const item of items) {
-    const node = now.get(item.id);
-    if (node === next) next = next.nextElementSibling;
-    else parent.insertBefore(node, next);
-    update(node, item);
-  }
-  kept.set(parent, now);
-}
-
-// --- Asking
-
-async function ask() {
+async function poll() {
   clearTimeout(timer);
   if (document.hidden) return;
-  const began = Date.now();
-  const look = { cache: 'no-store', signal: AbortSignal.timeout(3000) };
-  const asked = fetch('ui/v1/cluster', look).then((response) => (response.ok ? response.json() : null));
-  const answer = await asked.catch(() => null);
-  failures = answer ? 0 : failures + 1;
+  const started = Date.now();
+  const options = { cache: 'no-store', signal: AbortSignal.timeout(3000) };
+  const request = fetch('ui/v1/cluster', options).then((response) => (response.ok ? response.json() : null));
+  const overview = await request.catch(() => null);
+  failures = overview ? 0 : failures + 1;
   clearTimeout(timer);
-  timer = setTimeout(ask, Math.max(200, began + EVERY_MS / (answer ? 1 : 2) - Date.now()));
-  const known = cluster?.answer.cluster;
-  if (answer) strange = Boolean(known && answer.cluster) && answer.cluster !== known;
-  if (answer && !strange) show(answer);
-  judge();
+  timer = setTimeout(poll, Math.max(200, started + POLL_MS / (overview ? 1 : 2) - Date.now()));
+  const clusterId = cluster?.overview.cluster;
+  if (overview) isOtherCluster = Boolean(clusterId && overview.cluster) && overview.cluster !== clusterId;
+  if (overview && !isOtherCluster) render(overview);
+  renderHeadline();
 }
 
-/** @param {object} answer */
-function show(answer) {
+/** @param {object} overview */
+function render(overview) {
   const start = performance.now();
-  cluster = understand(answer);
-  since = Date.now();
-  $('main').hidden = !answer.ring;
-  put($('foot').firstElementChild, answer.cluster ?? '–');
-  if (answer.ring) {
-    const worst = (field) => Math.max(0, ...answer.answers.map((one) => number(one[field])));
-    past.push({ at: since, get: worst('get_p99_us'), put: worst('put_p99_us'), hints: cluster.hints });
-    past = past.filter(({ at }) => at > since - REMEMBER_MS);
+  cluster = analyze(overview);
+  receivedAt = Date.now();
+  $('main').hidden = !overview.ring;
+  setText($('foot').firstElementChild, overview.cluster ?? '–');
+  if (overview.ring) {
+    const worst = (field) => Math.max(0, ...overview.answers.map((one) => number(one[field])));
+    samples.push({
+      at: receivedAt,
+      get: worst('get_p99_us'),
+      put: worst('put_p99_us'),
+      hints: cluster.hints,
+    });
+    samples = samples.filter(({ at }) => at > receivedAt - HISTORY_MS);
     ring.show(cluster);
-    explain();
-    select();
-    tiles();
-    table();
+    renderCaption();
+    renderPartition();
+    renderTiles();
+    renderMembers();
+    traffic.record(cluster.members, receivedAt);
+    renderTraffic();
+    refreshBuckets(overview);
+    refreshLookup(cluster);
   }
   performance.clearMeasures('update');
   performance.measure('update', { start });
 }
 
-// --- The verdict, and what to do while nobody answers
+// --- The headline
 
-function judge() {
-  const lost = strange || failures > 1;
-  document.documentElement.classList.toggle('stale', lost);
-  if (!lost && !cluster) return;
-  const { state, head, more, command = '' } = lost ? gone() : cluster.verdict;
+function renderHeadline() {
+  const isDisconnected = isOtherCluster || failures > 1;
+  document.documentElement.classList.toggle('stale', isDisconnected);
+  if (!isDisconnected && !cluster) return;
+  const { state, head, more, command = '' } = isDisconnected ? disconnectedHeadline() : cluster.headline;
   $('sign').className = `sign ${state}`;
-  put($('head'), head);
+  setText($('head'), head);
   $('head').classList.toggle('long', head.length > 60);
-  put($('text'), more);
+  setText($('text'), more);
   $('command').hidden = !command;
-  put($('command').firstElementChild, command);
+  setText($('command').firstElementChild, command);
   document.title = `${{ up: '●', starting: '◐', disputed: '▲', down: '✕', unknown: '○' }[state]} ${head}`;
-  age();
+  renderAge();
 
-  // Other members' own pages, if this one came from such an address.
+  // Link to other members' pages only if this page was loaded from a member's own address.
   const here = ({ http }) => http === location.host;
-  const near = lost && cluster?.members.some(here);
+  const near = isDisconnected && cluster?.members.some(here);
   const others = near ? cluster.members.filter((member) => member.state === 'up' && !here(member)) : [];
   const links = others.slice(0, 6).map(({ id, http }) => {
-    const link = make('a', name(id));
+    const link = element('a', name(id));
     link.href = `http://${http}/`;
     return link;
   });
   $('others').hidden = links.length === 0;
-  $('others').replaceChildren('Or open the page of', ...links);
+  $('others').replaceChildren('Or open this page on', ...links);
 }
 
-/** What to do while nobody of this cluster answers. */
-function gone() {
+/** Returns the headline to show while no member of this cluster responds. */
+function disconnectedHeadline() {
   const state = 'unknown';
-  if (strange) {
-    const more = 'Load the page again to see that one.';
-    return { state, head: 'A node of another cluster answers here now.', more };
+  if (isOtherCluster) {
+    const more = 'Reload the page to see that cluster.';
+    return { state, head: 'This address now belongs to another cluster.', more };
   }
-  const { members = [], answer } = cluster ?? {};
+  const { members = [], overview } = cluster ?? {};
   const { port, pathname } = location;
   // pod.service.namespace.svc:port
-  const place = /^[\w-]+\.([\w-]+)\.([\w-]+)\.svc[\w.-]*:(\d+)$/.exec(members[0]?.http);
+  const address = /^[\w-]+\.([\w-]+)\.([\w-]+)\.svc[\w.-]*:(\d+)$/.exec(members[0]?.http);
   let command = '';
-  if (place) command = `kubectl -n ${place[2]} port-forward service/${place[1]} ${port || 80}:${place[3]}`;
+  if (address) {
+    command = `kubectl -n ${address[2]} port-forward service/${address[1]} ${port || 80}:${address[3]}`;
+  }
   if (pathname.includes('/proxy/')) command = `kubectl proxy --port=${port}`;
-  const head = `${name(members[answer?.seen_by]?.id ?? 'The node')} does not answer any more.`;
-  const more = 'The page goes on by itself as soon as any member answers at this address.';
+  const head = `${name(members[overview?.seen_by]?.id ?? 'The node')} is not responding.`;
+  const more = 'The page resumes automatically when any member responds at this address.';
   return { state, head, more, command };
 }
 
-/** Says how old the picture is. */
-function age() {
+/** Shows the source and age of the displayed data. */
+function renderAge() {
   if (!cluster) return;
-  const { answer, members } = cluster;
-  const who = members[answer.seen_by];
-  const from = who && answer.ring ? `ring ${answer.ring.epoch}, seen by ${name(who.id)}, ` : '';
-  const seconds = Math.floor((Date.now() - since) / 1000);
+  const { overview, members } = cluster;
+  const source = members[overview.seen_by];
+  const from = source && overview.ring ? `ring ${overview.ring.epoch}, seen by ${name(source.id)}, ` : '';
+  const seconds = Math.floor((Date.now() - receivedAt) / 1000);
   const stale = document.documentElement.classList.contains('stale');
-  const time = `as of ${new Date(since).toLocaleTimeString('en-GB')}`;
-  put($('seen'), stale ? time : from + (seconds ? `${seconds} s ago` : 'now'));
+  const time = `as of ${new Date(receivedAt).toLocaleTimeString('en-GB')}`;
+  setText($('seen'), stale ? time : from + (seconds ? `${seconds} s ago` : 'now'));
 }
 
-// --- The ring, and the words beside it
+// --- The ring and its caption
 
 const ring = new Ring($('ring'), {
   partition(partition, pinned) {
     if (pinned) view.pinned = partition === view.pinned ? null : partition;
     view.over = pinned ? null : partition;
-    select();
-    if (pinned) trees();
+    renderPartition();
+    if (pinned) checkPartition();
   },
-  member: (index) => mark(index === null ? [] : [cluster.members[index]]),
+  member: (index) => highlight(index === null ? [] : [cluster.members[index]]),
 });
 
-/** Who is pointed at lights up, on the ring and in the table. @param {object[]} some */
-function mark(some) {
+/** Highlights members on the ring and in the table. @param {object[]} some */
+function highlight(some) {
   const indexes = some.map(({ index }) => index);
   if (indexes.join() === view.marked.join()) return;
   view.marked = indexes;
-  light();
+  applyHighlight();
 }
 
-/** Lights up members while somebody points at a node, or has the focus in it. @param {() => object[]} whom */
-function lights(node, whom) {
-  for (const type of ['pointerenter', 'focusin']) node.addEventListener(type, () => mark(whom()));
-  for (const type of ['pointerleave', 'focusout']) node.addEventListener(type, () => mark([]));
+/**
+ * Highlights members while an element is hovered or focused.
+ * @param {HTMLElement} node @param {() => object[]} getMembers
+ */
+function highlightOnHover(node, getMembers) {
+  for (const type of ['pointerenter', 'focusin']) node.addEventListener(type, () => highlight(getMembers()));
+  for (const type of ['pointerleave', 'focusout']) node.addEventListener(type, () => highlight([]));
 }
 
-function light() {
+function applyHighlight() {
   const marked = new Set(view.marked);
   ring.mark(marked);
   for (const row of document.querySelectorAll('#members tr[data-member]')) {
@@ -208,143 +188,191 @@ function light() {
   }
 }
 
-function select() {
+function renderPartition() {
   if (!cluster?.partitions) return;
-  const asked = view.over ?? view.pinned;
-  // The one to begin with misses copies if there is any, since that explains the verdict.
-  const partition = asked ?? ring.worst;
+  const selected = view.over ?? view.pinned;
+  // The default is a partition with the fewest reachable replicas, because it explains the headline.
+  const partition = selected ?? ring.worst;
   ring.select(partition);
   const [title, holders, repair] = $('partition').children;
-  put(title, `${asked === null ? 'For example, partition' : 'Partition'} ${partition}`);
-  const create = () => make('li', make('i'), make('span'), make('span'));
-  keep(holders, ring.holders(partition), create, ({ children: [sign, who, where] }, member) => {
+  setText(title, `${selected === null ? 'For example, partition' : 'Partition'} ${partition}`);
+  const create = () => element('li', element('i'), element('span'), element('span'));
+  syncChildren(holders, ring.holders(partition), create, ({ children: [sign, label, location] }, member) => {
     sign.className = `sign ${hue(member.zone)} ${member.state}`;
-    put(who, name(member.id));
-    put(where, [zoneName(cluster.zones[member.zone].name), member.word].filter(Boolean).join(', '));
+    setText(label, name(member.id));
+    setText(
+      location,
+      [zoneName(cluster.zones[member.zone].name), member.stateLabel].filter(Boolean).join(', '),
+    );
   });
-  repair.hidden = asked === null;
-  put(repair.firstElementChild, `dynamoctl repair ${partition}`);
+  repair.hidden = selected === null;
+  setText(repair.firstElementChild, `dynamoctl repair ${partition}`);
 }
 
-/** Whether the copies of the chosen partition are alike; the node has the words. @param {string} [method] */
-async function trees(method) {
+/** Compares (GET) or repairs (POST) the pinned partition's replicas. @param {string} [method] */
+async function checkPartition(method) {
   const { pinned } = view;
   const [text, button] = $('trees').children;
-  button.hidden = pinned === null || cluster.answer.mode !== 'write';
-  put(text, '');
-  const answer = pinned !== null && (await fetch(`ui/v1/partition/${pinned}`, { method }).catch(() => null));
-  if (answer && pinned === view.pinned) put(text, await answer.text());
+  button.hidden = pinned === null || cluster.overview.mode !== 'write';
+  setText(text, '');
+  if (pinned === null) return;
+  const response = await fetch(`ui/v1/partition/${pinned}`, { method }).catch(() => null);
+  if (response && pinned === view.pinned) setText(text, await response.text());
 }
 
-/** What the picture shows, for those who have never seen a ring. */
-function explain() {
-  const { factor, partitions, zones, answer } = cluster;
-  const copies = plural(factor, 'copy', 'copies');
+/** Explains the diagram to readers who are new to consistent hashing. */
+function renderCaption() {
+  const { factor, partitions, zones, overview } = cluster;
+  const { read, write } = overview.ring;
+  const replicas = plural(factor, 'replica');
   const spread = zones.length > 1 ? `, in ${Math.min(factor, zones.length)} zones` : '';
-  put($('copies'), `Every key has ${copies}${spread}`);
-  const where = ring.plain
-    ? 'Each circle is a zone with a copy of all of them, so a zone can fail and every key is still there.'
+  setText($('copies'), `Every key has ${replicas}${spread}`);
+  const circles = ring.plain
+    ? 'Each circle is a zone with one replica of every partition, so every key survives the loss of a zone.'
     : '';
-  const quorums = `A write waits for ${answer.ring.write} of the copies, a read asks ${answer.ring.read}.`;
-  const cut = `The ring is cut into ${count(partitions)} partitions, and each key belongs to one of them.`;
-  put($('explain'), `${cut} ${where} ${quorums}`);
-  let now = answer.change ? 'The partitions with a pale core are being copied to other members.' : '';
+  const quorums = `By default, a write waits for ${plural(write, 'replica')} and a read for ${read}.`;
+  const hashing = `Consistent hashing assigns each key to one of ${count(partitions)} partitions.`;
+  setText($('explain'), `${hashing} ${circles} ${quorums}`);
+  let now = overview.change ? 'Partitions with a pale center are moving to other members.' : '';
   if (ring.least < factor) {
-    now = `Now ${ring.least} of ${copies} can be reached${ring.even ? '' : ' in some partitions'}.`;
+    now = `Reachable now: ${ring.least} of ${replicas}${ring.even ? '' : ' in some partitions'}.`;
   }
-  put($('now'), now);
+  setText($('now'), now);
+}
+
+// --- Request figures
+
+function renderTraffic() {
+  const summary = traffic.summary();
+  const { ms, rate, total = 0, errors = [], p999Us = null, overflow } = summary ?? {};
+  const show = (id, value, note) => {
+    setText($(id).querySelector('b'), value);
+    setText($(id).lastElementChild, note);
+  };
+  const round = (value) => (value >= 100 ? count(Math.round(value)) : String(Number(value.toPrecision(2))));
+  const failed = sum(errors.map(([, times]) => times));
+  const reasons = list(errors.map(([reason, times]) => `${count(times)} ${reason}`));
+  show('rate', summary ? round(rate) : '–', summary ? `${plural(total, 'request')} in ${span(ms)}.` : '');
+  // Never round up to 100% while some requests succeed.
+  const percent = failed < total ? Math.min(99, (100 * failed) / total) : 100;
+  show('errors', total ? `${round(percent)}%` : '–', reasons && `${reasons}.`);
+  const bound = p999Us === null ? '–' : `≤ ${count(p999Us / 1000)} ms`;
+  const isSparse = total > 0 && total < 1000;
+  show('p999', overflow ? '> 10 s' : bound, isSparse ? 'Under 1,000 requests: this is the slowest one.' : '');
+
+  const absent = cluster.members.filter(({ share, status }) => share > 0 && !status?.requests);
+  const names = list(absent.map(({ id }) => name(id)));
+  const coverage = summary ? 'Measured while this page is open, over at most the last minute.' : 'Measuring…';
+  setText($('coverage'), coverage + (names && ` No current figures from ${names}.`));
 }
 
 // --- Tiles
 
 /**
- * @param {string} which @param {string} label @param {string} value @param {string} unit @param {string} note
- * @param {string[]} [lines] what to draw of the past @param {number} [part] how much is done
+ * @param {string} id @param {string} label @param {string} value @param {string} unit @param {string} note
+ * @param {string[]} [lines] the history fields to chart @param {number} [part] progress from 0 to 1
  */
-function tile(which, label, value, unit, note, lines = [], part = undefined) {
-  const node = document.querySelector(`[data-tile=${which}]`);
+function renderTile(id, label, value, unit, note, lines = [], part = undefined) {
+  const node = document.querySelector(`[data-tile=${id}]`);
   const [top, main, bar, chart, below] = node.children;
-  put(top, label);
-  put(main.firstChild, value);
-  put(main.lastChild, unit);
-  put(below, note);
+  setText(top, label);
+  setText(main.firstChild, value);
+  setText(main.lastChild, unit);
+  setText(below, note);
   bar.hidden = part === undefined;
   bar.value = part ?? 0;
-  node.setAttribute('aria-pressed', String(view.tile === which));
-  const most = Math.max(0, ...lines.flatMap((line) => past.map((moment) => moment[line])));
-  const start = past[0].at;
-  chart.toggleAttribute('hidden', most === 0 || past.length < 3);
-  chart.setAttribute('viewBox', `0 ${-most} ${since - start} ${most}`);
-  const points = (line) => past.map((moment) => `${moment.at - start} ${-moment[line]}`).join('L');
+  node.setAttribute('aria-pressed', String(view.tile === id));
+  const most = Math.max(0, ...lines.flatMap((line) => samples.map((sample) => sample[line])));
+  const start = samples[0].at;
+  chart.toggleAttribute('hidden', most === 0 || samples.length < 3);
+  chart.setAttribute('viewBox', `0 ${-most} ${receivedAt - start} ${most}`);
+  const points = (line) => samples.map((sample) => `${sample.at - start} ${-sample[line]}`).join('L');
   chart.replaceChildren(...lines.map((line) => draw('path', { class: line, d: `M${points(line)}` })));
 }
 
-function tiles() {
-  const { hints, members, zones, answer, joins, pulls, pulled, left } = cluster;
-  const { ring: base, change, answers } = answer;
-  const called = (some) => list(subjects(some, zones));
+function renderTiles() {
+  const { hints, members, zones, overview, joins, pulls, pulled, left } = cluster;
+  const { ring: base, change, answers } = overview;
+  const describe = (some) => list(subjects(some, zones));
 
-  const before = past.find(({ at }) => at > since - 15_000).hints;
+  const before = samples.find(({ at }) => at > receivedAt - 15_000).hints;
   const trend = ['falling', '', 'rising'][Math.sign(hints - before) + 1];
-  const owners = called(members.filter(({ hintsFor }) => hintsFor > 0));
-  const waiting = owners
-    ? `Writes that others keep for ${owners}, ${size(cluster.hintBytes)}.`
-    : 'When a member is away, others keep its writes as hints, and deliver them later.';
-  tile('hints', 'Hints', count(hints), trend, waiting, ['hints']);
+  const owners = describe(members.filter(({ hintsFor }) => hintsFor > 0));
+  if (owners) {
+    const note = `Writes that fallback nodes hold for ${owners}: ${size(cluster.hintBytes)}.`;
+    renderTile('hints', 'Hints', count(hints), trend, note, ['hints']);
+  } else if (members.filter(({ share }) => share > 0).length <= base.factor) {
+    const note =
+      'Every member is a replica of every partition, so there is no fallback node. ' +
+      'A member that misses writes catches up through anti-entropy.';
+    renderTile('hints', 'Hints', 'not used', '', note);
+  } else {
+    const note = 'While a member is down, fallback nodes store its writes as hints and deliver them later.';
+    renderTile('hints', 'Hints', '0', trend, note, ['hints']);
+  }
 
   if (change) {
     const done = pulls ? `${pulled} of ${pulls}` : change.step;
     const time = left ? `${span(left)} left` : '';
-    const to = `Partitions copied to ${called(joins) || 'other members'}.`;
+    const to = `Partitions copied to ${describe(joins) || 'other members'}.`;
     const part = pulls ? pulled / pulls : undefined;
-    tile('change', `Ring ${base.epoch} to ${change.epoch}`, done, time, to, [], part);
+    renderTile('change', `Ring ${base.epoch} to ${change.epoch}`, done, time, to, [], part);
   } else {
-    const idle = 'When members join or leave, partitions move while reads and writes go on.';
-    tile('change', 'Moves', 'none', '', idle);
+    const idle = 'When members join or leave, partitions move while reads and writes continue.';
+    renderTile('change', 'Rebalancing', 'none', '', idle);
   }
 
   const late = sum(answers.map(({ exchanges }) => exchanges?.overdue ?? 0));
   const compared = late
-    ? `${plural(late, 'comparison is', 'comparisons are')} late.`
-    : 'Members compare their copies all the time, and repair what differs.';
-  const oldest = chosen('compared')[0]?.says.exchanges.oldest_ms;
-  tile('compared', 'Copies compared', span(oldest), oldest === undefined ? '' : 'ago or less', compared);
+    ? `${plural(late, 'exchange is', 'exchanges are')} overdue.`
+    : 'Members continuously compare their replicas and repair differences.';
+  const oldest = membersOfTile('compared')[0]?.status.exchanges.oldest_ms;
+  renderTile(
+    'compared',
+    'Last anti-entropy',
+    span(oldest),
+    oldest === undefined ? '' : 'ago or less',
+    compared,
+  );
 
-  const slowest = called(chosen('latency').slice(0, 1));
-  const most = `99 of 100 requests take less. The slowest is ${slowest || 'not known'}.`;
-  const { get, put: write } = past.at(-1);
+  const slowest = describe(membersOfTile('latency').slice(0, 1));
+  const note = `The highest of any member in the last minute.${slowest && ` Slowest puts: ${slowest}.`}`;
+  const { get, put: write } = samples.at(-1);
   const both = `get, ${latency(write || null)} put`;
-  tile('latency', 'Latency, p99', latency(get || null), both, most, ['get', 'put']);
+  renderTile('latency', 'Latency, p99', latency(get || null), both, note, ['get', 'put']);
 }
 
 // --- Members
 
 const COLUMNS = {
   Partitions: ({ share }) => (share > 0 ? count(share) : '–'),
-  Data: ({ says }) => size(says?.data_bytes),
-  'Disk free': ({ says }) => size(says?.disk_free_bytes),
-  'Hints kept': ({ says, hintsKept }) => (says ? count(hintsKept) : '–'),
-  'Get p99': ({ says }) => latency(says?.get_p99_us),
-  'Put p99': ({ says }) => latency(says?.put_p99_us),
+  'Storage engine': ({ status }) => size(status?.data_bytes),
+  'Disk free': ({ status }) => size(status?.disk_free_bytes),
+  'Hints held': ({ status, hintsKept }) => (status ? count(hintsKept) : '–'),
+  'Get p99': ({ status }) => latency(status?.get_p99_us),
+  'Put p99': ({ status }) => latency(status?.put_p99_us),
 };
 
-/** Whom a tile is about, best first; without a tile everybody. @param {string} [tile] @returns {object[]} */
-function chosen(tile = view.tile) {
-  const { members, joins, answer } = cluster;
+/**
+ * Returns the members behind a tile's figure, most relevant first, or all members if no tile is selected.
+ * @param {string} [tile] @returns {object[]}
+ */
+function membersOfTile(tile = view.tile) {
+  const { members, joins, overview } = cluster;
   const top = (value) => {
     const known = members.filter((member) => value(member) !== null);
     return known.sort((a, b) => value(b) - value(a)).slice(0, 10);
   };
-  const waits = answer.change?.waits_for ?? [];
+  const waits = overview.change?.waits_for ?? [];
   if (tile === 'hints') return members.filter(({ hintsFor }) => hintsFor > 0);
   if (tile === 'change') return members.filter((one) => waits.includes(one.index) || joins.includes(one));
-  if (tile === 'compared') return top(({ says }) => number(says?.exchanges?.oldest_ms));
-  return tile === 'latency' ? top(({ says }) => number(says?.put_p99_us)) : members;
+  if (tile === 'compared') return top(({ status }) => number(status?.exchanges?.oldest_ms));
+  return tile === 'latency' ? top(({ status }) => number(status?.put_p99_us)) : members;
 }
 
-function table() {
+function renderMembers() {
   const { members, zones } = cluster;
-  const some = chosen();
+  const some = membersOfTile();
   const folds = members.length > OPEN_MAX && !view.tile && !view.filter;
   $('filter').hidden = members.length <= OPEN_MAX;
   $('chosen').hidden = !view.tile;
@@ -361,23 +389,23 @@ function table() {
       if (view.open.has(`m${member.id}`)) rows.push({ id: `d${member.id}`, details: member });
     }
   }
-  keep($('rows'), rows, newRow, fillRow);
-  light();
+  syncChildren($('rows'), rows, newRow, fillRow);
+  applyHighlight();
 }
 
 /** @param {{id: string, zone?: object, member?: object}} row @returns {HTMLElement} */
 function newRow({ id, zone, member }) {
   if (!member) {
-    const cell = zone ? make('th', make('b'), make('span'), make('button')) : make('td');
+    const cell = zone ? element('th', element('b'), element('span'), element('button')) : element('td');
     cell.colSpan = 8;
     cell.lastChild?.addEventListener('click', () => toggle(id));
-    return make(zone ? 'tr.zone' : 'tr.details', cell);
+    return element(zone ? 'tr.zone' : 'tr.details', cell);
   }
-  const button = make('button.who', make('i'), name(member.id));
+  const button = element('button.who', element('i'), name(member.id));
   button.addEventListener('click', () => toggle(id));
-  const row = make('tr', make('td', button), make('td'));
-  for (const label of Object.keys(COLUMNS)) row.appendChild(make('td')).dataset.label = label;
-  lights(row, () => [cluster.members[row.dataset.member]]);
+  const row = element('tr', element('td', button), element('td'));
+  for (const label of Object.keys(COLUMNS)) row.appendChild(element('td')).dataset.label = label;
+  highlightOnHover(row, () => [cluster.members[row.dataset.member]]);
   return row;
 }
 
@@ -387,132 +415,50 @@ function fillRow(node, { id, zone, folds, member, details }) {
     const [title, text, fold] = node.firstChild.children;
     const up = zone.members.filter(({ state }) => state === 'up').length;
     const all = zone.members.length;
-    put(title, zone.name ? zoneName(zone.name) : 'All');
-    put(text, `${up} of ${plural(all, 'member')} up`);
-    put(fold, view.open.has(id) ? 'Fold' : 'Show all');
+    setText(title, zone.name ? zoneName(zone.name) : 'All');
+    setText(text, `${up} of ${plural(all, 'member')} up`);
+    setText(fold, view.open.has(id) ? 'Collapse' : 'Show all');
     fold.hidden = !folds;
   } else if (member) {
-    const [who, word, ...cells] = node.children;
+    const [nameCell, stateLabel, ...cells] = node.children;
     node.dataset.member = member.index;
-    who.firstChild.firstChild.className = `sign ${hue(member.zone)} ${member.state}`;
-    who.firstChild.setAttribute('aria-expanded', String(view.open.has(id)));
-    put(word, member.word);
+    nameCell.firstChild.firstChild.className = `sign ${hue(member.zone)} ${member.state}`;
+    nameCell.firstChild.setAttribute('aria-expanded', String(view.open.has(id)));
+    setText(stateLabel, member.stateLabel);
     Object.values(COLUMNS).forEach((value, column) => {
-      put(cells[column], value(member));
+      setText(cells[column], value(member));
       cells[column].classList.toggle('none', cells[column].textContent === '–');
     });
   } else {
-    const { says, notes, hintsFor, http, release } = details;
+    const { status, notes, hintsFor, http, release } = details;
     const facts = [
       ...notes,
-      hintsFor > 0 && `Others keep ${plural(hintsFor, 'write')} for it.`,
-      says && `Up for ${span(says.uptime_s * 1000)}, with about ${count(says.keys_estimate)} keys.`,
+      hintsFor > 0 && `Fallback nodes hold ${plural(hintsFor, 'hint')} for this member.`,
+      status &&
+        `Up for ${span(status.uptime_s * 1000)}, with roughly ${count(status.keys_estimate)} records.`,
       [release && `Release ${release}`, http].filter(Boolean).join(', at '),
     ];
-    put(node.firstChild, facts.filter(Boolean).join('\n'));
+    setText(node.firstChild, facts.filter(Boolean).join('\n'));
   }
 }
 
 /** @param {string} id of a row */
 function toggle(id) {
   if (!view.open.delete(id)) view.open.add(id);
-  table();
+  renderMembers();
 }
 
-// --- One key
-
-/** @param {SubmitEvent} event */
-async function find(event) {
-  event.preventDefault();
-  const { bucket, key, hex, everywhere } = event.target.elements;
-  const what = hex.checked ? { key_hex: key.value.replace(/\s/g, '') } : { key: key.value };
-  const body = JSON.stringify({ bucket: bucket.value, ...what, everywhere: everywhere.checked });
-  try {
-    const signal = AbortSignal.timeout(10_000);
-    const response = await fetch('ui/v1/key', { method: 'POST', body, signal });
-    if (response.ok) found(await response.json());
-    else found({ copies: [] }, await response.text());
-  } catch {
-    found({ copies: [] }, 'The node does not answer.');
-  }
-}
-
-/** @param {object} copy @param {string} dot of a version @returns {'has' | 'lacks' | 'replaced'} */
-function state({ versions, replaced = [] }, dot) {
-  if (versions.some((version) => version.dot === dot)) return 'has';
-  return replaced.includes(dot) ? 'replaced' : 'lacks';
-}
-
-/** @param {object} answer to `ui/v1/key` @param {string} [error] */
-function found({ copies, partition }, error = '') {
-  const heard = copies.filter(({ versions }) => versions);
-  const byDot = new Map(heard.flatMap(({ versions }) => versions.map((version) => [version.dot, version])));
-  const versions = [...byDot.values()].sort((a, b) => number(b.age_ms) - number(a.age_ms));
-  const letter = (index) => String.fromCharCode(65 + index);
-  const row = (tag, cells) => make('tr', ...cells.map((cell) => make(tag, ...[cell].flat())));
-
-  const [text, box, values] = $('found').children;
-  $('found').hidden = false;
-  put(text, error || judged(copies, versions));
-  const heads = versions.map(({ bytes, age_ms: old, deleted }, index) => {
-    const what = ` ${deleted ? 'deleted' : size(bytes)}, ${span(old)} ago`;
-    return [make('b', `Version ${letter(index)}`), what];
-  });
-  const rows = copies.map((copy) => {
-    const cells = versions.map(({ dot }, index) => {
-      const has = copy.versions ? state(copy, dot) : '–';
-      if (has === 'has') return make('span.chip', letter(index));
-      return has === 'lacks' ? make('span.chip.gap', `lacks ${letter(index)}`) : has;
-    });
-    return row('td', [[name(copy.member), ' ', make('small', roleOf(copy))], ...cells]);
-  });
-  box.replaceChildren(...(versions.length > 0 ? [row('th', ['Member', ...heads]), ...rows] : []));
-  const shown = versions.map(({ text: words, hex }, index) => {
-    const value = words ?? (hex && `hex ${hex}`);
-    return value === undefined ? [] : [make('dt', letter(index)), make('dd', make('pre', value))];
-  });
-  values.replaceChildren(...shown.flat());
-  view.pinned = partition ?? view.pinned;
-  select();
-  trees();
-}
-
-/** @param {object} copy @returns {string} */
-function roleOf({ role, hint_for: owner, error, zone = '' }) {
-  if (error) return `no answer: ${error}`;
-  if (role === 'hint') return `keeps it for ${name(owner)}`;
-  return role === 'stray' ? 'holds an old copy' : zoneName(zone);
-}
-
-/** @param {object[]} copies @param {object[]} versions @returns {string} what the table shows, in words */
-function judged(copies, versions) {
-  const names = (some) => list(some.map(({ member }) => name(member)));
-  const primaries = copies.filter((copy) => copy.role === 'primary' && copy.versions);
-  const behind = primaries.filter((copy) => versions.some(({ dot }) => state(copy, dot) === 'lacks'));
-  const silent = copies.filter(({ error }) => error);
-  const words = [primaries.length > 1 ? `All ${primaries.length} copies are alike.` : 'One copy was found.'];
-  if (versions.length === 0) words[0] = 'Nobody who answered has this key.';
-  if (behind.length > 0) {
-    words[0] = `The next read or comparison brings ${names(behind)} what is missing.`;
-  }
-  if (primaries.some((copy) => copy.versions.length > 1)) {
-    words.push('Two writers did not see each other, so both versions are kept until a writer merges them.');
-  }
-  if (silent.length > 0) words.push(`No answer from ${names(silent)}.`);
-  return words.join(' ');
-}
-
-// --- What people do
+// --- Event handlers
 
 for (const node of document.querySelectorAll('.tile')) {
   const chart = draw('svg', { preserveAspectRatio: 'none', 'aria-hidden': true });
-  const value = make('span.value', make('b'), make('small'));
-  node.append(make('span'), value, make('progress'), chart, make('span'));
-  lights(node, () => chosen(node.dataset.tile));
+  const value = element('span.value', element('b'), element('small'));
+  node.append(element('span'), value, element('progress'), chart, element('span'));
+  highlightOnHover(node, () => membersOfTile(node.dataset.tile));
   node.addEventListener('click', () => {
     view.tile = view.tile === node.dataset.tile ? '' : node.dataset.tile;
-    tiles();
-    table();
+    renderTiles();
+    renderMembers();
   });
 }
 $('chosen').lastElementChild.addEventListener('click', () => {
@@ -520,22 +466,30 @@ $('chosen').lastElementChild.addEventListener('click', () => {
 });
 $('filter').addEventListener('input', (event) => {
   view.filter = event.target.value.trim().toLowerCase();
-  table();
+  renderMembers();
 });
-lights($('head'), () => cluster?.verdict.about ?? []);
-$('trees').lastElementChild.addEventListener('click', () => trees('POST'));
-for (const label of ['Member', 'State', ...Object.keys(COLUMNS)]) $('columns').append(make('th', label));
-document.querySelector('form').addEventListener('submit', find);
+highlightOnHover($('head'), () => cluster?.headline.about ?? []);
+$('trees').lastElementChild.addEventListener('click', () => checkPartition('POST'));
+for (const label of ['Member', 'State', ...Object.keys(COLUMNS)]) $('columns').append(element('th', label));
+initLookup((partition) => {
+  view.pinned = partition;
+  renderPartition();
+  checkPartition();
+});
 for (const box of [$('command'), $('repair')]) {
   box.lastElementChild.addEventListener('click', async () => {
     const [code, button] = box.children;
     getSelection().selectAllChildren(code);
-    // Pages from elsewhere without TLS have no clipboard: they only select the text.
+    // The clipboard API needs HTTPS or localhost. Elsewhere, the text is only selected.
     await navigator.clipboard?.writeText(code.textContent).catch(() => {});
-    put(button, navigator.clipboard ? 'Copied' : 'Selected');
-    setTimeout(() => put(button, 'Copy'), 1500);
+    setText(button, navigator.clipboard ? 'Copied' : 'Selected');
+    setTimeout(() => setText(button, 'Copy'), 1500);
   });
 }
-document.addEventListener('visibilitychange', ask);
-setInterval(age, 1000);
-ask();
+document.addEventListener('visibilitychange', poll);
+setInterval(() => {
+  renderAge();
+  renderCountStatus();
+  renderLookupAge();
+}, 1000);
+poll();

@@ -1,16 +1,16 @@
-// Draws the ring: a circle for each copy, cut into partitions; within it the members, by zone.
+// Draws the ring: one circle per replica, divided into partitions, with the members inside, grouped by zone.
 
 import { name, zoneName } from './cluster.js';
 
 const OUTER = 248;
 const INNER = 190;
-/** More bars are neither seen nor drawn quickly: neighbours share one, which shows the worst of them. */
+/** Above this number, adjacent partitions share a bar, which shows their worst state. */
 const BARS_MAX = 512;
-/** With more bars, neighbours that are alike are drawn as one: a calm line. */
+/** Above this number of bars, adjacent bars in the same state merge into one arc. */
 const APART_MAX = 300;
-/** Degrees left free at the top, for the letters of the zones. */
+/** The gap at the top for the zone letters, in degrees. */
 const GAP = 8;
-/** What wins where partitions share a bar. */
+/** The precedence of states when partitions share a bar, lowest first. */
 const RANKS = ['', 'full', 'moving', 'lost', 'half', 'none'];
 
 const turn = (degrees) => ((degrees - 90) * Math.PI) / 180;
@@ -20,7 +20,7 @@ const arc = (radius, from, to) =>
   `M${at(radius, from)}A${radius} ${radius} 0 ${to - from > 180 ? 1 : 0} 1 ${at(radius, to)}`;
 const cut = (text) => (Array.from(text).length > 14 ? `${Array.from(text).slice(0, 13).join('')}…` : text);
 
-/** The class of a zone's colour: after six they begin again. @param {number} zone @returns {string} */
+/** Returns a zone's color class; colors repeat after six zones. @param {number} zone @returns {string} */
 export const hue = (zone) => `z${zone % 6}`;
 
 /** @param {string} tag @param {object} attributes @param {string} [text] @returns {SVGElement} */
@@ -31,7 +31,7 @@ export function draw(tag, attributes, text = '') {
   return node;
 }
 
-/** The shape of a state. @param {string} state @param {number} x @param {number} y @param {number} r */
+/** Returns an icon path. @param {string} state @param {number} x @param {number} y @param {number} r */
 function sign(state, x, y, r) {
   if (state === 'down') return `M${x - r} ${y - r}l${2 * r} ${2 * r}m0 ${-2 * r}l${-2 * r} ${2 * r}`;
   if (state === 'disputed') return `M${x} ${y - r}l${r * 1.1} ${2 * r}h${-2.2 * r}z`;
@@ -40,20 +40,20 @@ function sign(state, x, y, r) {
   return `M${x - r} ${y}a${r} ${r} 0 1 1 ${2 * r} 0a${r} ${r} 0 1 1 ${-2 * r} 0${half}`;
 }
 
-/** How much of a copy is drawn: all of it, half, or a thin line where there is none. @param {string} state */
+/** Returns a replica's bar width: full, half, or a thin line if it is unreachable. @param {string} state */
 const amount = (state) => ({ up: 'full', disputed: 'half', starting: 'half' })[state] ?? 'none';
-/** @param {object} member @returns {string} the classes of its copies */
+/** @param {object} member @returns {string} the CSS classes of its replicas */
 const classOf = ({ zone, state }) => `${hue(zone)} ${amount(state)}`;
 
 export class Ring {
   /**
    * @param {SVGSVGElement} svg
    * @param {{partition: (partition: ?number, pinned: boolean) => void, member: (index: ?number) => void}}
-   *   tell hears what is pointed at
+   *   listener receives hover and selection events
    */
-  constructor(svg, tell) {
+  constructor(svg, listener) {
     this.svg = svg;
-    this.tell = tell;
+    this.listener = listener;
     this.count = 0;
     this.layers = {};
     for (const layer of ['lanes', 'rim', 'moves', 'marked', 'needle', 'links', 'members']) {
@@ -62,8 +62,8 @@ export class Ring {
     svg.addEventListener('pointermove', (event) => event.pointerType === 'mouse' && this.point(event, false));
     svg.addEventListener('click', (event) => this.point(event, true));
     svg.addEventListener('pointerleave', () => {
-      tell.partition(null, false);
-      tell.member(null);
+      listener.partition(null, false);
+      listener.member(null);
     });
     svg.addEventListener('keydown', (event) => this.step(event));
   }
@@ -71,14 +71,14 @@ export class Ring {
   /** @param {MouseEvent} event @param {boolean} pinned */
   point(event, pinned) {
     const { member } = event.target.dataset;
-    this.tell.member(member ? Number(member) : null);
+    this.listener.member(member ? Number(member) : null);
     const box = this.svg.getBoundingClientRect();
     const x = (event.clientX - box.left) / box.width - 0.5;
     const y = (event.clientY - box.top) / box.height - 0.5;
     const part = ((((Math.atan2(y, x) * 180) / Math.PI + 450) % 360) - GAP / 2) / (360 - GAP);
     const within = Math.hypot(x, y) * 524 > INNER - 12;
     const partition = Math.min(this.count - 1, Math.max(0, Math.floor(part * this.count)));
-    if (within || !pinned) this.tell.partition(within && this.count ? partition : null, pinned);
+    if (within || !pinned) this.listener.partition(within && this.count ? partition : null, pinned);
   }
 
   /** @param {KeyboardEvent} event */
@@ -89,17 +89,17 @@ export class Ring {
     const step = { ...steps, Home: -now, End: -now - 1 }[event.key];
     if (step === undefined) return;
     event.preventDefault();
-    this.tell.partition((now + step + this.count) % this.count, true);
+    this.listener.partition((now + step + this.count) % this.count, true);
   }
 
-  /** Draws what has changed. @param {ReturnType<import('./cluster.js').understand>} cluster */
+  /** Redraws the ring if it changed. @param {ReturnType<import('./cluster.js').analyze>} cluster */
   show(cluster) {
-    const { answer, members, partitions } = cluster;
+    const { overview, members, partitions } = cluster;
     this.cluster = cluster;
-    /** On a phone the picture is small, and the names must not be. */
+    /** Enlarges the labels on narrow screens. */
     this.scale = this.svg.getBoundingClientRect().width < 440 ? 1.4 : 1;
     const states = members.map(({ id, zone, state }) => [id, zone, state]);
-    const now = JSON.stringify([this.scale, answer.ring.epoch, answer.change?.epoch, states]);
+    const now = JSON.stringify([this.scale, overview.ring.epoch, overview.change?.epoch, states]);
     if (now === this.drawn) return;
     this.drawn = now;
     this.count = partitions;
@@ -109,10 +109,10 @@ export class Ring {
   }
 
   /**
-   * The holders of a partition by zone: with as many zones as copies, each zone has its own circle.
+   * Returns a partition's primaries, sorted by zone so that each zone keeps to one circle where possible.
    * @param {number} partition @param {number[]} [primaries] @returns {object[]}
    */
-  holders(partition, primaries = this.cluster.answer.ring.primaries) {
+  holders(partition, primaries = this.cluster.overview.ring.primaries) {
     const { factor, members } = this.cluster;
     return primaries
       .slice(partition * factor, (partition + 1) * factor)
@@ -120,7 +120,7 @@ export class Ring {
       .sort((a, b) => a.zone - b.zone || a.index - b.index);
   }
 
-  /** @param {number} lane @returns {number} the radius of its middle */
+  /** @param {number} lane @returns {number} the radius of the lane's center line */
   radius(lane) {
     return OUTER - ((OUTER - INNER) / this.cluster.factor) * (lane + 0.5);
   }
@@ -137,16 +137,16 @@ export class Ring {
   /**
    * Draws bars into a layer, as one path for each class.
    * @param {string} layer
-   * @param {(member: object, partition: number, lane: number) => string} look its classes; empty: no bar
+   * @param {(member: object, partition: number, lane: number) => string} classify returns CSS classes, or ''
    */
-  paint(layer, look) {
+  paint(layer, classify) {
     const { factor } = this.cluster;
     const share = this.count / Math.min(this.count, BARS_MAX);
     const rank = (classes) => RANKS.indexOf(classes.split(' ').at(-1));
     const rows = Array.from({ length: factor }, () => []);
     for (let partition = 0; partition < this.count; partition += 1) {
       this.holders(partition).forEach((member, lane) => {
-        const [bar, classes] = [Math.floor(partition / share), look(member, partition, lane)];
+        const [bar, classes] = [Math.floor(partition / share), classify(member, partition, lane)];
         if (rank(classes) >= rank(rows[lane][bar] ?? '')) rows[lane][bar] = classes;
       });
     }
@@ -170,45 +170,45 @@ export class Ring {
   }
 
   lanes() {
-    const { factor, answer, zones } = this.cluster;
-    const whose = Array.from({ length: factor }, () => new Set());
+    const { factor, overview, zones } = this.cluster;
+    const laneZones = Array.from({ length: factor }, () => new Set());
     const within = Array.from({ length: this.count }, (_, partition) => {
       const holders = this.holders(partition);
-      holders.forEach(({ zone }, lane) => whose[lane].add(zone));
+      holders.forEach(({ zone }, lane) => laneZones[lane].add(zone));
       return holders.filter(({ state }) => amount(state) !== 'none').length;
     });
-    /** Whether each circle is a zone, which makes the picture easy to explain. */
-    this.plain = zones.length > 1 && whose.every(({ size }) => size === 1);
-    // The colours of many zones would only flicker.
-    const calm = !this.plain && zones.length > factor;
-    this.paint('lanes', (member) => (calm ? amount(member.state) : classOf(member)));
-    whose.forEach(([zone], lane) => {
+    /** True if each circle corresponds to exactly one zone. */
+    this.plain = zones.length > 1 && laneZones.every(({ size }) => size === 1);
+    // With more zones than replicas, per-zone colors are only noise.
+    const isMonochrome = !this.plain && zones.length > factor;
+    this.paint('lanes', (member) => (isMonochrome ? amount(member.state) : classOf(member)));
+    laneZones.forEach(([zone], lane) => {
       const place = { class: 'letter', y: 4.5 - this.radius(lane) };
       if (this.plain) this.layers.lanes.append(draw('text', place, zones[zone].letter));
     });
 
-    /** The fewest copies within reach, whether that is so everywhere, and a partition where it is. */
+    /** The lowest reachable replica count, whether all partitions have it, and one that does. */
     this.least = Math.min(...within);
-    this.even = within.every((copies) => copies === this.least);
+    this.even = within.every((replicas) => replicas === this.least);
     this.worst = Math.max(within.indexOf(this.least), within.indexOf(this.least, this.count / 7));
     this.paint('rim', (_, partition, lane) => {
-      return lane === 0 && within[partition] < answer.ring.read ? 'lost' : '';
+      return lane === 0 && within[partition] < overview.ring.read ? 'lost' : '';
     });
-    // While the ring changes: copies that get a new holder. With twice as many partitions none does.
-    const next = answer.change?.primaries ?? [];
+    // Mark the replicas that move in a ring transition. Doubling the partition count moves none.
+    const next = overview.change?.primaries ?? [];
     const same = next.length === this.count * factor;
     this.paint('moves', (member, partition, lane) => {
       return same && this.holders(partition, next)[lane] !== member ? 'moving' : '';
     });
   }
 
-  /** The members, each zone together; with names while there is room for them. */
+  /** Draws the members grouped by zone, with names if they fit. */
   centre() {
     const { zones } = this.cluster;
     const named = zones.length <= 4 && zones.every(({ members }) => members.length <= 4);
-    // Three zones make a triangle, whose middle is lower than that of its corners.
+    // Three zones form a triangle, which must shift down to classify centered.
     const down = zones.length === 3 ? 20 : 0;
-    /** Where a line to a member ends: its left, and its right. */
+    /** The left and right anchor points for links to each member. */
     this.places = [];
     this.layers.members.replaceChildren();
     zones.forEach((zone, index) => {
@@ -218,10 +218,10 @@ export class Ring {
     });
   }
 
-  /** @param {string} words @param {number} x @param {number} y @param {object} [more] @returns {Element} */
-  write(words, x, y, more = { class: 'zone' }) {
+  /** @param {string} label @param {number} x @param {number} y @param {object} [more] @returns {Element} */
+  write(label, x, y, more = { class: 'zone' }) {
     const place = { x, y: y + 5 * this.scale, 'font-size': 14 * this.scale, ...more };
-    return this.layers.members.appendChild(draw('text', place, cut(words)));
+    return this.layers.members.appendChild(draw('text', place, cut(label)));
   }
 
   /** @param {object} member @param {number} x @param {number} y @param {number} radius */
@@ -230,7 +230,7 @@ export class Ring {
     this.layers.members.append(draw('path', { class: `dot ${hue(zone)} ${state}`, d, 'data-member': index }));
   }
 
-  /** @param {object} zone @param {number} x @param {number} y its middle */
+  /** @param {object} zone @param {number} x @param {number} y the group's center */
   names({ name: title, members }, x, y) {
     const { scale } = this;
     const left = Math.round(x - Math.max(...members.map(({ id }) => cut(id).length)) * 3.8 * scale);
@@ -245,7 +245,7 @@ export class Ring {
     });
   }
 
-  /** @param {object} zone @param {number} x @param {number} y its middle */
+  /** @param {object} zone @param {number} x @param {number} y the group's center */
   dots({ name: title, letter, members }, x, y) {
     const space = Math.min(7.6, 60 / Math.sqrt(members.length));
     members.forEach((member, row) => {
@@ -258,7 +258,7 @@ export class Ring {
     this.write(label, x, y + space * Math.sqrt(members.length) + 12, { class: 'zone middle' });
   }
 
-  /** Shows who holds a partition. @param {number} partition */
+  /** Links a partition to its primaries. @param {number} partition */
   select(partition) {
     this.partition = partition;
     const [from, to] = this.angles(partition);
@@ -269,7 +269,7 @@ export class Ring {
     const [x] = point(low, middle);
     const holders = this.holders(partition);
     const links = holders.map((member) => {
-      // A line comes from its side, so that it crosses no name.
+      // A link attaches on the nearer side, so that it does not cross a name.
       const [left, right] = this.places[member.index];
       const side = x > (left[0] + right[0]) / 2 ? 1 : -1;
       const [endX, endY] = side > 0 ? right : left;
@@ -279,11 +279,11 @@ export class Ring {
     });
     this.layers.links.replaceChildren(...links);
     this.svg.setAttribute('aria-valuenow', String(partition));
-    const words = holders.map(({ id, word }) => `${name(id)}, ${word}`);
-    this.svg.setAttribute('aria-valuetext', `Partition ${partition}: ${words.join('; ')}`);
+    const labels = holders.map(({ id, stateLabel }) => `${name(id)}, ${stateLabel}`);
+    this.svg.setAttribute('aria-valuetext', `Partition ${partition}: ${labels.join('; ')}`);
   }
 
-  /** Lights up what members hold. @param {Set<number>} marked */
+  /** Highlights the members' replicas. @param {Set<number>} marked */
   mark(marked) {
     this.svg.classList.toggle('marking', marked.size > 0);
     for (const node of this.layers.members.children) {

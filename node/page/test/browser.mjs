@@ -1,10 +1,10 @@
-// Drives a headless Chromium by its DevTools protocol, over two pipes: that needs nothing else installed.
+// Drives headless Chromium through the DevTools protocol over two pipes, which needs no npm packages.
 import { spawn } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
-const PATIENCE_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 
 export class Browser {
   /** @returns {Promise<Browser>} */
@@ -42,7 +42,7 @@ export class Browser {
     browser.process.stdio[4].setEncoding('utf8').on('data', (data) => {
       const messages = (rest + data).split('\0');
       rest = messages.pop();
-      for (const message of messages) browser.take(JSON.parse(message));
+      for (const message of messages) browser.onMessage(JSON.parse(message));
     });
     const { targetId } = await browser.send('Target.createTarget', { url: 'about:blank' });
     browser.session = (await browser.send('Target.attachToTarget', { targetId, flatten: true })).sessionId;
@@ -51,7 +51,7 @@ export class Browser {
     return browser;
   }
 
-  take({ id, result, error, method, params }) {
+  onMessage({ id, result, error, method, params }) {
     if (id === undefined) {
       this.events.push({ method, params });
       return;
@@ -83,18 +83,18 @@ export class Browser {
     return result.value;
   }
 
-  /** @param {string} expression waits until it holds @param {number} [patience] milliseconds */
-  async until(expression, patience = PATIENCE_MS) {
-    const end = Date.now() + patience;
+  /** @param {string} expression polled until it is truthy @param {number} [timeout] in milliseconds */
+  async until(expression, timeout = TIMEOUT_MS) {
+    const end = Date.now() + timeout;
     while (!(await this.evaluate(`Boolean(${expression})`).catch(() => false))) {
-      if (Date.now() > end) throw new Error(`waited in vain for ${expression}`);
+      if (Date.now() > end) throw new Error(`timed out waiting for ${expression}`);
       await new Promise((resolve) => {
         setTimeout(resolve, 50);
       });
     }
   }
 
-  /** @param {string} url @param {{width?: number, height?: number, dark?: boolean}} [look] */
+  /** @param {string} url @param {{width?: number, height?: number, dark?: boolean}} [options] */
   async open(url, { width = 1280, height = 900, dark = false } = {}) {
     await this.send('Emulation.setDeviceMetricsOverride', {
       width,
@@ -113,7 +113,7 @@ export class Browser {
     await this.until(`location.href === ${JSON.stringify(url)} && document.readyState === 'complete'`);
   }
 
-  /** @param {string} file @param {boolean} [whole] not only what fits into the window */
+  /** @param {string} file @param {boolean} [whole] captures the full page, not only the viewport */
   async shoot(file, whole = true) {
     const {
       cssContentSize: { width, height },

@@ -1,5 +1,5 @@
-// Tests the page on a real ring that fails, in Debian's `chromium`. A local ring runs it, with `dynamo-local`:
-//   dynamo-local --temporary -- node node/page/test/live.mjs FOLDER-FOR-SCREENSHOTS
+// Tests the page in Debian's `chromium` against a real cluster with failing nodes:
+//   dynamo-local --temporary -- node node/page/test/live.mjs SCREENSHOT_DIRECTORY
 import { execFileSync } from 'node:child_process';
 import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
@@ -8,30 +8,32 @@ import { join } from 'node:path';
 import { Browser } from './browser.mjs';
 
 const SOON_MS = 5000;
-/** The same for a process that stands still: nobody refuses connections to it. */
-const STILL_MS = 8000;
+/** A paused process takes longer to detect, because its connections are not refused. */
+const PAUSED_MS = 8000;
 const STOP_MS = 3000;
-/** Until a node that stood still has got everything that was kept for it. */
+/** The time for a resumed node to receive all its hints. */
 const BACK_MS = 60_000;
 
-const folder = process.argv[2];
+const directory = process.argv[2];
 const admins = process.env.DYNAMO_ADMIN?.split(',');
-if (!folder || !admins) {
-  console.error('usage: dynamo-local --temporary -- node node/page/test/live.mjs FOLDER-FOR-SCREENSHOTS');
+if (!directory || !admins) {
+  console.error('usage: dynamo-local --temporary -- node node/page/test/live.mjs SCREENSHOT_DIRECTORY');
   process.exit(2);
 }
-mkdirSync(folder, { recursive: true });
+mkdirSync(directory, { recursive: true });
 
-/** @param {number} index @returns {number} where the node serves its page */
+/** @param {number} index @returns {number} the node's HTTP port */
 const page = (index) => Number(admins[index].split(':')[1]) + 1;
 /** @param {string[]} words @returns {string} */
 const dynamoctl = (...words) => execFileSync('dynamoctl', words, { encoding: 'utf8' });
-/** @param {string} member @returns {number} its process */
+/** @param {string} member @returns {number} its process id */
 const processOf = (member) => {
   const found = readdirSync('/proc').filter((pid) => {
     try {
       const words = readFileSync(`/proc/${pid}/cmdline`, 'utf8').split('\0');
-      return words[0].endsWith('dynamo-node') && words.some((word) => word.endsWith(`/${member}/data`));
+      // Other clusters may be running on this machine.
+      const isOurs = readFileSync(`/proc/${pid}/status`, 'utf8').includes(`\nPPid:\t${process.ppid}\n`);
+      return isOurs && words.some((word) => word.endsWith(`/${member}/data`));
     } catch {
       return false;
     }
@@ -48,7 +50,7 @@ const runs = (pid) => {
   }
 };
 
-/** What `kubectl port-forward` is: one address, behind which another node may answer later. */
+/** Simulates `kubectl port-forward`: one address whose target node can change. */
 const forward = { to: page(0), open: new Set() };
 const server = createServer((socket) => {
   const other = connect(forward.to, '127.0.0.1');
@@ -66,48 +68,61 @@ await new Promise((resolve) => {
 });
 
 const browser = await Browser.start();
-/** @param {string} what @param {string} expression @param {number} patience */
-const sees = async (what, expression, patience) => {
-  const began = Date.now();
-  await browser.until(expression, patience);
-  console.log(`ok    ${what}: ${((Date.now() - began) / 1000).toFixed(1)} s`);
-  await browser.shoot(join(folder, `live-${what.replaceAll(' ', '-')}.png`));
+/** @param {string} name @param {string} expression @param {number} timeout */
+const expect = async (name, expression, timeout) => {
+  const started = Date.now();
+  await browser.until(expression, timeout);
+  console.log(`ok    ${name}: ${((Date.now() - started) / 1000).toFixed(1)} s`);
+  await browser.shoot(join(directory, `live-${name.replaceAll(' ', '-')}.png`));
 };
 /** @param {string} words */
-const verdict = (words) => `document.getElementById('head').textContent.includes(${JSON.stringify(words)})`;
+const headline = (words) => `document.getElementById('head').textContent.includes(${JSON.stringify(words)})`;
+/** @param {string} id */
+const text = (id) => `document.getElementById('${id}').textContent`;
 const hints = "document.querySelector('[data-tile=hints]').textContent";
 
 let status = 0;
 try {
   await browser.open(`http://127.0.0.1:${server.address().port}/`);
   await browser.evaluate('window.same = true');
-  await sees('all serve', verdict('All 6 members serve.'), SOON_MS);
+  await expect('all are up', headline('All 6 members are up.'), SOON_MS);
+
+  for (const key of ['a', 'b', 'c']) dynamoctl('put', '--bucket', 'carts', key, 'milk');
+  await expect('requests are measured', `${text('p999')}.includes('≤')`, SOON_MS);
+  await expect('a count is allowed', "!document.querySelector('#counted button').disabled", BACK_MS);
+  await browser.evaluate("document.querySelector('#counted button').click()");
+  const keys = "document.querySelector('#bucket-rows [data-label=Keys]').textContent";
+  await expect('keys are counted', `${text('bucket-rows')}.startsWith('carts') && ${keys} === '3'`, BACK_MS);
 
   const second = processOf('node-2');
   process.kill(second, 'SIGSTOP');
-  await sees('a member stands still', verdict('node-2 is down.'), STILL_MS);
+  await expect('a member is paused', headline('node-2 is down.'), PAUSED_MS);
   dynamoctl('bench-lite', '--put-percent', '100', '--duration', '2s', '--tasks', '4');
-  await sees('writes wait for it', `/[1-9]/.test(${hints})`, SOON_MS);
+  await expect('hints accumulate', `/[1-9]/.test(${hints})`, SOON_MS);
   process.kill(second, 'SIGCONT');
-  await sees('it is back', `${verdict('All 6 members serve.')} && !/[1-9]/.test(${hints})`, BACK_MS);
+  await expect(
+    'the member is back',
+    `${headline('All 6 members are up.')} && !/[1-9]/.test(${hints})`,
+    BACK_MS,
+  );
 
   const first = processOf('node-1');
-  const began = Date.now();
+  const started = Date.now();
   process.kill(first, 'SIGTERM');
   while (runs(first)) {
-    if (Date.now() - began > STOP_MS) throw new Error(`node-1 runs ${STOP_MS} ms after SIGTERM`);
+    if (Date.now() - started > STOP_MS) throw new Error(`node-1 still runs ${STOP_MS} ms after SIGTERM`);
     await new Promise((resolve) => {
       setTimeout(resolve, 10);
     });
   }
-  console.log(`ok    a node ends with its page open: ${((Date.now() - began) / 1000).toFixed(1)} s`);
-  await sees('the picture stays', verdict('does not answer any more.'), SOON_MS);
+  console.log(`ok    a node exits with its page open: ${((Date.now() - started) / 1000).toFixed(1)} s`);
+  await expect('the last state stays', headline('is not responding.'), SOON_MS);
   forward.to = page(2);
-  await sees('another node goes on', verdict('node-1 is down.'), SOON_MS);
-  if (!(await browser.evaluate('window.same'))) throw new Error('the page was loaded again');
+  await expect('another node takes over', headline('node-1 is down.'), SOON_MS);
+  if (!(await browser.evaluate('window.same'))) throw new Error('the page was reloaded');
 } catch (error) {
-  console.log(`FAIL  ${error.message}; the page says: ${await browser.evaluate('document.body.innerText')}`);
-  await browser.shoot(join(folder, 'live-failed.png'));
+  console.log(`FAIL  ${error.message}; page text: ${await browser.evaluate('document.body.innerText')}`);
+  await browser.shoot(join(directory, 'live-failed.png'));
   status = 1;
 }
 await browser.close();

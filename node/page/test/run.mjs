@@ -1,22 +1,25 @@
-// Tests the page in Debian's `chromium`. `node run.mjs FOLDER` writes screenshots into the folder.
+// Tests the page in Debian's `chromium`. `node run.mjs DIRECTORY [NAME]` writes screenshots to the directory;
+// NAME is a regular expression that selects tests.
+import assert from 'node:assert/strict';
 import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { Traffic } from '../traffic.js';
 import { Browser } from './browser.mjs';
 import { fixtures, serve } from './serve.mjs';
 
-const BYTES_MAX = 60_000;
+const BYTES_MAX = 90_000;
 const ELEMENTS_MAX = 1500;
 const UPDATE_MS_MAX = 50;
-/** Until a person sees what has happened. */
+/** The time within which a change must be visible. */
 const SOON_MS = 5000;
 
-const folder = process.argv[2];
-if (!folder) {
-  console.error('usage: node run.mjs FOLDER-FOR-SCREENSHOTS');
+const directory = process.argv[2];
+if (!directory) {
+  console.error('usage: node run.mjs SCREENSHOT_DIRECTORY [NAME]');
   process.exit(2);
 }
-mkdirSync(folder, { recursive: true });
+mkdirSync(directory, { recursive: true });
 let server = await serve();
 const { port } = server;
 const browser = await Browser.start();
@@ -26,38 +29,208 @@ const sleep = (ms) =>
   new Promise((resolve) => {
     setTimeout(resolve, ms);
   });
-/** @param {unknown} holds @param {string} what */
-const check = (holds, what) => {
-  if (!holds) throw new Error(what);
+/** @param {unknown} condition @param {string} message */
+const check = (condition, message) => {
+  if (!condition) throw new Error(message);
 };
-/** @param {string} id @returns {Promise<string>} what a person reads there */
+/** @param {string} id @returns {Promise<string>} the element's text */
 const text = (id) => browser.evaluate(`document.getElementById('${id}').textContent`);
-/** @param {string} name @param {object} [look] */
-const open = async (name, look) => {
-  await browser.open(`http://127.0.0.1:${port}/${name}/`, look);
-  await browser.until("!document.getElementById('head').textContent.startsWith('Asking')");
+/** @param {string} name @param {object} [options] */
+const open = async (name, options) => {
+  await browser.open(`http://127.0.0.1:${port}/${name}/`, options);
+  await browser.until("!document.getElementById('head').textContent.startsWith('Loading')");
 };
-/** @param {string} words waits until the verdict has them @param {number} [patience] */
-const verdict = (words, patience = SOON_MS) => {
+/** @param {string} words the text to wait for @param {number} [timeout] */
+const headline = (words, timeout = SOON_MS) => {
   return browser.until(
     `document.getElementById('head').textContent.includes(${JSON.stringify(words)})`,
-    patience,
+    timeout,
   );
 };
-const shoot = (name, whole) => browser.shoot(join(folder, `${name}.png`), whole);
+const shoot = (name, whole) => browser.shoot(join(directory, `${name}.png`), whole);
 /** @param {string} name @returns {object} */
-const recorded = (name) => {
+const lastOverview = (name) => {
   return JSON.parse(readFileSync(new URL(`../fixtures/${name}.json`, import.meta.url), 'utf8')).cluster.at(
     -1,
   );
 };
-/** Errors, and what the content security policy has refused. @returns {string[]} */
-const complaints = () =>
+/** Returns script errors and content security policy violations. @returns {string[]} */
+const browserErrors = () =>
   browser.events
     .filter(({ method }) => method === 'Runtime.exceptionThrown' || method === 'Log.entryAdded')
     .map(({ params }) => JSON.stringify(params).slice(0, 300));
 
+/** @param {() => boolean} condition @param {string} message */
+const eventually = async (condition, message) => {
+  const deadline = Date.now() + 20_000;
+  while (!condition()) {
+    check(Date.now() < deadline, message);
+    await sleep(20);
+  }
+};
+/** @param {string} id @param {string} expected the text to wait for */
+const shows = (id, expected) =>
+  browser.until(`document.getElementById('${id}').textContent.includes(${JSON.stringify(expected)})`);
+/** @param {string} selector */
+const click = (selector) => browser.evaluate(`document.querySelector('${selector}').click()`);
+/** @param {string} key */
+const lookUp = async (key) => {
+  await browser.evaluate(`document.querySelector('[name=key]').value = '${key}'`);
+  await click('form button');
+};
+/** @param {string} member @param {object} fields @returns {object} a replica in a lookup result */
+const replica = (member, fields) => ({ member, zone: 'a', role: 'primary', ...fields });
+/** @returns {object} a member with request totals */
+const sample = (id, uptimeMs, total, latency = [], errors = []) => ({
+  id,
+  status: { requests: { uptime_ms: uptimeMs, total, latency, errors } },
+});
+const countRequests = () => server.requests.filter((line) => /^POST .*buckets$/.test(line)).length;
+
 const tests = {
+  'p99.9 comes from the merged histogram of the window': () => {
+    for (const [slow, expected] of [
+      [2, 500],
+      [3, 50_000],
+    ]) {
+      const traffic = new Traffic();
+      traffic.record([sample('a', 1000, 70, [[null, 70]]), sample('b', 9000, 0)], 0);
+      assert.equal(traffic.summary(), null);
+      const fast = sample('a', 3000, 2070 - slow, [
+        [500, 2000 - slow],
+        [null, 70],
+      ]);
+      traffic.record([fast, sample('b', 11_000, slow, [[50_000, slow]], [['OVERLOADED', 1]])], 2000);
+      assert.deepEqual(traffic.summary(), {
+        ms: 2000,
+        rate: 1000,
+        total: 2000,
+        errors: [['OVERLOADED', 1]],
+        p999Us: expected,
+        overflow: false,
+      });
+    }
+  },
+
+  'restarts, older releases and gaps do not distort the request rate': () => {
+    const traffic = new Traffic();
+    const older = { id: 'c', status: {} };
+    traffic.record([sample('a', 1000, 0), sample('b', 90_000, 5000), older], 0);
+    traffic.record([sample('a', 3000, 20, [[null, 20]]), sample('b', 500, 7), older, { id: 'd' }], 2000);
+    assert.deepEqual(traffic.summary(), {
+      ms: 2000,
+      rate: 10,
+      total: 20,
+      errors: [],
+      p999Us: null,
+      overflow: true,
+    });
+    traffic.record([sample('a', 70_000, 9000)], 69_000);
+    assert.equal(traffic.summary(), null);
+  },
+
+  'request rate, error rate and p99.9': async () => {
+    const overview = lastOverview('healthy');
+    const publish = (round) => {
+      for (const status of overview.answers.slice(1)) {
+        const latency = [
+          [1000, 990 * round],
+          [5000, 10 * round],
+        ];
+        const errors = [['QUORUM_NOT_MET', 5 * round]];
+        status.requests = { uptime_ms: 2000 * round, total: 1000 * round, latency, errors };
+      }
+      server.overrides.set('healthy', overview);
+    };
+    publish(1);
+    await open('healthy');
+    await shows('coverage', 'Measuring… No current figures from demo-a-0.');
+    publish(2);
+    await shows('rate', '2,500per second5,000 requests in 2 s.');
+    await shows('errors', '0.5%25 QUORUM_NOT_MET.');
+    await shows('p999', '≤ 5 ms');
+    await shoot('requests');
+  },
+
+  'buckets are listed, and a large cluster is counted only on request': async () => {
+    const before = countRequests();
+    await open('healthy');
+    await shows('bucket-rows', 'sessionslww3/2/290 minasync192,04491 GiB');
+    await shows('counted', 'Counted 3 min ago.');
+    assert.equal(countRequests(), before);
+    const listing = { buckets: [], omitted: 0, pause_ms: 0 };
+    server.overrides.set('healthy/buckets', { ...listing, counting_percent: 40 });
+    await click('#counted button');
+    await shows('counted', 'Counting: 40%.');
+    const count = { age_ms: 0, partitions_missing: 3 };
+    server.overrides.set('healthy/buckets', { ...listing, count, pause_ms: 600_000 });
+    await shows('counted', 'The counts are too low: 3 partitions could not be read. Count again in');
+    assert.equal(await browser.evaluate("document.querySelector('#counted button').disabled"), true);
+    assert.equal(countRequests(), before + 1);
+  },
+
+  'a small cluster is counted when the page opens': async () => {
+    const overview = lastOverview('healthy');
+    for (const status of overview.answers) status.keys_estimate = 200;
+    server.overrides.set('healthy', overview);
+    const before = countRequests();
+    await open('healthy');
+    await shows('bucket-rows', 'carts');
+    assert.equal(countRequests(), before + 1);
+  },
+
+  'with TLS the page explains why buckets and values are hidden': async () => {
+    server.overrides.set('healthy', { ...lastOverview('healthy'), tls: true });
+    const before = server.requests.length;
+    await open('healthy');
+    await shows('counted', 'Buckets are hidden while TLS is on');
+    await lookUp('cart');
+    await shows('values-hidden', 'Values are hidden while TLS is on');
+    assert.ok(!server.requests.slice(before).some((line) => line.endsWith('v1/buckets')));
+  },
+
+  'a lookup in the wrong bucket names it and offers the others': async () => {
+    server.overrides.set('healthy/key', { partition: 1, copies: [replica('demo-a-0', { versions: [] })] });
+    await open('healthy');
+    await shows('bucket-rows', 'carts');
+    await lookUp('cart');
+    await shows('summary', 'Key not found in bucket "default".');
+    assert.equal(await text('suggestions'), 'Try another bucket:cartssessions');
+    await shoot('wrong-bucket');
+    await click('#suggestions button');
+    await shows('summary', 'Key not found in bucket "carts".');
+  },
+
+  'a lookup result ages, and is refreshed when a member returns': async () => {
+    const versions = [{ dot: 'a/0/1', bytes: 4, age_ms: 4000, deleted: false }];
+    const result = (second) => ({
+      partition: 1,
+      copies: [replica('demo-a-0', { versions }), replica('demo-b-0', second)],
+    });
+    server.overrides.set('healthy', lastOverview('zone-gone'));
+    server.overrides.set('healthy/key', result({ error: 'connection refused' }));
+    await open('healthy');
+    await lookUp('cart');
+    await shows('summary', 'No response from demo-b-0.');
+    await shows('values-hidden', 'ui.mode is "read"');
+    await browser.evaluate('{ const { now } = Date; Date.now = () => now() + 600_000; }');
+    await shows('looked-up', 'Looked up 10 min ago.');
+    await shows('replicas', 'written 10 min ago');
+    server.overrides.set('healthy/key', result({ versions }));
+    server.overrides.delete('healthy');
+    await shows('summary', 'All 2 responding replicas agree.');
+  },
+
+  'a cluster without fallback nodes does not promise hints': async () => {
+    await open('waiting-for-a-person');
+    await shows(
+      'tiles',
+      'not usedEvery member is a replica of every partition, so there is no fallback node.',
+    );
+    await open('healthy');
+    await shows('tiles', 'Hints0While a member is down');
+  },
+
   'the files are small': async () => {
     const files = readdirSync(new URL('../', import.meta.url)).filter((file) =>
       /\.(html|css|js)$/.test(file),
@@ -71,18 +244,18 @@ const tests = {
 
   'a healthy cluster, and no request to another origin': async () => {
     await open('healthy');
-    await verdict('All 6 members serve.');
-    const asked = browser.events
+    await headline('All 6 members are up.');
+    const urls = browser.events
       .filter(({ method }) => method === 'Network.requestWillBeSent')
       .map(({ params }) => params.request.url);
-    const others = asked.filter(
+    const others = urls.filter(
       (url) => !url.startsWith(`http://127.0.0.1:${port}/healthy/`) && !url.startsWith('data:'),
     );
-    check(asked.length >= 6 && others.length === 0, `asked ${others}`);
+    check(urls.length >= 6 && others.length === 0, `requested ${others}`);
     await shoot('healthy');
   },
 
-  'a member that stops is named soon, and only its copies go': async () => {
+  'a stopped member is reported, and only its replicas disappear': async () => {
     await open('healthy');
     const copies = () =>
       browser.evaluate(
@@ -90,50 +263,53 @@ const tests = {
           "`${path.className.baseVal} ${path.getAttribute('d').split('M').length - 1}`).sort().join()",
       );
     check((await copies()) === 'z0 full 256,z1 full 256,z2 full 256', await copies());
-    const answer = recorded('healthy');
-    answer.members[1].error = 'connection refused';
-    answer.answers = answer.answers
+    const overview = lastOverview('healthy');
+    overview.members[1].error = 'connection refused';
+    overview.answers = overview.answers
       .filter((one) => one.seen_by !== 1)
       .map((one) => ({ ...one, unreached: [[1, 'connection refused']], hints: [[1, 5, 900]] }));
-    server.answer.set('healthy', answer);
-    await verdict('demo-b-0 is down.');
-    const held = answer.ring.primaries.filter((index) => index === 1).length;
+    server.overrides.set('healthy', overview);
+    await headline('demo-b-0 is down.');
+    const held = overview.ring.primaries.filter((index) => index === 1).length;
     check(
       (await copies()) === `z0 full 256,z1 full ${256 - held},z1 none ${held},z2 full 256`,
       await copies(),
     );
-    check((await text('text')).includes('25 writes wait for demo-b-0'), await text('text'));
-    server.answer.delete('healthy');
-    await verdict('All 6 members serve.');
+    check((await text('text')).includes('25 hinted writes are waiting for demo-b-0'), await text('text'));
+    server.overrides.delete('healthy');
+    await headline('All 6 members are up.');
   },
 
-  'a zone that is gone, and hints that rise': async () => {
+  'a zone outage with rising hints': async () => {
     await open('zone-gone');
-    await verdict('Zone b is down.');
+    await headline('Zone b is down.');
     await browser.until("document.querySelector('[data-tile=hints]').textContent.includes('rising')");
     await sleep(3000);
     await shoot('zone-gone');
   },
 
-  'two members cut apart': async () => {
+  'a network partition between two members': async () => {
     await open('cut-apart');
-    await verdict('demo-a-0 and demo-b-0 do not reach each other.');
-    check((await browser.evaluate('document.title')).startsWith('▲'), 'the sign is another');
+    await headline('demo-a-0 and demo-b-0 cannot reach each other.');
+    check((await browser.evaluate('document.title')).startsWith('▲'), 'wrong icon');
     await shoot('cut-apart');
   },
 
   'keys that cannot be read': async () => {
     await open('keys-lost');
-    await verdict('Some keys in 128 of 256 partitions cannot be read now, so writes that read first fail too (blind writes succeed).');
+    await headline(
+      'Some keys in 128 of 256 partitions cannot be read now, so writes that read first fail too ' +
+        '(blind writes succeed).',
+    );
     await shoot('keys-lost');
   },
 
-  'the sentence of the node, and the command that helps': async () => {
+  "the node's availability summary and remedy": async () => {
     for (const name of ['waiting-for-a-person', 'keys-lost', 'zone-gone', 'healthy']) {
       await open(name);
-      const { sentence, command = '' } = recorded(name).availability;
+      const { sentence, command = '' } = lastOverview(name).availability;
       const all = await text('text');
-      const plain = (said) => said.toLowerCase().replace(/[.:]/g, '');
+      const plain = (value) => value.toLowerCase().replace(/[.:]/g, '');
       check(plain(`${await text('head')} ${all}`).includes(plain(sentence)), `${name}: ${all}`);
       const shown = await browser.evaluate(
         "document.getElementById('command').hidden ? '' : document.querySelector('#command code').textContent",
@@ -152,9 +328,9 @@ const tests = {
     await shoot('scale-out');
   },
 
-  'a member that recovers, in the dark': async () => {
+  'a recovering member in dark mode': async () => {
     await open('recovering', { dark: true });
-    await verdict('demo-b-1 is recovering');
+    await headline('demo-b-1 is recovering');
     await shoot('recovering-dark');
     await open('healthy', { dark: true });
     await shoot('healthy-dark');
@@ -183,11 +359,11 @@ const tests = {
         windowsVirtualKeyCode: 39,
       });
     }
-    const said = await browser.evaluate("document.getElementById('ring').getAttribute('aria-valuetext')");
-    check(said.startsWith('Partition 63: demo-a-'), said);
+    const value = await browser.evaluate("document.getElementById('ring').getAttribute('aria-valuetext')");
+    check(value.startsWith('Partition 63: demo-a-'), value);
     await browser.until("document.getElementById('trees').textContent.includes('are equal')");
     const compare = "document.querySelector('#trees button')";
-    check(await browser.evaluate(`${compare}.hidden`), 'a page that changes nothing has a button for it');
+    check(await browser.evaluate(`${compare}.hidden`), 'a read-only page has a repair button');
     await shoot('trees', false);
     const { x, y } = await browser.evaluate(
       "document.querySelector('.dot').getBoundingClientRect().toJSON()",
@@ -195,20 +371,20 @@ const tests = {
     await browser.mouse(x + 5, y + 5);
     check(
       await browser.evaluate("document.querySelectorAll('.marked path').length === 1"),
-      'its partitions do not light up',
+      'its partitions are not highlighted',
     );
     await shoot('member', false);
   },
 
-  'a page that may have copies compared': async () => {
-    server.answer.set('healthy', { ...recorded('healthy'), mode: 'write' });
+  'repair in write mode': async () => {
+    server.overrides.set('healthy', { ...lastOverview('healthy'), mode: 'write' });
     await open('healthy');
     await browser.evaluate("document.getElementById('ring').focus()");
     await browser.send('Input.dispatchKeyEvent', { type: 'keyDown', key: 'End', windowsVirtualKeyCode: 35 });
     await browser.until("!document.querySelector('#trees button').hidden");
     await browser.evaluate("document.querySelector('#trees button').click()");
-    await browser.until("document.getElementById('trees').textContent.includes('Compared with')");
-    server.answer.delete('healthy');
+    await browser.until("document.getElementById('trees').textContent.includes('Repair finished')");
+    server.overrides.delete('healthy');
   },
 
   'one key, two versions, a replica behind': async () => {
@@ -225,15 +401,15 @@ const tests = {
     copies.forEach(({ member, versions }, index) => {
       check(
         rows[index + 1].startsWith(member) &&
-          rows[index + 1].endsWith(versions.length === 2 ? 'A B' : 'A lacks B'),
+          rows[index + 1].endsWith(versions.length === 2 ? 'A B' : 'A missing B'),
         rows.join('\n'),
       );
     });
-    check(server.asked.includes('POST /healthy/ui/v1/key'), 'the key is not in the body');
+    check(server.requests.includes('POST /healthy/ui/v1/key'), 'the key is not in the body');
     await shoot('key');
   },
 
-  'what people write stays text': async () => {
+  'user text is not parsed as markup': async () => {
     await open('odd-names');
     await browser.evaluate(
       "document.querySelector('[name=key]').value = '<b>'; document.querySelector('form button').click()",
@@ -254,12 +430,12 @@ const tests = {
     await open('hundred');
     await shoot('hundred');
     const durations = [];
-    const answer = recorded('hundred');
+    const overview = lastOverview('hundred');
     for (let round = 0; round < 5; round += 1) {
-      // Another member each time, so that the ring is drawn anew.
-      for (const one of answer.answers) one.unreached = [[round * 3, 'connection refused']];
-      server.answer.set('hundred', answer);
-      await verdict(answer.members[round * 3].id);
+      // A different member each round forces a redraw of the ring.
+      for (const one of overview.answers) one.unreached = [[round * 3, 'connection refused']];
+      server.overrides.set('hundred', overview);
+      await headline(overview.members[round * 3].id);
       durations.push(await browser.evaluate("performance.getEntriesByName('update')[0].duration"));
     }
     const median = durations.sort((a, b) => a - b)[2];
@@ -275,11 +451,17 @@ const tests = {
       await open(name, { width: 360, height: 740 });
       const width = await browser.evaluate('document.documentElement.scrollWidth');
       check(width <= 360, `${name} is ${width} px wide`);
-      if (['healthy', 'zone-gone'].includes(name)) await shoot(`${name}-phone`);
+    }
+    for (const name of ['healthy', 'zone-gone']) {
+      await open(name, { width: 390, height: 844 });
+      await lookUp('cart');
+      await shows('summary', 'up to date');
+      await shows('bucket-rows', 'carts');
+      await shoot(`${name}-phone`);
     }
   },
 
-  'in grey': async () => {
+  'in grayscale': async () => {
     await browser.send('Emulation.setEmulatedVisionDeficiency', { type: 'achromatopsia' });
     await open('zone-gone');
     await shoot('zone-gone-grey');
@@ -288,27 +470,27 @@ const tests = {
     await browser.send('Emulation.setEmulatedVisionDeficiency', { type: 'none' });
   },
 
-  'a hidden tab asks nothing': async () => {
+  'a hidden tab does not poll': async () => {
     await open('healthy');
     const hide = (hidden) =>
       browser.evaluate(
         `Object.defineProperty(document, 'hidden', { value: ${hidden}, configurable: true });` +
           "document.dispatchEvent(new Event('visibilitychange'))",
       );
+    await browser.until("document.querySelector('#bucket-rows tr')");
     await hide(true);
-    const before = server.asked.length;
+    const before = server.requests.length;
     await sleep(3000);
-    check(server.asked.length === before, 'it goes on asking');
+    check(server.requests.length === before, 'polling continues');
     await hide(false);
-    await sleep(200);
-    check(server.asked.length === before + 1, 'it does not begin again');
+    await eventually(() => server.requests.length > before, 'polling does not resume');
   },
 
-  'the node of the page dies, and another one answers': async () => {
+  "the page's node dies, and another node takes over": async () => {
     await open('healthy');
     await browser.evaluate('window.same = true');
     await server.close();
-    await verdict('demo-a-0 does not answer any more.');
+    await headline('demo-a-0 is not responding.');
     check(/^as of \d\d:\d\d:\d\d$/.test(await text('seen')), await text('seen'));
     check(
       (await text('command')).includes('kubectl -n shop port-forward service/demo-nodes'),
@@ -316,33 +498,36 @@ const tests = {
     );
     await shoot('node-gone', false);
     server = await serve(port);
-    server.answer.set('healthy', { ...recorded('healthy'), seen_by: 3 });
-    await verdict('All 6 members serve.');
+    server.overrides.set('healthy', { ...lastOverview('healthy'), seen_by: 3 });
+    await headline('All 6 members are up.');
     check((await text('seen')).includes('seen by demo-a-1'), await text('seen'));
-    server.answer.set('healthy', { ...recorded('healthy'), cluster: 'another' });
-    await verdict('A node of another cluster answers here now.');
-    server.answer.delete('healthy');
-    await verdict('All 6 members serve.');
-    check(await browser.evaluate('window.same'), 'the page was loaded again');
-    // What the browser says about a server that is gone.
+    server.overrides.set('healthy', { ...lastOverview('healthy'), cluster: 'another' });
+    await headline('This address now belongs to another cluster.');
+    server.overrides.delete('healthy');
+    await headline('All 6 members are up.');
+    check(await browser.evaluate('window.same'), 'the page was reloaded');
+    // Discard the connection errors that the browser logged.
     browser.events = [];
   },
 };
 
 let failed = 0;
-const began = Date.now();
-for (const [name, test] of Object.entries(tests)) {
+const started = Date.now();
+const selected = Object.entries(tests).filter(([name]) => new RegExp(process.argv[3] ?? '').test(name));
+for (const [name, test] of selected) {
+  browser.events = [];
   try {
     const note = await test();
-    check(complaints().length === 0, complaints().join('\n'));
+    check(browserErrors().length === 0, browserErrors().join('\n'));
     console.log(`ok    ${name}${note ? `: ${note}` : ''}`);
   } catch (error) {
     failed += 1;
     console.log(`FAIL  ${name}: ${error.message}`);
   }
+  server.overrides.clear();
 }
 await browser.close();
 await server.close();
-const seconds = Math.round((Date.now() - began) / 1000);
-console.log(`${Object.keys(tests).length - failed} passed, ${failed} failed, ${seconds} s`);
+const seconds = Math.round((Date.now() - started) / 1000);
+console.log(`${selected.length - failed} passed, ${failed} failed, ${seconds} s`);
 process.exitCode = failed ? 1 : 0;

@@ -1,12 +1,12 @@
-// Serves the page as a node does, with recorded answers in place of a cluster: `/healthy/`, `/zone-gone/` ...
-// Run by itself, it prints the addresses and goes on until it is stopped.
+// Serves the page as a node does, with fixtures in place of a cluster: `/healthy/`, `/zone-gone/` and so on.
+// When run directly, prints the URLs and serves until it is stopped.
 import { readFileSync, readdirSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { fileURLToPath } from 'node:url';
 
 const PAGE = new URL('../', import.meta.url);
 const TYPES = { html: 'text/html', css: 'text/css', js: 'text/javascript' };
-/** As `README.md` asks it of a node. */
+/** The headers that `README.md` specifies for a node. */
 const HEADERS = {
   'content-security-policy':
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; " +
@@ -16,43 +16,48 @@ const HEADERS = {
   'referrer-policy': 'no-referrer',
 };
 
-/** @returns {string[]} the names of the recorded answers */
+/** @returns {string[]} the fixture names */
 export const fixtures = () =>
   readdirSync(new URL('fixtures/', PAGE))
     .filter((file) => file.endsWith('.json'))
     .map((file) => file.slice(0, -5));
 
 /**
- * @param {number} [port] 0: any
- * @returns {Promise<{port: number, asked: string[], answer: Map<string, object>, close: Function}>} `asked`:
- *   every request so far; `answer`: in place of a recorded one, by the fixture's name
+ * @param {number} [port] 0 for any free port
+ * @returns {Promise<{port: number, requests: string[], overrides: Map<string, object>, close: Function}>}
+ *   `requests` logs every request. `overrides` replaces responses: the key `healthy` replaces that fixture's
+ *   overview, and `healthy/key` and `healthy/buckets` replace its other responses.
  */
 export async function serve(port = 0) {
-  const asked = [];
-  const answer = new Map();
+  const requests = [];
+  const overrides = new Map();
   const rounds = new Map();
   const server = createServer((request, response) => {
-    asked.push(`${request.method} ${request.url}`);
+    requests.push(`${request.method} ${request.url}`);
     const [, name, path] = /^\/([\w-]+)\/(.*)$/.exec(request.url) ?? [];
     const send = (status, type, body) => {
       response.writeHead(status, { ...HEADERS, 'content-type': `${type}; charset=utf-8` }).end(body);
     };
-    if (!fixtures().includes(name)) return send(404, 'text/plain', 'There is no such recorded answer.\n');
+    if (!fixtures().includes(name)) return send(404, 'text/plain', 'No such fixture.\n');
     if (path.startsWith('ui/')) {
-      const recorded = JSON.parse(readFileSync(new URL(`fixtures/${name}.json`, PAGE), 'utf8'));
-      if (path === 'ui/v1/key') return send(200, 'application/json', JSON.stringify(recorded.key));
+      const fixture = JSON.parse(readFileSync(new URL(`fixtures/${name}.json`, PAGE), 'utf8'));
+      const [, endpoint] = /^ui\/v1\/(key|buckets)$/.exec(path) ?? [];
+      if (endpoint) {
+        const body = overrides.get(`${name}/${endpoint}`) ?? fixture[endpoint];
+        return send(200, 'application/json', JSON.stringify(body));
+      }
       if (path.startsWith('ui/v1/partition/')) {
-        const did = request.method === 'POST' ? 'Compared with 2 other copies.' : 'The hash trees are equal.';
-        return send(200, 'text/plain', did);
+        const text = request.method === 'POST' ? 'Repair finished.' : "The replicas' Merkle trees are equal.";
+        return send(200, 'text/plain', text);
       }
       const round = rounds.get(name) ?? 0;
       rounds.set(name, round + 1);
-      const now = answer.get(name) ?? recorded.cluster[Math.min(round, recorded.cluster.length - 1)];
-      return send(200, 'application/json', JSON.stringify(now));
+      const overview = overrides.get(name) ?? fixture.cluster[Math.min(round, fixture.cluster.length - 1)];
+      return send(200, 'application/json', JSON.stringify(overview));
     }
     const file = path || 'index.html';
     const type = TYPES[file.split('.').at(-1)];
-    if (!/^[a-z]+\.(html|css|js)$/.test(file)) return send(404, 'text/plain', 'There is no such file.\n');
+    if (!/^[a-z]+\.(html|css|js)$/.test(file)) return send(404, 'text/plain', 'No such file.\n');
     return send(200, type, readFileSync(new URL(file, PAGE)));
   });
   await new Promise((resolve) => {
@@ -63,7 +68,7 @@ export async function serve(port = 0) {
       server.close(resolve);
       server.closeAllConnections();
     });
-  return { port: server.address().port, asked, answer, close };
+  return { port: server.address().port, requests, overrides, close };
 }
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {

@@ -88,6 +88,7 @@ pub(crate) fn of(node: &Node) -> StatusResponse {
         hint_owners: hints,
         security: node.security.status(),
         data: Some(data(node, in_use.as_deref())),
+        requests: Some(node.metrics.requests.totals()),
         ..StatusResponse::default()
     };
     if let Some(me) = me {

@@ -25,10 +25,7 @@ mod clocks;
 
 mod garbage;
 
-/// From 100 µs to 10 s, about three per decade.
-const SECONDS: [f64; 16] = [
-    0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
-];
+mod requests;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientOperation {
@@ -56,10 +53,9 @@ impl ClientOperation {
 pub(crate) struct Metrics {
     registry: Registry,
     _provider: SdkMeterProvider,
-    request_duration: Histogram<f64>,
+    pub(crate) requests: requests::RequestMetrics,
     quorum_failures: Counter<u64>,
     forwards: Counter<u64>,
-    shed: Counter<u64>,
     siblings: Histogram<u64>,
     fallbacks_counted: Counter<u64>,
     sloppy_reads: Counter<u64>,
@@ -159,6 +155,19 @@ pub(crate) struct Snapshot {
     pub(crate) background_rate: u64,
 }
 
+/// Creates a Prometheus registry and a meter provider that exports to it.
+fn new_registry() -> anyhow::Result<(Registry, SdkMeterProvider)> {
+    let registry = Registry::new();
+    let exporter = opentelemetry_prometheus::exporter()
+        .with_registry(registry.clone())
+        .without_units()
+        .scope_info_enabled(false)
+        .without_target_info()
+        .build()?;
+    let provider = SdkMeterProvider::builder().with_reader(exporter).build();
+    Ok((registry, provider))
+}
+
 impl Metrics {
     /// Makes the instruments. `streams` and `stores` by their names.
     ///
@@ -168,14 +177,7 @@ impl Metrics {
         streams: &[(&'static str, Arc<Traffic>); 2],
         stores: &[(&'static str, Arc<dyn Store>); 2],
     ) -> anyhow::Result<Self> {
-        let registry = Registry::new();
-        let exporter = opentelemetry_prometheus::exporter()
-            .with_registry(registry.clone())
-            .without_units()
-            .scope_info_enabled(false)
-            .without_target_info()
-            .build()?;
-        let provider = SdkMeterProvider::builder().with_reader(exporter).build();
+        let (registry, provider) = new_registry()?;
         let meter = provider.meter("dynamo");
         observed::traffic(&meter, streams);
         observed::stores(&meter, stores);
@@ -204,11 +206,7 @@ impl Metrics {
             gauge: gauge(name, text),
         };
         Ok(Self {
-            request_duration: meter
-                .f64_histogram("dynamo_request_duration_seconds")
-                .with_description("Time from a client's request to its answer")
-                .with_boundaries(SECONDS.to_vec())
-                .build(),
+            requests: requests::RequestMetrics::new()?,
             quorum_failures: labelled(
                 "dynamo_quorum_failures",
                 "Requests that too few replicas answered",
@@ -221,10 +219,6 @@ impl Metrics {
                 .map(|operation| KeyValue::new("op", operation.name())),
             ),
             forwards: counter("dynamo_forwards", "Writes forwarded to a coordinator"),
-            shed: counter(
-                "dynamo_requests_shed",
-                "Requests refused because too many are in flight",
-            ),
             siblings: meter
                 .u64_histogram("dynamo_siblings")
                 .with_description("Live versions in the answer of a get")
@@ -341,11 +335,7 @@ impl Metrics {
     }
 
     pub(crate) fn request(&self, operation: ClientOperation, result: &'static str, elapsed: Duration) {
-        let labels = [
-            KeyValue::new("op", operation.name()),
-            KeyValue::new("result", result),
-        ];
-        self.request_duration.record(elapsed.as_secs_f64(), &labels);
+        self.requests.record(operation, result, elapsed);
     }
 
     pub(crate) fn quorum_failure(&self, operation: ClientOperation) {
@@ -358,7 +348,7 @@ impl Metrics {
     }
 
     pub(crate) fn shed(&self) {
-        self.shed.add(1, &[]);
+        self.requests.record_shed();
     }
 
     pub(crate) fn siblings(&self, count: usize) {
@@ -454,7 +444,9 @@ impl Metrics {
         gauges
             .build_info
             .record(1, &[KeyValue::new("release", env!("CARGO_PKG_VERSION"))]);
-        Ok(TextEncoder::new().encode_to_string(&self.registry.gather())?)
+        let mut families = self.registry.gather();
+        families.extend(self.requests.gather());
+        Ok(TextEncoder::new().encode_to_string(&families)?)
     }
 }
 

@@ -1,4 +1,4 @@
-//! How the cluster is: asks all members at the same time, and puts together what they say.
+//! Builds the cluster overview from the statuses of all members, which are requested concurrently.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,8 +10,8 @@ use dynamo_proto::admin::{StatusResponse, status_response::State};
 
 use super::{
     json::{
-        AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RingChange,
-        RingJson, TransitionJson,
+        AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RequestsJson,
+        RingChange, RingJson, TransitionJson,
     },
     members,
 };
@@ -20,10 +20,10 @@ use crate::{
     node::{Node, RingsInUse},
 };
 
-/// How long a member may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout of each member's status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Places in the list of members, by name.
+/// Maps member ids to their indexes in the member list.
 struct MemberIndexes(BTreeMap<String, usize>);
 
 impl MemberIndexes {
@@ -36,35 +36,36 @@ impl MemberIndexes {
     }
 }
 
-/// Asks everybody, and tells what they say.
-pub(super) async fn look(node: &Arc<Node>) -> ClusterJson {
+/// Requests the status of every known member and returns the overview.
+pub(super) async fn collect(node: &Arc<Node>) -> ClusterJson {
     let in_use = node.rings.in_use();
-    let mut members = known(node, in_use.as_deref());
-    let mut said = members::ask(node, members.keys().cloned(), PATIENCE).await;
-    for (member, said) in members.values_mut().zip(said.values()) {
-        match said {
+    let mut members = known_members(node, in_use.as_deref());
+    let mut statuses = members::ask(node, members.keys().cloned(), STATUS_TIMEOUT).await;
+    for (member, status) in members.values_mut().zip(statuses.values()) {
+        match status {
             Ok(Some(status)) => {
                 member.release.clone_from(&status.release);
                 member.http.clone_from(&status.http_address);
             }
             Ok(None) => {}
-            Err(error) => member.error = Some(in_short(error)),
+            Err(error) => member.error = Some(shorten_error(error)),
         }
     }
-    let availability = in_use.as_ref().map(|in_use| node.availability(in_use, &said));
-    // Gossip remembers forever the members that have left.
+    let availability = in_use.as_ref().map(|in_use| node.availability(in_use, &statuses));
+    // Gossip keeps the entries of departed members forever.
     let layouts = in_use.as_deref().map(RingsInUse::layouts);
     let listed = |member: &MemberId| layouts.is_some_and(|layouts| layouts.lists(member));
     members.retain(|id, member| listed(id) || member.error.is_none());
-    said.retain(|member, _| members.contains_key(member));
+    statuses.retain(|member, _| members.contains_key(member));
 
-    let places = MemberIndexes(members.keys().map(ToString::to_string).zip(0..).collect());
+    let indexes = MemberIndexes(members.keys().map(ToString::to_string).zip(0..).collect());
     let me = node.membership.me();
-    let answers = said.into_values().enumerate();
+    let answers = statuses.into_values().enumerate();
     ClusterJson {
         mode: super::mode(node),
+        tls: node.security.is_on(),
         cluster: node.membership.cluster_id().map(|id| id.to_string()),
-        seen_by: me.and_then(|me| places.of(me.member.as_str())),
+        seen_by: me.and_then(|me| indexes.of(me.member.as_str())),
         waits_for: in_use.is_none().then(|| node.not_ready_reason()).flatten(),
         availability: availability.map(|known| AvailabilityJson {
             unreadable: known.unreadable,
@@ -72,19 +73,21 @@ pub(super) async fn look(node: &Arc<Node>) -> ClusterJson {
             sentence: known.sentence,
             command: known.command,
         }),
-        ring: in_use.as_ref().and_then(|in_use| serving(node, in_use, &places)),
+        ring: in_use
+            .as_ref()
+            .and_then(|in_use| serving_ring(node, in_use, &indexes)),
         change: in_use
             .as_ref()
-            .and_then(|in_use| under_way(node, in_use, &places)),
+            .and_then(|in_use| ring_change(node, in_use, &indexes)),
         answers: answers
-            .filter_map(|(place, said)| Some(answer(place, said.ok()??, &places)))
+            .filter_map(|(index, status)| Some(status_to_json(index, status.ok()??, &indexes)))
             .collect(),
         members: members.into_values().collect(),
     }
 }
 
-/// The members of all rings, and everybody else whom gossip knows.
-fn known(node: &Node, in_use: Option<&RingsInUse>) -> BTreeMap<MemberId, MemberJson> {
+/// Returns the members of the current and next ring, and all other nodes in the gossip state.
+fn known_members(node: &Node, in_use: Option<&RingsInUse>) -> BTreeMap<MemberId, MemberJson> {
     let member = |id: &MemberId, zone: &str, release: String| MemberJson {
         id: id.to_string(),
         zone: zone.to_owned(),
@@ -94,8 +97,8 @@ fn known(node: &Node, in_use: Option<&RingsInUse>) -> BTreeMap<MemberId, MemberJ
     };
     let mut members = BTreeMap::new();
     for entry in node.membership.entries() {
-        let told = member(&entry.member, entry.zone.as_str(), entry.release);
-        members.insert(entry.member, told);
+        let json = member(&entry.member, entry.zone.as_str(), entry.release);
+        members.insert(entry.member, json);
     }
     let layouts = in_use.map(RingsInUse::layouts);
     let rings = layouts
@@ -109,8 +112,8 @@ fn known(node: &Node, in_use: Option<&RingsInUse>) -> BTreeMap<MemberId, MemberJ
     members
 }
 
-/// The ring that serves until all read from the next one.
-fn serving(node: &Node, in_use: &RingsInUse, places: &MemberIndexes) -> Option<RingJson> {
+/// Returns the ring that serves reads until all members have switched to the next ring.
+fn serving_ring(node: &Node, in_use: &RingsInUse, indexes: &MemberIndexes) -> Option<RingJson> {
     let placement = in_use.placement();
     let quorum = in_use.quorum_of(&node.bucket("")).ok()?;
     Some(RingJson {
@@ -118,33 +121,33 @@ fn serving(node: &Node, in_use: &RingsInUse, places: &MemberIndexes) -> Option<R
         factor: placement.ring().factor(),
         read: quorum.r,
         write: quorum.w,
-        primaries: primaries(placement, places),
+        primaries: primaries(placement, indexes),
     })
 }
 
-/// The change of the ring, if there is one.
-fn under_way(node: &Node, in_use: &RingsInUse, places: &MemberIndexes) -> Option<RingChange> {
+/// Returns the ring transition in progress, if any.
+fn ring_change(node: &Node, in_use: &RingsInUse, indexes: &MemberIndexes) -> Option<RingChange> {
     let next = in_use.layouts().next()?;
-    let told = change::transition(node).ok()?;
+    let transition = change::transition(node).ok()?;
     let missing_in = |others: &[String], members: &[String]| {
         let missing = members.iter().filter(|member| !others.contains(member));
-        places.all(missing)
+        indexes.all(missing)
     };
     Some(RingChange {
         epoch: next.ring().epoch(),
-        waits_for: places.all(&told.waits_for),
-        joins: missing_in(&told.base_members, &told.next_members),
-        leaves: missing_in(&told.next_members, &told.base_members),
-        primaries: primaries(next, places),
-        step: told.step,
+        waits_for: indexes.all(&transition.waits_for),
+        joins: missing_in(&transition.base_members, &transition.next_members),
+        leaves: missing_in(&transition.next_members, &transition.base_members),
+        primaries: primaries(next, indexes),
+        step: transition.step,
     })
 }
 
-/// N members for each partition.
-fn primaries(placement: &Placement, places: &MemberIndexes) -> Vec<usize> {
+/// Returns the indexes of the N primaries of each partition, flattened.
+fn primaries(placement: &Placement, indexes: &MemberIndexes) -> Vec<usize> {
     let members = placement.ring().members().iter();
     let members: Vec<usize> = members
-        .map(|member| places.of(member.id.as_str()).unwrap_or_default())
+        .map(|member| indexes.of(member.id.as_str()).unwrap_or_default())
         .collect();
     (0..placement.ring().partitions())
         .flat_map(|partition| placement.primaries(PartitionId(partition)))
@@ -152,7 +155,7 @@ fn primaries(placement: &Placement, places: &MemberIndexes) -> Vec<usize> {
         .collect()
 }
 
-fn answer(place: usize, status: StatusResponse, places: &MemberIndexes) -> MemberStatusJson {
+fn status_to_json(index: usize, status: StatusResponse, indexes: &MemberIndexes) -> MemberStatusJson {
     let state = match status.state() {
         State::Valid => "valid",
         State::Joining => "joining",
@@ -162,18 +165,18 @@ fn answer(place: usize, status: StatusResponse, places: &MemberIndexes) -> Membe
     let unreached = status.unreached.iter();
     let hints = status.hint_owners.iter();
     MemberStatusJson {
-        seen_by: place,
+        seen_by: index,
         state,
         ring_epoch: status.ring_epoch,
         uptime_s: status.uptime_s,
         partitions_suspect: status.partitions_suspect,
         unreached: unreached
-            .filter_map(|peer| Some((places.of(&peer.member_id)?, in_short(&peer.error))))
+            .filter_map(|peer| Some((indexes.of(&peer.member_id)?, shorten_error(&peer.error))))
             .collect(),
         hints: hints
             .filter_map(|owner| {
-                let place = places.of(&owner.member_id)?;
-                Some((place, Number(owner.hints), Number(owner.bytes)))
+                let target = indexes.of(&owner.member_id)?;
+                Some((target, Number(owner.hints), Number(owner.bytes)))
             })
             .collect(),
         keys_estimate: Number(status.keys_estimate),
@@ -191,13 +194,23 @@ fn answer(place: usize, status: StatusResponse, places: &MemberIndexes) -> Membe
             pulled: part.pulled,
             remaining_ms: part.remaining_ms,
         }),
+        requests: status.requests.map(|totals| RequestsJson {
+            uptime_ms: totals.uptime_ms,
+            total: Number(totals.total),
+            errors: (totals.errors.into_iter())
+                .map(|error| (error.reason, Number(error.count)))
+                .collect(),
+            latency: (totals.latency.into_iter())
+                .map(|bucket| (bucket.upper_us, Number(bucket.count)))
+                .collect(),
+        }),
         not_ready_reason: status.not_ready_reason,
         warning: status.warning,
     }
 }
 
-/// An error as a part of a sentence: without the number that the operating system has for it.
-fn in_short(error: &str) -> String {
-    let words = error.split(" (os error").next().unwrap_or_default();
-    words.replacen("Connection", "connection", 1)
+/// Removes the OS error number, so that the error can be part of a sentence.
+fn shorten_error(error: &str) -> String {
+    let text = error.split(" (os error").next().unwrap_or_default();
+    text.replacen("Connection", "connection", 1)
 }

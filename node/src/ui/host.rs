@@ -1,29 +1,30 @@
-//! Which browsers are answered. This port knows nobody, so only its own page may read what it says.
+//! Checks the `Host` and `Origin` of browser requests. The HTTP port does not authenticate callers, so only the
+//! node's own page may read its responses.
 //!
-//! Any website can give its own name the address of a node, and then read the node's answers as its own ("DNS
-//! rebinding"). The browser still says which name was asked for. So the page is served only under names that
-//! such a website cannot have.
+//! In a DNS rebinding attack, a website points its own name at a node's address and reads the node's responses as
+//! same-origin. The `Host` header still carries that name, so the page is served only under names that a foreign
+//! website cannot have.
 
 use std::net::IpAddr;
 
-/// Domains in which nobody can register a name.
+/// Domains in which names cannot be registered.
 const RESERVED: [&str; 3] = [".localhost", ".svc", ".svc.cluster.local"];
 
-/// What a browser says of a request, in its headers.
+/// The headers that identify a browser request's origin.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BrowserHeaders<'a> {
-    /// `Host`: which name was asked for.
+    /// `Host`: the requested name.
     pub(crate) host: Option<&'a str>,
-    /// `Origin`: whose page asks. Browsers leave it out where a page reads from its own origin.
+    /// `Origin`: the requesting page. Browsers omit it for same-origin GET requests.
     pub(crate) origin: Option<&'a str>,
-    /// `Sec-Fetch-Site`: what the two have to do with each other. No page can change it.
+    /// `Sec-Fetch-Site`: the relation between origin and host. Scripts cannot set it.
     pub(crate) fetch_site: Option<&'a str>,
 }
 
-/// Checks who asks. `hosts`: names that are allowed besides the reserved ones.
+/// Checks that a request comes from the node's own page. `hosts` are allowed in addition to the reserved names.
 ///
 /// # Errors
-/// Why the request is refused, and what to do, in words for people.
+/// A message with the cause and the remedy.
 pub(super) fn check<'a>(
     sender: BrowserHeaders<'_>,
     hosts: impl IntoIterator<Item = &'a str>,
@@ -31,30 +32,32 @@ pub(super) fn check<'a>(
     let name = name_of(sender.host.unwrap_or_default());
     if !is_known(&name, hosts) {
         return Err(format!(
-            "This node does not serve its page as {name:?}. If that is its name, add it to `ui.hosts` in the \
-             configuration of the nodes."
+            "The host name {name:?} is not allowed for this page. To allow it, add it to `ui.hosts` in the \
+             node configuration."
         ));
     }
     if sender.is_own_page() {
         return Ok(());
     }
-    Err("Only the page of this node may ask this.".to_owned())
+    Err("Cross-origin requests are not allowed.".to_owned())
 }
 
 impl BrowserHeaders<'_> {
-    /// False if the request names the page of another site.
+    /// Returns false for a cross-origin request.
     pub(crate) fn is_own_page(&self) -> bool {
         let Some(origin) = self.origin else {
             return true;
         };
-        let asks = origin.split_once("://").map_or(origin, |(_, asks)| asks);
-        // A proxy in between may have changed `Host`; the browser knows better.
-        self.host.is_some_and(|host| asks.eq_ignore_ascii_case(host))
+        let authority = origin
+            .split_once("://")
+            .map_or(origin, |(_, authority)| authority);
+        // A proxy may have rewritten `Host`, in which case `Sec-Fetch-Site` is authoritative.
+        self.host.is_some_and(|host| authority.eq_ignore_ascii_case(host))
             || self.fetch_site == Some("same-origin")
     }
 }
 
-/// A host without its port.
+/// Returns the lowercase host name without its port.
 pub(crate) fn name_of(host: &str) -> String {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
@@ -63,7 +66,7 @@ pub(crate) fn name_of(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Whether a name is reserved, or one of `hosts`.
+/// Returns true if the name is an IP address, reserved, or one of `hosts`.
 pub(crate) fn is_known<'a>(name: &str, hosts: impl IntoIterator<Item = &'a str>) -> bool {
     name == "localhost"
         || name.parse::<IpAddr>().is_ok()
@@ -84,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_a_website_can_have_are_refused() {
+    fn registrable_host_names_are_rejected() {
         for host in [
             "127.0.0.1:9700",
             "10.1.2.3",
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_others_are_refused() {
+    fn cross_origin_requests_are_rejected() {
         let ask = |origin: Option<&'static str>, fetch_site: Option<&'static str>| {
             let sender = BrowserHeaders {
                 host: Some("localhost:9700"),
@@ -127,15 +130,12 @@ mod tests {
             };
             check(sender, []).is_ok()
         };
-        assert!(
-            ask(None, None),
-            "a page reads from its own origin, or a person types the address"
-        );
+        assert!(ask(None, None), "a same-origin GET, or direct navigation");
         assert!(ask(Some("http://localhost:9700"), Some("same-origin")));
         assert!(ask(Some("http://LOCALHOST:9700"), None), "an older browser");
         assert!(
             ask(Some("http://127.0.0.1:8001"), Some("same-origin")),
-            "below a proxy"
+            "behind a proxy"
         );
         for origin in [
             "http://elsewhere.example",

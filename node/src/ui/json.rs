@@ -1,13 +1,13 @@
-//! What the page asks and what it is told. Every name here is one of the contract, `node/page/README.md`.
+//! Request and response bodies of the page's API. `node/page/README.md` documents every field.
 
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::config::UiMode;
 
-/// JavaScript tells larger numbers from their neighbours no more.
+/// JavaScript cannot represent all integers above this value.
 const EXACT_MAX: u64 = 1 << 53;
 
-/// A number that may be large: beyond 2^53 it is sent as a string.
+/// An integer that is serialized as a string if it exceeds 2^53.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Number(pub(super) u64);
 
@@ -21,10 +21,12 @@ impl Serialize for Number {
     }
 }
 
-/// The answer to `ui/v1/cluster`. Members are named by their place in `members`.
+/// The response of `ui/v1/cluster`. Members are identified by their index in `members`.
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterJson {
     pub(super) mode: UiMode,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) tls: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cluster: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,7 +74,7 @@ pub(super) struct MemberJson {
     pub(super) error: Option<String>,
 }
 
-/// What a member says of itself.
+/// A member's self-reported status.
 #[derive(Debug, Serialize)]
 pub(super) struct MemberStatusJson {
     pub(super) seen_by: usize,
@@ -84,9 +86,9 @@ pub(super) struct MemberStatusJson {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) warning: String,
     pub(super) partitions_suspect: u32,
-    /// Whom it does not reach, and why.
+    /// Unreachable peers, each with the last error.
     pub(super) unreached: Vec<(usize, String)>,
-    /// For whom it keeps hints, how many, and their bytes.
+    /// Stored hints: their target member, count and size in bytes.
     pub(super) hints: Vec<(usize, Number, Number)>,
     pub(super) keys_estimate: Number,
     pub(super) data_bytes: Number,
@@ -102,6 +104,19 @@ pub(super) struct MemberStatusJson {
     pub(super) exchanges: Option<ExchangesJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) transition: Option<TransitionJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) requests: Option<RequestsJson>,
+}
+
+/// A member's request totals since it started.
+#[derive(Debug, Serialize)]
+pub(super) struct RequestsJson {
+    pub(super) uptime_ms: u64,
+    pub(super) total: Number,
+    /// Counts by error reason.
+    pub(super) errors: Vec<(String, Number)>,
+    /// Counts by upper latency bound in microseconds. The slowest bucket has no bound.
+    pub(super) latency: Vec<(Option<u64>, Number)>,
 }
 
 #[derive(Debug, Serialize)]
@@ -111,7 +126,7 @@ pub(super) struct ExchangesJson {
     pub(super) oldest_ms: Option<u64>,
 }
 
-/// What all members together say about the keys.
+/// Key availability, computed from all members' statuses.
 #[derive(Debug, Serialize)]
 pub(super) struct AvailabilityJson {
     pub(super) unreadable: u32,
@@ -129,7 +144,46 @@ pub(super) struct TransitionJson {
     pub(super) remaining_ms: Option<u64>,
 }
 
-/// The question `ui/v1/key`.
+/// The response of `ui/v1/buckets`.
+#[derive(Debug, Serialize)]
+pub(super) struct BucketsJson {
+    pub(super) buckets: Vec<BucketJson>,
+    pub(super) omitted: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) count: Option<CountJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) counting_percent: Option<u32>,
+    pub(super) pause_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct CountJson {
+    pub(super) age_ms: u64,
+    pub(super) partitions_missing: u32,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct BucketJson {
+    pub(super) name: String,
+    pub(super) has_policy: bool,
+    pub(super) conflict: String,
+    pub(super) read_repair: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ttl_ms: Option<Number>,
+    /// N, R and W. Omitted if the policy does not fit the ring.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) quorum: Option<[u32; 3]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) keys: Option<Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) deleted: Option<Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) bytes: Option<Number>,
+}
+
+/// The request body of `ui/v1/key`.
 #[derive(Debug, Deserialize)]
 pub(super) struct KeyQuery {
     #[serde(default)]
@@ -140,14 +194,14 @@ pub(super) struct KeyQuery {
     pub(super) everywhere: bool,
 }
 
-/// The answer to it.
+/// The response of `ui/v1/key`.
 #[derive(Debug, Serialize)]
 pub(super) struct KeyJson {
     pub(super) partition: u32,
     pub(super) copies: Vec<ReplicaJson>,
 }
 
-/// What a member holds, or why it does not say.
+/// A member's versions of a key, or the error that prevented reading them.
 #[derive(Debug, Serialize)]
 pub(super) struct ReplicaJson {
     pub(super) member: String,
@@ -155,7 +209,7 @@ pub(super) struct ReplicaJson {
     pub(super) role: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) hint_for: String,
-    /// Left out only with `error`.
+    /// Omitted only with `error`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) versions: Option<Vec<VersionJson>>,
     pub(super) replaced: Vec<String>,

@@ -1,4 +1,4 @@
-//! Which members hold a key, and which versions of it.
+//! Looks up a key's replicas and their versions.
 
 use std::{fmt::Write as _, sync::Arc};
 
@@ -20,10 +20,10 @@ use crate::{
     storage::DataKey,
 };
 
-/// Of a longer value only the beginning is shown.
+/// Longer values are truncated.
 const SHOWN_BYTES_MAX: usize = 4 << 10;
 
-/// A member's part in the answer.
+/// The result of reading the key from one member.
 struct Holder {
     member: MemberId,
     role: Role,
@@ -31,27 +31,28 @@ struct Holder {
     held: Result<Option<KeyState>, String>,
 }
 
-/// Asks the key's primaries; and others, if somebody wants to know it or a primary does not answer.
+/// Reads the key from its primaries. Also searches the fallback nodes if a primary does not respond, or all members
+/// if the query sets `everywhere`.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a question that cannot be understood; UNAVAILABLE while this node does not serve.
-pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<KeyJson, Failure> {
-    let question: KeyQuery = serde_json::from_slice(question)
-        .map_err(|error| Failure::invalid(format!("the question cannot be read: {error}")))?;
-    let key = key_of(&question)?;
+/// INVALID_ARGUMENT for a malformed query; UNAVAILABLE while this node is not serving.
+pub(super) async fn find(node: &Arc<Node>, body: &[u8]) -> Result<KeyJson, Failure> {
+    let query: KeyQuery = serde_json::from_slice(body)
+        .map_err(|error| Failure::invalid(format!("cannot parse the request body: {error}")))?;
+    let key = key_of(&query)?;
     let in_use = node.serving()?;
     let candidates = node.get_candidates(&in_use, &key)?;
     let primaries = candidates.primaries.into_iter();
     let primaries: Vec<MemberId> = primaries.map(|candidate| candidate.member).collect();
     let reads = primaries.iter().cloned();
-    let reads = reads.map(|member| hold(node, &in_use, &key, member, Role::Primary, String::new()));
+    let reads = reads.map(|member| read_replica(node, &in_use, &key, member, Role::Primary, String::new()));
     let mut holders = join_all(reads).await;
 
-    let others: Vec<MemberId> = if question.everywhere {
-        let everybody = node.membership.entries().into_iter();
-        everybody.map(|entry| entry.member).collect()
+    let others: Vec<MemberId> = if query.everywhere {
+        let entries = node.membership.entries().into_iter();
+        entries.map(|entry| entry.member).collect()
     } else if holders.iter().any(|holder| holder.held.is_err()) {
-        // They may keep hints.
+        // Fallback nodes may hold hints.
         let fallbacks = candidates.fallbacks.into_iter();
         fallbacks.map(|candidate| candidate.member).collect()
     } else {
@@ -61,7 +62,14 @@ pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<KeyJson, F
     let found = locate::at(node, others.collect(), &key).await;
     let found = found.into_iter().filter_map(|copy| {
         let member = MemberId::new(copy.member_id.clone()).ok()?;
-        Some(hold(node, &in_use, &key, member, copy.role(), copy.hint_for))
+        Some(read_replica(
+            node,
+            &in_use,
+            &key,
+            member,
+            copy.role(),
+            copy.hint_for,
+        ))
     });
     holders.extend(join_all(found).await);
 
@@ -72,20 +80,20 @@ pub(super) async fn find(node: &Arc<Node>, question: &[u8]) -> Result<KeyJson, F
     let with_values = super::mode(node).shows_values();
     Ok(KeyJson {
         partition: in_use.partition_of(&key).0,
-        copies: shown(&holders, zone, clock::wall_ms(), with_values),
+        copies: replicas_to_json(&holders, zone, clock::wall_ms(), with_values),
     })
 }
 
-/// The key as text or in hexadecimal digits.
-fn key_of(question: &KeyQuery) -> Result<DataKey, Failure> {
-    let key = match (&question.key, &question.key_hex) {
+/// Parses the key, which is given either as text or in hexadecimal.
+fn key_of(query: &KeyQuery) -> Result<DataKey, Failure> {
+    let key = match (&query.key, &query.key_hex) {
         (Some(text), None) => text.as_bytes().to_vec(),
         (None, Some(digits)) => bytes_of(digits).ok_or_else(|| {
             Failure::invalid("key_hex must have two hexadecimal digits for each byte of the key")
         })?,
-        _ => return Err(Failure::invalid("name the key: either `key` or `key_hex`")),
+        _ => return Err(Failure::invalid("set exactly one of `key` and `key_hex`")),
     };
-    convert::record_key(&question.bucket, &key)
+    convert::record_key(&query.bucket, &key)
 }
 
 fn bytes_of(digits: &str) -> Option<Vec<u8>> {
@@ -98,7 +106,7 @@ fn bytes_of(digits: &str) -> Option<Vec<u8>> {
     pairs.collect()
 }
 
-async fn hold(
+async fn read_replica(
     node: &Arc<Node>,
     in_use: &RingsInUse,
     key: &DataKey,
@@ -115,7 +123,7 @@ async fn hold(
     }
 }
 
-fn shown(
+fn replicas_to_json(
     holders: &[Holder],
     zone: impl Fn(&MemberId) -> String,
     wall_ms: u64,
@@ -174,19 +182,19 @@ fn version(dot: &Dot, sibling: &Sibling, wall_ms: u64, with_values: bool) -> Ver
     }
 }
 
-/// The beginning of a value as text; or in hexadecimal digits, if it is none.
+/// Returns the start of a value as `(text, hex)`: as text if it is printable UTF-8, otherwise in hexadecimal.
 fn readable(value: &[u8]) -> (Option<String>, Option<String>) {
     let cut = &value[..value.len().min(SHOWN_BYTES_MAX)];
     let text = match std::str::from_utf8(cut) {
         Ok(text) => Some(text),
-        // The cut may have gone through a character.
+        // Truncation may have split a multi-byte character.
         Err(error) if cut.len() < value.len() && error.error_len().is_none() => {
             std::str::from_utf8(&cut[..error.valid_up_to()]).ok()
         }
         Err(_) => None,
     };
-    let strange = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
-    if let Some(text) = text.filter(|text| !text.contains(strange)) {
+    let is_unprintable = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
+    if let Some(text) = text.filter(|text| !text.contains(is_unprintable)) {
         return (Some(text.to_owned()), None);
     }
     let mut digits = String::with_capacity(cut.len() * 2);

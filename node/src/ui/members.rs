@@ -1,4 +1,4 @@
-//! Asks members for their status.
+//! Requests the status of members.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,24 +8,24 @@ use futures::future::join_all;
 
 use crate::{admin::status, node::Node};
 
-/// What a member says of itself, or why it says nothing. Its release may not know the question.
+/// A member's status, or the error that prevented getting it. `Ok(None)` if its release predates the request.
 pub(crate) type MemberAnswer = Result<Option<StatusResponse>, String>;
 
-/// Asks all of them at the same time. A member that takes longer than `patience` gives no answer.
+/// Requests all statuses concurrently. A member that exceeds `timeout` yields an error.
 pub(crate) async fn ask(
     node: &Arc<Node>,
     members: impl IntoIterator<Item = MemberId>,
-    patience: Duration,
+    timeout: Duration,
 ) -> BTreeMap<MemberId, MemberAnswer> {
-    let asked = members.into_iter().map(|member| async move {
-        let answer = ask_one(node, &member, patience).await;
+    let requests = members.into_iter().map(|member| async move {
+        let answer = ask_one(node, &member, timeout).await;
         (member, answer)
     });
-    join_all(asked).await.into_iter().collect()
+    join_all(requests).await.into_iter().collect()
 }
 
-/// Members that cannot be reached are not asked: the failure detector looks after those.
-async fn ask_one(node: &Arc<Node>, member: &MemberId, patience: Duration) -> MemberAnswer {
+/// Skips a member that is known to be unreachable: the failure detector already probes it.
+async fn ask_one(node: &Arc<Node>, member: &MemberId, timeout: Duration) -> MemberAnswer {
     if node.membership.me().is_some_and(|me| me.member == *member) {
         return Ok(Some(status::of(node)));
     }
@@ -33,7 +33,7 @@ async fn ask_one(node: &Arc<Node>, member: &MemberId, patience: Duration) -> Mem
         return Err(error);
     }
     match node.membership.to(member) {
-        Some(to) => node.peers.see(&to, patience).await,
+        Some(to) => node.peers.see(&to, timeout).await,
         None => Err("its address is not known yet".to_owned()),
     }
 }

@@ -1,10 +1,13 @@
-//! The page for people: its files, and the answers to what it asks. `node/page/README.md` is the contract.
+//! The web page: its static files and its JSON API. `node/page/README.md` specifies the API.
 //!
 //! ```text
-//!   browser ─▶ host: may it ask? ─▶ shared ─▶ cluster ─▶ members ─▶ admin::status of every member
+//!   browser ─▶ host (origin check) ─▶ shared (cache) ─▶ cluster ─▶ members ─▶ admin::status of every member
+//!                                  ├▶ buckets ─▶ request::count
 //!                                  ├▶ key ─▶ admin::copies, request::locate
-//!                                  └▶ trees ─▶ the hash trees of one partition
+//!                                  └▶ trees ─▶ the Merkle trees of one partition
 //! ```
+
+mod buckets;
 
 mod cluster;
 
@@ -26,7 +29,7 @@ use axum::{
     Router,
     body::Bytes,
     extract::{DefaultBodyLimit, Path, Request, State},
-    http::{HeaderMap, HeaderValue, StatusCode, header},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse as _, Response},
     routing::{MethodRouter, get, post},
@@ -34,17 +37,17 @@ use axum::{
 use serde::Serialize;
 
 pub(crate) use self::members::{MemberAnswer, ask};
-use self::{host::BrowserHeaders, shared::AnswerCache};
+use self::{buckets::BucketCounter, host::BrowserHeaders, shared::AnswerCache};
 use crate::{
     config::UiMode,
     failure::{Failure, Reason},
     node::Node,
 };
 
-/// Bytes of a question: more than the longest key in hexadecimal digits.
-const QUESTION_BYTES_MAX: usize = 32 << 10;
+/// The size limit of a request body. The longest key fits in hexadecimal.
+const BODY_BYTES_MAX: usize = 32 << 10;
 
-/// What every answer says to browsers.
+/// Security headers of every response.
 const HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
@@ -60,15 +63,19 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The page and its questions; nothing if there is to be none.
+/// Returns the routes of the page and its API, or no routes if `ui.mode` is `off`.
 pub(crate) fn routes(node: &Arc<Node>) -> Router<Arc<Node>> {
     if node.config.ui.mode == UiMode::Off {
         return Router::new();
     }
-    let shared = Arc::new(AnswerCache::default());
-    let look = move |State(node): State<Arc<Node>>| {
-        let shared = Arc::clone(&shared);
-        async move { json(&*shared.get(cluster::look(&node)).await) }
+    let cache = Arc::new(AnswerCache::default());
+    let get_cluster = move |State(node): State<Arc<Node>>| {
+        let cache = Arc::clone(&cache);
+        async move { json(&*cache.get(cluster::collect(&node)).await) }
+    };
+    let counter = Arc::new(BucketCounter::default());
+    let buckets = move |State(node): State<Arc<Node>>, method: Method| {
+        std::future::ready(list_buckets(&node, &counter, method == Method::POST))
     };
     Router::new()
         .route("/", file(HTML, include_str!("../../page/index.html")))
@@ -76,10 +83,15 @@ pub(crate) fn routes(node: &Arc<Node>) -> Router<Arc<Node>> {
         .route("/page.js", file(SCRIPT, include_str!("../../page/page.js")))
         .route("/ring.js", file(SCRIPT, include_str!("../../page/ring.js")))
         .route("/cluster.js", file(SCRIPT, include_str!("../../page/cluster.js")))
-        .route("/ui/v1/cluster", get(look))
+        .route("/dom.js", file(SCRIPT, include_str!("../../page/dom.js")))
+        .route("/traffic.js", file(SCRIPT, include_str!("../../page/traffic.js")))
+        .route("/buckets.js", file(SCRIPT, include_str!("../../page/buckets.js")))
+        .route("/lookup.js", file(SCRIPT, include_str!("../../page/lookup.js")))
+        .route("/ui/v1/cluster", get(get_cluster))
+        .route("/ui/v1/buckets", get(buckets.clone()).post(buckets))
         .route("/ui/v1/key", post(find))
         .route("/ui/v1/partition/{partition}", get(compare).post(repair))
-        .route_layer(DefaultBodyLimit::max(QUESTION_BYTES_MAX))
+        .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .route_layer(middleware::from_fn_with_state(Arc::clone(node), guard))
 }
 
@@ -87,33 +99,48 @@ fn file(kind: &'static str, text: &'static str) -> MethodRouter<Arc<Node>> {
     get(move || async move { ([(header::CONTENT_TYPE, kind)], text) })
 }
 
-async fn find(State(node): State<Arc<Node>>, question: Bytes) -> Response {
-    match key::find(&node, &question).await {
+/// With TLS, grants control access to bucket names and sizes, and this port does not authenticate callers.
+fn list_buckets(node: &Arc<Node>, counter: &Arc<BucketCounter>, start_count: bool) -> Response {
+    if node.security.is_on() {
+        let message = "the page does not list buckets while TLS is on; use `dynamoctl bucket list`";
+        return (StatusCode::FORBIDDEN, message).into_response();
+    }
+    if start_count && let Err(failure) = counter.request_count(node) {
+        return error_response(failure);
+    }
+    counter
+        .list(node)
+        .map_or_else(error_response, |buckets| json(&buckets))
+}
+
+async fn find(State(node): State<Arc<Node>>, body: Bytes) -> Response {
+    match key::find(&node, &body).await {
         Ok(found) => json(&found),
-        Err(failure) => refused(failure),
+        Err(failure) => error_response(failure),
     }
 }
 
 async fn compare(State(node): State<Arc<Node>>, Path(partition): Path<u32>) -> Response {
-    in_words(trees::compare(&node, partition).await)
+    text_response(trees::compare(&node, partition).await)
 }
 
 async fn repair(State(node): State<Arc<Node>>, Path(partition): Path<u32>) -> Response {
     if mode(&node) != UiMode::Write {
-        let why = "this page changes nothing: `ui.mode` is not `write`";
-        return (StatusCode::FORBIDDEN, why).into_response();
+        let message =
+            "cannot start a repair from the page: it requires `ui.mode` to be `write` and TLS to be off";
+        return (StatusCode::FORBIDDEN, message).into_response();
     }
-    in_words(trees::repair(&node, partition).await)
+    text_response(trees::repair(&node, partition).await)
 }
 
-fn in_words(answer: Result<String, Failure>) -> Response {
-    match answer {
-        Ok(words) => words.into_response(),
-        Err(failure) => refused(failure),
+fn text_response(result: Result<String, Failure>) -> Response {
+    match result {
+        Ok(text) => text.into_response(),
+        Err(failure) => error_response(failure),
     }
 }
 
-fn refused(failure: Failure) -> Response {
+fn error_response(failure: Failure) -> Response {
     let status = if failure.reason == Reason::InvalidArgument {
         StatusCode::BAD_REQUEST
     } else {
@@ -122,7 +149,8 @@ fn refused(failure: Failure) -> Response {
     (status, failure.message).into_response()
 }
 
-/// What the page shows. Behind TLS not everybody may see values, and this port does not know who asks.
+/// Returns the effective mode. With TLS it is `read`: values require a grant, and this port does not authenticate
+/// callers.
 fn mode(node: &Node) -> UiMode {
     match node.config.ui.mode {
         UiMode::Values | UiMode::Write if node.security.is_on() => UiMode::Read,
@@ -130,19 +158,19 @@ fn mode(node: &Node) -> UiMode {
     }
 }
 
-fn json(answer: &impl Serialize) -> Response {
-    match serde_json::to_vec(answer) {
+fn json(body: &impl Serialize) -> Response {
+    match serde_json::to_vec(body) {
         Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
-/// Answers this node's own page only, and adds what every answer says.
+/// Rejects requests from other origins, and adds the security headers to every response.
 async fn guard(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     let checked = check(&node, request.headers());
     let mut response = match checked {
         Ok(()) => next.run(request).await,
-        Err(why) => (StatusCode::FORBIDDEN, why).into_response(),
+        Err(message) => (StatusCode::FORBIDDEN, message).into_response(),
     };
     for (name, value) in HEADERS {
         response
@@ -153,11 +181,11 @@ async fn guard(State(node): State<Arc<Node>>, request: Request, next: Next) -> R
 }
 
 fn check(node: &Node, headers: &HeaderMap) -> Result<(), String> {
-    let said = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let text_of = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let sender = BrowserHeaders {
-        host: said("host"),
-        origin: said("origin"),
-        fetch_site: said("sec-fetch-site"),
+        host: text_of("host"),
+        origin: text_of("origin"),
+        fetch_site: text_of("sec-fetch-site"),
     };
     let config = &node.config;
     let hosts = config.ui.hosts.iter().chain([&config.advertise_host]);

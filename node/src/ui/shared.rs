@@ -1,18 +1,17 @@
-//! One answer for all who look: however many browsers are open, the members are asked once a second at most.
+//! A response cache shared by all browsers, so that members are polled at most once per second.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::Mutex, time::Instant};
 
-/// How long an answer holds.
-const HOLDS: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(1);
 
 pub(super) struct AnswerCache<T>(Mutex<CachedAnswer<T>>);
 
 struct CachedAnswer<T> {
-    /// When the members were asked, or had answered if they have.
+    /// The time at which the last poll finished, or started if it has not finished.
     at: Option<Instant>,
-    /// None while they are asked, and if nobody waited for the end of it.
+    /// `None` during a poll and after a cancelled poll.
     answer: Option<Arc<T>>,
 }
 
@@ -26,15 +25,11 @@ impl<T> Default for AnswerCache<T> {
 }
 
 impl<T> AnswerCache<T> {
-    /// The last answer if it still holds, or a new one.
-    pub(super) async fn get(&self, ask: impl Future<Output = T>) -> Arc<T> {
-        // A request that arrives while the members are asked waits here for the same answer.
+    /// Returns the cached response if it is fresh, and otherwise awaits `poll` and caches its result.
+    pub(super) async fn get(&self, poll: impl Future<Output = T>) -> Arc<T> {
+        // A request that arrives during a poll waits here and shares its result.
         let mut last = self.0.lock().await;
-        if let Some(until) = last
-            .at
-            .map(|at| at + HOLDS)
-            .filter(|until| Instant::now() < *until)
-        {
+        if let Some(until) = last.at.map(|at| at + TTL).filter(|until| Instant::now() < *until) {
             if let Some(answer) = &last.answer {
                 return Arc::clone(answer);
             }
@@ -42,7 +37,7 @@ impl<T> AnswerCache<T> {
         }
         last.at = Some(Instant::now());
         last.answer = None;
-        let answer = Arc::new(ask.await);
+        let answer = Arc::new(poll.await);
         last.at = Some(Instant::now());
         last.answer = Some(Arc::clone(&answer));
         answer
@@ -58,28 +53,28 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_members_are_asked_once_a_second_at_most() {
-        let (shared, asked) = (AnswerCache::default(), AtomicU32::new(0));
-        let ask = || async {
-            let number = asked.fetch_add(1, Relaxed);
-            tokio::time::sleep(HOLDS / 2).await;
+    async fn members_are_polled_at_most_once_per_second() {
+        let (shared, polls) = (AnswerCache::default(), AtomicU32::new(0));
+        let poll = || async {
+            let number = polls.fetch_add(1, Relaxed);
+            tokio::time::sleep(TTL / 2).await;
             number
         };
-        let all = join_all((0..5).map(|_| shared.get(ask()))).await;
+        let all = join_all((0..5).map(|_| shared.get(poll()))).await;
         assert!(all.iter().all(|answer| **answer == 0), "{all:?}");
-        assert_eq!(*shared.get(ask()).await, 0);
-        tokio::time::sleep(HOLDS).await;
-        assert_eq!(*shared.get(ask()).await, 1);
+        assert_eq!(*shared.get(poll()).await, 0);
+        tokio::time::sleep(TTL).await;
+        assert_eq!(*shared.get(poll()).await, 1);
 
-        // Somebody who asks again and again, and never waits for the answer.
-        tokio::time::sleep(HOLDS).await;
-        let begun = Instant::now();
+        // A caller that repeatedly disconnects before the response arrives.
+        tokio::time::sleep(TTL).await;
+        let started = Instant::now();
         for _ in 0..3 {
-            let gone = tokio::time::timeout(HOLDS / 4, shared.get(ask())).await;
-            assert!(gone.is_err());
+            let cancelled = tokio::time::timeout(TTL / 4, shared.get(poll())).await;
+            assert!(cancelled.is_err());
         }
-        assert_eq!(asked.load(Relaxed), 3);
-        assert_eq!(*shared.get(ask()).await, 3);
-        assert!(begun.elapsed() >= HOLDS);
+        assert_eq!(polls.load(Relaxed), 3);
+        assert_eq!(*shared.get(poll()).await, 3);
+        assert!(started.elapsed() >= TTL);
     }
 }

@@ -1,4 +1,4 @@
-//! Whether the copies of one partition are alike, in words; and a comparison now, where the page may change things.
+//! Compares or repairs the replicas of one partition, and describes the result as text.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::{
     node::{Node, RingsInUse},
 };
 
-/// Compares the roots of the hash trees of all primaries.
+/// Compares the Merkle roots of all primaries.
 ///
 /// # Errors
-/// UNAVAILABLE while this node does not serve; INVALID_ARGUMENT if there is no such partition.
+/// UNAVAILABLE while this node is not serving; INVALID_ARGUMENT if there is no such partition.
 pub(super) async fn compare(node: &Arc<Node>, partition: u32) -> Result<String, Failure> {
     let in_use = node.serving()?;
     let partition = upkeep::partition_of(&in_use, partition)?;
@@ -28,27 +28,27 @@ pub(super) async fn compare(node: &Arc<Node>, partition: u32) -> Result<String, 
             .map(|member| root(node, &in_use, member, partition)),
     )
     .await;
-    let silent = members.iter().zip(&roots).filter(|(_, root)| root.is_none());
-    let silent: Vec<&str> = silent.map(|(member, _)| member.as_str()).collect();
+    let missing = members.iter().zip(&roots).filter(|(_, root)| root.is_none());
+    let missing: Vec<&str> = missing.map(|(member, _)| member.as_str()).collect();
     let mut known = roots.iter().flatten();
     let first = known.next();
-    let mut words = vec![if silent.len() + 1 >= members.len() {
-        "There are no two hash trees to compare.".to_owned()
+    let mut sentences = vec![if missing.len() + 1 >= members.len() {
+        "Fewer than two Merkle trees are available to compare.".to_owned()
     } else if known.all(|root| Some(root) == first) {
-        "The hash trees of its copies are equal.".to_owned()
+        "The replicas' Merkle trees are equal.".to_owned()
     } else {
-        "The hash trees of its copies differ, as they do for a moment after a write.".to_owned()
+        "The replicas' Merkle trees differ, which is normal just after a write.".to_owned()
     }];
-    if !silent.is_empty() {
-        words.push(format!("No tree from {}.", silent.join(", ")));
+    if !missing.is_empty() {
+        sentences.push(format!("No Merkle tree from {}.", missing.join(", ")));
     }
-    if let Some(age_ms) = compared(node, partition) {
-        words.push(format!("They were last compared {} s ago.", age_ms / 1000));
+    if let Some(age_ms) = oldest_exchange_ms(node, partition) {
+        sentences.push(format!("Anti-entropy last ran {} s ago.", age_ms / 1000));
     }
-    Ok(words.join(" "))
+    Ok(sentences.join(" "))
 }
 
-/// None if the member does not answer, or is rebuilding its tree.
+/// Returns the member's Merkle root, or `None` if the member does not respond or is rebuilding its tree.
 async fn root(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -70,32 +70,29 @@ async fn root(
     answer.hashes.first().copied()
 }
 
-/// How long ago this node compared its copy with the one that it has not compared for longest.
-fn compared(node: &Node, partition: PartitionId) -> Option<u64> {
+/// Returns the age of this node's least recent anti-entropy exchange for the partition, over all other primaries.
+fn oldest_exchange_ms(node: &Node, partition: PartitionId) -> Option<u64> {
     let now_ms = clock::monotonic_ms();
     node.upkeep.with_schedule(|schedule| {
-        let of_it = schedule.pairs().filter(|(_, of, _)| *of == partition);
-        let ages = of_it.map(|(_, _, last_ms)| last_ms.map(|last_ms| now_ms - last_ms));
+        let pairs = schedule.pairs().filter(|(_, of, _)| *of == partition);
+        let ages = pairs.map(|(_, _, last_ms)| last_ms.map(|last_ms| now_ms - last_ms));
         ages.max().flatten()
     })
 }
 
-/// Does what `dynamoctl repair` does.
+/// Runs anti-entropy for the partition now, like `dynamoctl repair`.
 ///
 /// # Errors
-/// INVALID_ARGUMENT if this node has no copy of the partition, and as [`compare`].
+/// INVALID_ARGUMENT if this node has no replica of the partition, and as [`compare`].
 pub(super) async fn repair(node: &Arc<Node>, partition: u32) -> Result<String, Failure> {
     let done = upkeep::repair(node, &*node.serving()?, partition).await?;
-    let brought = done.keys_pulled + done.keys_pushed;
-    let compared = format!(
-        "Compared with {} other copies: {brought} keys were brought up to date.",
+    let updated = done.keys_pulled + done.keys_pushed;
+    let summary = format!(
+        "Repair finished. Other replicas compared: {}. Keys updated: {updated}.",
         done.exchanged.len()
     );
-    let failed = done
-        .failed
-        .iter()
-        .map(|failed| format!("Not compared with {failed}."));
-    Ok(std::iter::once(compared)
+    let failed = done.failed.iter().map(|failed| format!("Failed for {failed}."));
+    Ok(std::iter::once(summary)
         .chain(failed)
         .collect::<Vec<_>>()
         .join(" "))

@@ -1,10 +1,13 @@
-//! What the page of a node is told (`node/page/README.md`), and who is told it.
+//! The web page's API (`node/page/README.md`) and its access checks.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dynamo_node::{Config, config::UiMode};
-use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
+use dynamo_proto::{
+    admin::{Bucket, CommitRequest, RingTarget, TargetMember, bucket::Conflict},
+    v1::PutRequest,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -12,12 +15,12 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::harness::{Cluster, Shape, put, quick, until, until_ok};
+use crate::harness::{Cluster, Shape, get, put, quick, until, until_ok};
 
 const CONTRACT: &str = include_str!("../../page/README.md");
 const LOCAL: &str = "host: localhost:9700\r\n";
 
-/// An answer of the HTTP port.
+/// A response from the HTTP port.
 struct Answer {
     status: u16,
     head: String,
@@ -31,7 +34,7 @@ impl Answer {
     }
 }
 
-/// `line`: method and path. `headers`: each with the end of its line.
+/// Sends a request. `line` is the method and path; each of `headers` ends with CRLF.
 async fn ask(cluster: &Cluster, index: usize, line: &str, headers: &str, body: &str) -> Answer {
     let mut stream = TcpStream::connect(cluster.node(index).http).await.unwrap();
     let length = body.len();
@@ -48,25 +51,25 @@ async fn ask(cluster: &Cluster, index: usize, line: &str, headers: &str, body: &
     }
 }
 
-/// Looks at the cluster until it is as it will be.
-async fn until_told(cluster: &Cluster, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+/// Polls `ui/v1/cluster` until the response satisfies the condition.
+async fn until_overview(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let last = Mutex::new(Value::Null);
     until(what, || async {
-        let told = ask(cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
-        let so = is_so(&told);
-        *last.lock() = told;
-        so
+        let overview = ask(cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
+        let is_met = condition(&overview);
+        *last.lock() = overview;
+        is_met
     })
     .await;
     last.into_inner()
 }
 
 async fn copies(cluster: &Cluster, key: &str) -> Value {
-    let question = json!({"bucket": "default", "key": key, "everywhere": false}).to_string();
-    ask(cluster, 0, "POST /ui/v1/key", LOCAL, &question).await.json()
+    let query = json!({"bucket": "default", "key": key, "everywhere": false}).to_string();
+    ask(cluster, 0, "POST /ui/v1/key", LOCAL, &query).await.json()
 }
 
-/// The names of all fields, each behind those of the objects that it is in.
+/// Collects the dotted paths of all fields.
 fn names(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
@@ -85,24 +88,24 @@ fn names(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     }
 }
 
-/// Compares an answer with an example of the contract. `may_lack`: what is only there at times.
-fn fits(told: &Value, example: usize, may_lack: &[&str]) {
+/// Asserts that a response has the fields of the README's nth JSON example. `may_lack` lists optional fields.
+fn fits(response: &Value, example: usize, may_lack: &[&str]) {
     let text = CONTRACT.split("```json\n").nth(example).unwrap();
     let example: Value = serde_json::from_str(text.split("```").next().unwrap()).unwrap();
     let [mut expected, mut found] = [BTreeSet::new(), BTreeSet::new()];
     names("", &example, &mut expected);
-    names("", told, &mut found);
+    names("", response, &mut found);
     let unknown: Vec<_> = found.difference(&expected).collect();
     assert!(unknown.is_empty(), "not in the contract: {unknown:?}");
     let lacking = expected.difference(&found);
     let lacking: Vec<_> = lacking
         .filter(|name| !may_lack.contains(&name.as_str()))
         .collect();
-    assert!(lacking.is_empty(), "{lacking:?} in {told:#}");
+    assert!(lacking.is_empty(), "{lacking:?} in {response:#}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_is_told_all_that_its_contract_names() {
+async fn page_api_returns_every_documented_field() {
     let configure = |config: &mut Config| {
         quick(config);
         config.ui.mode = UiMode::Write;
@@ -118,21 +121,27 @@ async fn the_page_is_told_all_that_its_contract_names() {
     cluster.accepted(0, put("cart", "bread", &none)).await;
     cluster.equal("", "cart").await;
     cluster.read(0, "cart").await;
-    let told = until_told(&cluster, "all copies have been compared", |told| {
-        let answers = told["answers"].as_array().unwrap();
-        answers.len() == 3 && answers.iter().all(|said| said["exchanges"]["oldest_ms"].is_u64())
+    let overview = until_overview(&cluster, "all copies have been compared", |overview| {
+        let answers = overview["answers"].as_array().unwrap();
+        answers.len() == 3
+            && answers
+                .iter()
+                .all(|status| status["exchanges"]["oldest_ms"].is_u64())
     })
     .await;
-    assert_eq!((&told["mode"], &told["seen_by"]), (&json!("write"), &json!(0)));
-    assert_eq!(told["ring"]["primaries"].as_array().unwrap().len(), 32);
-    for (index, member) in told["members"].as_array().unwrap().iter().enumerate() {
+    assert_eq!(
+        (&overview["mode"], &overview["seen_by"]),
+        (&json!("write"), &json!(0))
+    );
+    assert_eq!(overview["ring"]["primaries"].as_array().unwrap().len(), 32);
+    for (index, member) in overview["members"].as_array().unwrap().iter().enumerate() {
         assert_eq!(member["id"], Cluster::id(index));
         assert_eq!(member["http"], cluster.node(index).http.to_string());
-        assert_eq!(told["answers"][index]["state"], "valid");
+        assert_eq!(overview["answers"][index]["state"], "valid");
     }
 
     // A partition of which node 0 has one of the two copies.
-    let primaries = told["ring"]["primaries"].as_array().unwrap();
+    let primaries = overview["ring"]["primaries"].as_array().unwrap();
     let partition = primaries.iter().position(|member| member == 0).unwrap() / 2;
     let path = format!("/ui/v1/partition/{partition}");
     until("the hash trees are equal", || async {
@@ -143,7 +152,7 @@ async fn the_page_is_told_all_that_its_contract_names() {
     .await;
     let repaired = ask(&cluster, 0, &format!("POST {path}"), LOCAL, "").await;
     assert!(
-        repaired.body.starts_with("Compared with 1 other"),
+        repaired.body.contains("Other replicas compared: 1."),
         "{}",
         repaired.body
     );
@@ -184,39 +193,41 @@ async fn the_page_is_told_all_that_its_contract_names() {
         cluster.admin(0).commit(commit).await
     })
     .await;
-    let told = until_told(&cluster, "the change waits for node 2 alone", |told| {
-        let mut answers = told["answers"].as_array().unwrap().iter();
-        told["change"]["waits_for"] == json!([2]) && answers.all(|said| said["transition"].is_object())
+    let overview = until_overview(&cluster, "the change waits for node 2 alone", |overview| {
+        let mut answers = overview["answers"].as_array().unwrap().iter();
+        overview["change"]["waits_for"] == json!([2])
+            && answers.all(|status| status["transition"].is_object())
     })
     .await;
     fits(
-        &told,
+        &overview,
         1,
         &[
             ".answers.not_ready_reason",
             ".answers.transition.remaining_ms",
             ".availability.command",
+            ".tls",
         ],
     );
-    assert_eq!(told["change"]["epoch"], 2);
+    assert_eq!(overview["change"]["epoch"], 2);
     let known = cluster.status(0).await.availability.unwrap();
-    assert_eq!(told["availability"]["sentence"], known.sentence);
-    assert_eq!(told["answers"].as_array().unwrap().len(), 2);
-    assert!(told["members"][2]["error"].is_string() && told["members"][1]["error"].is_null());
-    let hints = told["answers"]
+    assert_eq!(overview["availability"]["sentence"], known.sentence);
+    assert_eq!(overview["answers"].as_array().unwrap().len(), 2);
+    assert!(overview["members"][2]["error"].is_string() && overview["members"][1]["error"].is_null());
+    let hints = overview["answers"]
         .as_array()
         .unwrap()
         .iter()
-        .flat_map(|said| said["hints"].as_array().unwrap());
+        .flat_map(|status| status["hints"].as_array().unwrap());
     let hints: Vec<_> = hints.map(|hint| (&hint[0], &hint[1])).collect();
     assert_eq!(hints, [(&json!(2), &json!(1))]);
-    for said in told["answers"].as_array().unwrap() {
-        assert_eq!(said["unreached"][0][0], 2);
+    for status in overview["answers"].as_array().unwrap() {
+        assert_eq!(status["unreached"][0][0], 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_shows_its_page_to_nobody_else_s_website() {
+async fn page_rejects_foreign_hosts_and_origins() {
     let cluster = Cluster::unassigned(Shape::new(1, 0).with_factor(1)).await;
     for (path, kind) in [
         ("/", "text/html"),
@@ -224,6 +235,10 @@ async fn a_node_shows_its_page_to_nobody_else_s_website() {
         ("/page.js", "text/javascript"),
         ("/ring.js", "text/javascript"),
         ("/cluster.js", "text/javascript"),
+        ("/dom.js", "text/javascript"),
+        ("/traffic.js", "text/javascript"),
+        ("/buckets.js", "text/javascript"),
+        ("/lookup.js", "text/javascript"),
         ("/ui/v1/cluster", "application/json"),
     ] {
         let get = format!("GET {path}");
@@ -258,22 +273,22 @@ async fn a_node_shows_its_page_to_nobody_else_s_website() {
         assert_eq!(answer.status, 200, "{path}");
     }
 
-    let told = ask(&cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
+    let overview = ask(&cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
     let reason = "unassigned: waits for Bootstrap or Join";
     assert_eq!(
-        told,
+        overview,
         json!({"mode": "read", "waits_for": reason, "members": [], "answers": []})
     );
     let foreign = format!("{LOCAL}origin: http://elsewhere.example\r\n");
     let own = format!("{LOCAL}origin: http://localhost:9700\r\n");
-    for (headers, question, status) in [
+    for (headers, query, status) in [
         (&foreign, r#"{"key": "cart"}"#, 403),
         (&own, r#"{"key": "cart"}"#, 503),
         (&own, r#"{"key": ""}"#, 400),
         (&own, "cart", 400),
     ] {
-        let answer = ask(&cluster, 0, "POST /ui/v1/key", headers, question).await;
-        assert_eq!(answer.status, status, "{question}: {}", answer.body);
+        let answer = ask(&cluster, 0, "POST /ui/v1/key", headers, query).await;
+        assert_eq!(answer.status, status, "{query}: {}", answer.body);
     }
 
     let repair = ask(&cluster, 0, "POST /ui/v1/partition/0", &own, "").await;
@@ -286,4 +301,74 @@ async fn a_node_shows_its_page_to_nobody_else_s_website() {
     let cluster = Cluster::unassigned(without).await;
     assert_eq!(ask(&cluster, 0, "GET /", LOCAL, "").await.status, 404);
     assert_eq!(ask(&cluster, 0, "GET /livez", LOCAL, "").await.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_lists_bucket_policies_and_counts_keys_only_on_request() {
+    let cluster = Cluster::start(Shape::new(1, 1).with_factor(1)).await;
+    let sessions = Bucket {
+        name: "sessions".into(),
+        conflict: Conflict::Lww.into(),
+        ttl_ms: 3_600_000,
+        ..Bucket::default()
+    };
+    cluster.set_bucket(sessions).await;
+    for (bucket, key) in [("sessions", "a"), ("sessions", "b"), ("carts", "a")] {
+        let request = PutRequest {
+            bucket: bucket.into(),
+            ..put(key, "value", &Bytes::new())
+        };
+        cluster.accepted(0, request).await;
+    }
+    let list = || async { ask(&cluster, 0, "GET /ui/v1/buckets", LOCAL, "").await.json() };
+    let expected = json!({"omitted": 0, "pause_ms": 0, "buckets": [
+        {"name": "default", "has_policy": false, "conflict": "siblings", "read_repair": "async", "quorum": [1, 1, 1]},
+        {
+            "name": "sessions", "has_policy": true, "conflict": "lww", "read_repair": "async", "quorum": [1, 1, 1],
+            "ttl_ms": 3_600_000,
+        },
+    ]});
+    assert_eq!(list().await, expected);
+
+    ask(&cluster, 0, "POST /ui/v1/buckets", LOCAL, "").await.json();
+    until("the count has finished", || async {
+        list().await["count"].is_object()
+    })
+    .await;
+    let response = list().await;
+    fits(&response, 5, &[".counting_percent", ".error"]);
+    assert_eq!(response["count"]["partitions_missing"], 0);
+    let buckets = response["buckets"].as_array().unwrap().iter();
+    let keys: Value = buckets
+        .map(|bucket| json!([bucket["name"], bucket["keys"]]))
+        .collect();
+    assert_eq!(keys, json!([["carts", 1], ["default", 0], ["sessions", 2]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_reports_request_totals_of_peers_and_only_server_errors() {
+    let mut cluster = Cluster::start(Shape::new(3, 3)).await;
+    cluster.accepted(1, put("cart", "milk", &Bytes::new())).await;
+    cluster.read(1, "cart").await;
+    let before = cluster.status(1).await.requests.unwrap();
+    assert!(before.total >= 2, "{before:?}");
+    cluster.kv(1).get(get("")).await.unwrap_err();
+    let after = cluster.status(1).await.requests.unwrap();
+    assert_eq!((after.total, &after.errors), (before.total + 1, &before.errors));
+    until_overview(&cluster, "node 0 reports the totals of node 1", |overview| {
+        let status = &overview["answers"][1];
+        status["seen_by"] == 1 && status["requests"]["total"] == after.total
+    })
+    .await;
+
+    for index in [1, 2] {
+        cluster.stop_node(index).await;
+        cluster.sees_down(0, index).await;
+    }
+    cluster.kv(0).get(get("cart")).await.unwrap_err();
+    until_overview(&cluster, "the failed get is reported", |overview| {
+        let errors = overview["answers"][0]["requests"]["errors"].as_array().unwrap();
+        errors.iter().any(|error| error[0] == "QUORUM_NOT_MET")
+    })
+    .await;
 }

@@ -15,7 +15,7 @@ fn dot(counter: u64) -> Dot {
     Dot { actor, counter }
 }
 
-/// What one write makes of a key, whose writer has read `seen`.
+/// Returns the state after one write by a client that had read `seen`.
 fn written(counter: u64, value: &'static str, seen: &KeyState) -> KeyState {
     let sibling = Sibling {
         stamp: Stamp::from_ms(NOW_MS - counter * 1000),
@@ -36,7 +36,7 @@ fn holder(member: &str, held: Result<Option<KeyState>, String>) -> Holder {
 }
 
 #[test]
-fn a_copy_has_a_version_or_has_replaced_it_or_lacks_it() {
+fn replica_has_superseded_or_lacks_each_version() {
     let old = written(1, "old", &KeyState::new());
     let new = written(2, "new", &old);
     let other = written(3, "other", &KeyState::new());
@@ -48,7 +48,7 @@ fn a_copy_has_a_version_or_has_replaced_it_or_lacks_it() {
         holder("is-empty", Ok(None)),
         holder("is-down", Err("unreachable".into())),
     ];
-    let copies = shown(&holders, |_| "a".to_owned(), NOW_MS, false);
+    let copies = replicas_to_json(&holders, |_| "a".to_owned(), NOW_MS, false);
     let names = |copy: &ReplicaJson| -> Option<Vec<String>> {
         let versions = copy.versions.as_ref()?.iter();
         Some(versions.map(|version| version.dot.clone()).collect())
@@ -67,12 +67,11 @@ fn a_copy_has_a_version_or_has_replaced_it_or_lacks_it() {
         (version.age_ms, version.bytes, version.deleted),
         (2000, Number(3), false)
     );
-    assert_eq!(version.text, None, "values are shown in the modes for it only");
+    assert_eq!(version.text, None, "this mode hides values");
 }
 
-/// Whatever people write comes out of the JSON as it went in.
 #[test]
-fn what_people_wrote_stays_text() {
+fn user_text_survives_json_encoding() {
     let odd = [
         "<img src=x onerror=\"alert(1)\">",
         "</script><script>alert(1)</script>",
@@ -83,7 +82,7 @@ fn what_people_wrote_stays_text() {
     ];
     for text in odd {
         let holders = [holder("node-1", Ok(Some(written(1, text, &KeyState::new()))))];
-        let copies = shown(&holders, |_| text.to_owned(), NOW_MS, true);
+        let copies = replicas_to_json(&holders, |_| text.to_owned(), NOW_MS, true);
         let json = serde_json::to_string(&KeyJson { partition: 0, copies }).unwrap();
         let read: serde_json::Value = serde_json::from_str(&json).unwrap();
         let copy = &read["copies"][0];
@@ -101,7 +100,7 @@ fn what_people_wrote_stays_text() {
 }
 
 #[test]
-fn values_are_cut_and_shown_as_digits_if_they_are_no_text() {
+fn values_are_truncated_and_binary_values_are_hexadecimal() {
     let text = |value: &[u8]| readable(value).0.unwrap();
     assert_eq!(text(b""), "");
     let long = "é".repeat(SHOWN_BYTES_MAX);
@@ -114,13 +113,17 @@ fn values_are_cut_and_shown_as_digits_if_they_are_no_text() {
     );
     let digits = |value: &[u8]| readable(value).1.unwrap();
     assert_eq!(digits(&[0, 255]), "00ff");
-    assert_eq!(digits("é".as_bytes().split_at(1).0), "c3", "not cut by us");
+    assert_eq!(
+        digits("é".as_bytes().split_at(1).0),
+        "c3",
+        "invalid UTF-8 that was not truncated"
+    );
     assert_eq!(digits(&[7; SHOWN_BYTES_MAX * 2]).len(), SHOWN_BYTES_MAX * 2);
 }
 
 #[test]
-fn a_key_is_named_as_text_or_in_digits() {
-    let key = |question: &str| key_of(&serde_json::from_str(question).unwrap());
+fn key_is_given_as_text_or_hexadecimal() {
+    let key = |query: &str| key_of(&serde_json::from_str(query).unwrap());
     let cart = key(r#"{"bucket": "default", "key": "cart", "everywhere": false}"#).unwrap();
     assert_eq!(
         (cart.bucket(), cart.key()),

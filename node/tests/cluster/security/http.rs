@@ -95,3 +95,25 @@ async fn d69_http_knows_callers_by_token_and_by_certificate() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_lists_no_buckets_with_tls() {
+    let peers = Authority::new("peers").unwrap();
+    let operator = Operator::new(&[&peers], &[]);
+    operator.writes("require", &node_of(&peers), &[&peers]);
+    let shape = Shape {
+        security: Some(operator.path()),
+        ..Shape::quick(1, 1).with_factor(1)
+    };
+    let cluster = Cluster::start(shape).await;
+    for (line, status, text) in [
+        ("GET /ui/v1/cluster", 200, r#""tls":true"#),
+        ("GET /ui/v1/buckets", 403, "while TLS is on"),
+        ("POST /ui/v1/buckets", 403, "while TLS is on"),
+    ] {
+        let stream = TcpStream::connect(cluster.node(0).http).await.unwrap();
+        let response = ask_on(stream, line, b"").await;
+        assert_eq!(response.status, status, "{line}");
+        assert!(response.said().1.contains(text), "{line}");
+    }
+}
