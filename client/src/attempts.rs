@@ -77,6 +77,16 @@ impl Attempts {
         }
     }
 
+    /// Exempts the last attempt from the limit on attempts, so that only the deadline bounds its retry.
+    pub(crate) fn exempt_last(&mut self) {
+        self.count_max = self.count_max.saturating_add(1);
+    }
+
+    /// Returns true if a failed attempt may have applied the write.
+    pub(crate) fn may_have_written(&self) -> bool {
+        self.outcome != Outcome::NotApplied
+    }
+
     /// How often a node was asked.
     pub(crate) fn asked(&self, node: usize) -> u32 {
         self.asked

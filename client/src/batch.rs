@@ -11,7 +11,7 @@ use dynamo_core::types::KeyHash;
 use dynamo_proto::v1;
 use futures::{StreamExt as _, stream};
 use prost::Message;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Code;
 
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
     call::{Reply as _, Shared},
     client::Client,
     error::Error,
+    limiter::Permit,
     nodes::Node,
     status::{Failed, Origin},
     stub::{Stub, with_timeout},
@@ -26,7 +27,7 @@ use crate::{
 };
 
 /// Keys in one message, as the protocol says.
-const MESSAGE_KEYS_MAX: usize = 100;
+pub(crate) const MESSAGE_KEYS_MAX: usize = 100;
 /// Bytes in one message of several keys, so that it stays far below any node's limit.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Messages in flight of one call.
@@ -77,12 +78,15 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
         options: &ReadOptions,
     ) -> Vec<Result<(Found, Option<u64>), Error>> {
-        let attempt = self.shared.settings.attempt_timeout * ATTEMPT_FACTOR;
         let keys: Vec<Bytes> = keys
             .into_iter()
             .map(|key| Bytes::copy_from_slice(key.as_ref()))
             .collect();
-        let replies = self.batch_read(&keys, options, false, attempt).await;
+        let replies = self
+            .read_batch(&keys, options, false)
+            .unthrottled()
+            .run(options.deadline)
+            .await;
         let with_end = |reply: v1::GetResponse| {
             let ends = Some(reply.typed_expires_at_ms).filter(|ms| *ms > 0);
             (reply.into(), ends)
@@ -101,14 +105,13 @@ impl Client {
             .into_iter()
             .map(|key| Bytes::copy_from_slice(key.as_ref()))
             .collect();
-        let attempt = self.shared.settings.attempt_timeout;
-        let replies = self.batch_read(&keys, options, true, attempt).await;
+        let replies = self.read_batch(&keys, options, true).run(options.deadline).await;
         let mut all = Vec::with_capacity(keys.len());
         for (key, reply) in keys.into_iter().zip(replies) {
             all.push(match reply {
                 Ok(reply) if reply.left_out == 0 => Ok(reply.into()),
                 Err(Error::NotFound { context }) => Ok(Found::absent(context)),
-                Err(error) if error.reason() != "VALUE_TOO_LARGE" => Err(error),
+                Err(error) if !is_too_large(&error) => Err(error),
                 // It has more room in a reply of its own.
                 _ => self.find_with(key, options).await,
             });
@@ -116,28 +119,14 @@ impl Client {
         all
     }
 
-    async fn batch_read(
+    pub(crate) fn read_batch(
         &self,
         keys: &[Bytes],
         options: &ReadOptions,
         absent_ok: bool,
-        attempt: Duration,
-    ) -> Vec<Result<v1::GetResponse, Error>> {
-        let item = |key: &Bytes| {
-            Item::new(
-                self.get_request(key.clone(), options, absent_ok),
-                self.hash(key),
-                false,
-            )
-        };
-        let deadline = options.deadline.unwrap_or(self.shared.settings.deadline);
-        Box::pin(run(
-            &self.shared,
-            keys.iter().map(item).collect(),
-            deadline,
-            attempt,
-        ))
-        .await
+    ) -> Batch<'_, v1::GetRequest> {
+        let request = |key: &Bytes| self.get_request(key.clone(), options, absent_ok);
+        Batch::new(self, keys.iter().map(request).collect())
     }
 
     /// Puts many keys within one deadline. The results are in the order of the entries; each fails alone, never all or
@@ -161,36 +150,51 @@ impl Client {
     ) -> Vec<Result<Written, Error>> {
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = u64::try_from(now_ms.as_millis()).unwrap_or(u64::MAX);
-        let items = entries.into_iter().map(|(entry, expires_at_ms)| {
-            let hash = self.hash(&entry.key);
+        let requests = entries.into_iter().map(|(entry, expires_at_ms)| {
             let options = WriteOptions {
                 op_id: entry.op_id,
                 ..*options
             };
-            let mut request = self.put_request(entry.key, entry.value, &entry.context, &options);
+            let mut request = self.put_request(entry.key, entry.value, &entry.context, &options)?;
             if let Some(expires_at_ms) = expires_at_ms {
                 request.expires_at_ms = expires_at_ms;
-                // For nodes of the first release, which know nothing else.
+                // Nodes of the first release ignore `expires_at_ms`.
                 request.ttl_ms = expires_at_ms.saturating_sub(now_ms).max(1);
             }
-            Item::new(request, hash, true)
+            Ok(request)
         });
-        let items = items.collect();
-        let deadline = options.deadline.unwrap_or(self.shared.settings.deadline);
-        let attempt = self.shared.settings.attempt_timeout * ATTEMPT_FACTOR;
-        Box::pin(run(&self.shared, items, deadline, attempt)).await
+        let requests: Vec<Result<_, Error>> = requests.collect();
+        let count = requests.len();
+        match requests.into_iter().collect() {
+            Ok(requests) => {
+                Batch::new(self, requests)
+                    .unthrottled()
+                    .run(options.deadline)
+                    .await
+            }
+            // The options are invalid, so every entry fails.
+            Err(error) => vec![Err(error); count],
+        }
     }
 }
 
+/// Returns true if a key's value did not fit into a batch response. A single get may still return it.
+pub(crate) fn is_too_large(error: &Error) -> bool {
+    error.reason() == "VALUE_TOO_LARGE"
+}
+
 /// A request that can be sent in batches.
-trait Batched: Message + Clone + Sized {
-    /// What a single call returns.
+pub(crate) trait Batched: Message + Clone + Sized {
+    /// The result of one request.
     type Output;
 
-    /// Where its key is.
+    const IS_WRITE: bool;
+
     fn bucket(&self) -> &str;
 
-    /// Sends them all in one message.
+    fn key(&self) -> &Bytes;
+
+    /// Sends the requests in one message.
     fn send(
         stub: Stub,
         requests: Vec<Self>,
@@ -199,7 +203,7 @@ trait Batched: Message + Clone + Sized {
 }
 
 /// The answers in the order of the requests, and the newest ring and policy of the bucket that they tell of.
-struct Answers<T> {
+pub(crate) struct Answers<T> {
     by_request: Vec<Result<T, Failed>>,
     ring_epoch: u64,
     bucket_version: u64,
@@ -222,66 +226,136 @@ struct Chunk {
     bytes: usize,
 }
 
-impl<R: Batched> Item<R> {
-    fn new(request: R, hash: KeyHash, write: bool) -> Self {
-        Self {
-            request,
-            hash,
-            attempts: Attempts::new(write),
-            alone: false,
-            result: None,
-        }
-    }
+/// The requests of one batch call, with their retry state and results.
+pub(crate) struct Batch<'a, R: Batched> {
+    shared: &'a Shared,
+    items: Vec<Item<R>>,
+    attempt_timeout: Duration,
+    /// Each message needs a permit from the client's concurrency limiter.
+    is_throttled: bool,
 }
 
-/// Sends in rounds: each one asks for what has no result yet.
-async fn run<R: Batched>(
-    shared: &Shared,
-    mut items: Vec<Item<R>>,
-    deadline: Duration,
-    attempt: Duration,
-) -> Vec<Result<R::Output, Error>> {
-    let until = Instant::now() + deadline;
-    for _ in &items {
-        shared.earn_retry();
-    }
-    let usual = attempt.min(deadline);
-    loop {
-        let limit = until.saturating_duration_since(Instant::now()).min(usual);
-        if limit.is_zero() || items.iter().all(|item| item.result.is_some()) {
-            break;
-        }
-        let chunks = chunks(shared, &mut items);
-        let calls = chunks.into_iter().map(|chunk| {
-            let requests = chunk
-                .items
-                .iter()
-                .map(|index| items[*index].request.clone())
-                .collect();
-            let stub = shared.router.nodes.stub(&chunk.node);
-            async move {
-                let request = R::send(stub, requests, limit);
-                let answer = shared.attempt(&chunk.node, limit, usual, request).await;
-                (chunk, answer)
+impl<'a, R: Batched> Batch<'a, R> {
+    pub(crate) fn new(client: &'a Client, requests: Vec<R>) -> Self {
+        let item = |request: R| {
+            client.shared.earn_retry();
+            Item {
+                hash: client.hash(request.key()),
+                request,
+                attempts: Attempts::new(R::IS_WRITE),
+                alone: false,
+                result: None,
             }
-        });
-        let calls: Vec<_> = calls.collect();
+        };
+        Self {
+            shared: &client.shared,
+            items: requests.into_iter().map(item).collect(),
+            attempt_timeout: client.shared.settings.attempt_timeout,
+            is_throttled: true,
+        }
+    }
+
+    /// Bypasses the limiter and lengthens the attempts, for bulk tools that pace themselves by the errors of
+    /// single keys.
+    fn unthrottled(mut self) -> Self {
+        self.attempt_timeout *= ATTEMPT_FACTOR;
+        self.is_throttled = false;
+        self
+    }
+
+    /// Returns one result per request, within `deadline` or else the client's deadline.
+    async fn run(mut self, deadline: Option<Duration>) -> Vec<Result<R::Output, Error>> {
+        let until = Instant::now() + deadline.unwrap_or(self.shared.settings.deadline);
+        Box::pin(self.run_until_error(until, |_| false)).await;
+        self.into_results()
+    }
+
+    /// Sends the pending requests in rounds, until all have a result. Stops early, and returns the key and its
+    /// error, if a request fails with an error that `is_fatal`, or is still pending at `until`.
+    pub(crate) async fn run_until_error(
+        &mut self,
+        until: Instant,
+        is_fatal: fn(&Error) -> bool,
+    ) -> Option<(Bytes, Error)> {
+        let usual = self
+            .attempt_timeout
+            .min(until.saturating_duration_since(Instant::now()));
+        let mut pause = None;
+        loop {
+            for item in &self.items {
+                if let Some(Err(error)) = &item.result
+                    && is_fatal(error)
+                {
+                    return Some((item.request.key().clone(), error.clone()));
+                }
+            }
+            if let Some(pause) = pause {
+                sleep_until((Instant::now() + pause).min(until)).await;
+            }
+            let pending = self.items.iter().find(|item| item.result.is_none())?;
+            if Instant::now() >= until {
+                return Some((pending.request.key().clone(), pending.attempts.error()));
+            }
+            pause = self.run_round(until, usual).await;
+        }
+    }
+
+    /// Sends each pending request once. Returns the pause before the next round, if one is needed.
+    async fn run_round(&mut self, until: Instant, usual: Duration) -> Option<Duration> {
+        let (shared, is_throttled) = (self.shared, self.is_throttled);
+        let mut calls = Vec::new();
+        for chunk in chunks(shared, &mut self.items) {
+            let requests = chunk.items.iter().map(|index| self.items[*index].request.clone());
+            let requests = requests.collect();
+            calls.push(async move {
+                let permit = if is_throttled {
+                    timeout_at(until, shared.limiter.acquire()).await.ok()
+                } else {
+                    None
+                };
+                let limit = until.saturating_duration_since(Instant::now()).min(usual);
+                if limit.is_zero() {
+                    return None;
+                }
+                let request = R::send(shared.router.nodes.stub(&chunk.node), requests, limit);
+                let answer = shared.attempt(&chunk.node, limit, usual, request).await;
+                let is_throttling = is_overloaded(&answer) && permit.is_some_and(Permit::on_overloaded);
+                Some((chunk, answer, is_throttling))
+            });
+        }
         let answers: Vec<_> = stream::iter(calls)
             .buffer_unordered(MESSAGES_IN_FLIGHT_MAX)
             .collect()
             .await;
         let mut pause = None;
-        for (chunk, answer) in answers {
-            pause = pause.max(absorb(shared, &mut items, &chunk, answer));
+        for (chunk, answer, is_throttling) in answers.into_iter().flatten() {
+            pause = pause.max(absorb(shared, &mut self.items, &chunk, answer, is_throttling));
         }
-        if let Some(pause) = pause {
-            sleep_until((Instant::now() + pause).min(until)).await;
-        }
+        pause
     }
-    let results = items
-        .into_iter()
-        .map(|item| item.result.unwrap_or_else(|| Err(item.attempts.error())));
-    results.collect()
+
+    /// Returns true if any write of the batch was or may have been applied.
+    pub(crate) fn may_have_written(&self) -> bool {
+        let may_have_written =
+            |item: &Item<R>| matches!(item.result, Some(Ok(_))) || item.attempts.may_have_written();
+        self.items.iter().any(may_have_written)
+    }
+
+    /// Returns the results in request order. A pending request reports its last failure.
+    pub(crate) fn into_results(self) -> Vec<Result<R::Output, Error>> {
+        let result = |item: Item<R>| item.result.unwrap_or_else(|| Err(item.attempts.error()));
+        self.items.into_iter().map(result).collect()
+    }
+}
+
+fn is_overloaded<T>(answer: &Result<Answers<T>, Failed>) -> bool {
+    match answer {
+        Ok(answers) => answers
+            .by_request
+            .iter()
+            .any(|result| result.as_ref().is_err_and(Failed::is_overloaded)),
+        Err(failed) => failed.is_overloaded(),
+    }
 }
 
 /// Groups what is pending by the node that is best for it now.
@@ -332,6 +406,7 @@ fn absorb<R: Batched>(
     items: &mut [Item<R>],
     chunk: &Chunk,
     answer: Result<Answers<R::Output>, Failed>,
+    is_throttling: bool,
 ) -> Option<Duration> {
     let answers = match answer {
         Ok(answers) => {
@@ -360,7 +435,11 @@ fn absorb<R: Batched>(
         });
         match answer {
             Ok(output) => item.result = Some(Ok(output)),
-            Err(failed) => match shared.judge(&mut item.attempts, failed, &chunk.node) {
+            // Not a failure: the node served the keys before this one, and the response is full.
+            Err(failed) if failed.reason == "REPLY_FULL" && chunk.items.first() != Some(index) => {
+                item.attempts.exempt_last();
+            }
+            Err(failed) => match shared.judge(&mut item.attempts, failed, &chunk.node, is_throttling) {
                 Verdict::Fail(error) => item.result = Some(Err(error)),
                 Verdict::Retry(after) => pause = pause.max(Some(after)),
             },
@@ -379,6 +458,12 @@ fn unset() -> Failed {
 
 impl Batched for v1::GetRequest {
     type Output = v1::GetResponse;
+
+    const IS_WRITE: bool = false;
+
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
 
     fn bucket(&self) -> &str {
         &self.bucket
@@ -412,6 +497,12 @@ impl Batched for v1::GetRequest {
 
 impl Batched for v1::PutRequest {
     type Output = Written;
+
+    const IS_WRITE: bool = true;
+
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
 
     fn bucket(&self) -> &str {
         &self.bucket

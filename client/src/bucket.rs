@@ -9,6 +9,7 @@ use crate::{
     client::Client,
     error::Error,
     stub::with_timeout,
+    ttl::ttl_ms,
 };
 
 /// What becomes of concurrent writes to a key of a bucket, and so what its values are.
@@ -58,7 +59,7 @@ impl Client {
         let message = v1::EnsureBucketRequest {
             bucket: self.bucket().to_owned(),
             conflict: conflict.into(),
-            ttl_ms: ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)),
+            ttl_ms: ttl_ms(ttl)?,
         };
         let operation = Operation {
             hash: None,
@@ -68,9 +69,25 @@ impl Client {
             let request = with_timeout(message.clone(), limit);
             async move { Ok(stub.calls.ensure_bucket(request).await?.into_inner()) }
         });
-        Box::pin(reply).await?;
+        let reply: v1::EnsureBucketResponse = Box::pin(reply).await?;
+        if let Some(actual_ms) = reply.ttl_ms.filter(|ms| *ms != message.ttl_ms) {
+            tracing::warn!("{}", ttl_warning(self.bucket(), actual_ms, message.ttl_ms));
+        }
         Ok(())
     }
+}
+
+fn ttl_warning(bucket: &str, actual_ms: u64, requested_ms: u64) -> String {
+    let show = |ms: u64| match ms {
+        0 => "never".to_owned(),
+        ms if ms.is_multiple_of(1000) => format!("{}s", ms / 1000),
+        ms => format!("{ms}ms"),
+    };
+    let (actual, requested) = (show(actual_ms), show(requested_ms));
+    format!(
+        "bucket {bucket} keeps its TTL ({actual}), although ensure_bucket requested another ({requested}); \
+         to change it, run `dynamoctl bucket set {bucket} --ttl {requested}`"
+    )
 }
 
 impl Reply for v1::EnsureBucketResponse {

@@ -23,6 +23,7 @@ use crate::{
     config::{Builder, Settings},
     error::Error,
     hedge::{Budget, HEDGES_SAVED_MAX, Stopwatch},
+    limiter::{Limiter, Permit},
     memory::Memory,
     nodes::Node,
     routing::Router,
@@ -51,6 +52,7 @@ pub(crate) struct Shared {
     pub(crate) memory: Memory,
     /// Where the background and watches run.
     pub(crate) runtime: Handle,
+    pub(crate) limiter: Limiter,
     hedges: Budget,
     retries: Budget,
     upload: Semaphore,
@@ -106,6 +108,7 @@ impl Shared {
             router,
             memory: Memory::default(),
             runtime,
+            limiter: Limiter::new(),
             hedges,
             retries,
             upload: Semaphore::new(UPLOAD_BYTES as usize),
@@ -148,10 +151,18 @@ impl Shared {
         // If there is no room before the deadline, the loop says so.
         let _room = timeout_at(until, self.upload.acquire_many(bytes)).await;
         loop {
+            // Requests without a key, such as ring refreshes, must not wait behind a burst.
+            let permit = match operation.hash {
+                Some(_) => timeout_at(until, self.limiter.acquire()).await.ok(),
+                None => None,
+            };
             if until.saturating_duration_since(Instant::now()) < ATTEMPT_MIN {
                 return Err(attempts.error());
             }
-            match self.round(operation, until, &mut attempts, &mut send).await {
+            match self
+                .round(operation, until, permit, &mut attempts, &mut send)
+                .await
+            {
                 Ok(reply) => {
                     self.notice(reply.ring_epoch());
                     return Ok(reply);
@@ -168,6 +179,7 @@ impl Shared {
         &self,
         operation: Operation,
         until: Instant,
+        mut permit: Option<Permit<'_>>,
         attempts: &mut Attempts,
         send: &mut impl FnMut(Stub, Duration) -> F,
     ) -> Result<T, Verdict>
@@ -191,11 +203,15 @@ impl Shared {
                 tokio::select! {
                     Some((node, result)) = running.next() => match result {
                         Ok(reply) => return Ok(reply),
-                        Err(failed) => match self.judge(attempts, failed, &node) {
-                            // The other one may still answer.
-                            Verdict::Retry(_) if !running.is_empty() => {}
-                            verdict => return Err(verdict),
-                        },
+                        Err(failed) => {
+                            let rejected = permit.take_if(|_| failed.is_overloaded());
+                            let is_throttling = rejected.is_some_and(Permit::on_overloaded);
+                            match self.judge(attempts, failed, &node, is_throttling) {
+                                // The other request may still succeed.
+                                Verdict::Retry(_) if !running.is_empty() => {}
+                                verdict => return Err(verdict),
+                            }
+                        }
                     },
                     () = sleep_until(hedge_at.unwrap_or(until)), if hedge_at.is_some() => {
                         hedge_at = None;
@@ -213,11 +229,22 @@ impl Shared {
         self.retries.earn();
     }
 
-    /// What to do after a failure.
-    pub(crate) fn judge(&self, attempts: &mut Attempts, failed: Failed, node: &Node) -> Verdict {
-        let overloaded = failed.reason == "OVERLOADED";
+    /// Decides whether to retry a failed attempt. Retrying an `OVERLOADED` rejection takes from the retry budget,
+    /// unless the limiter is reducing the load (`is_throttling`).
+    pub(crate) fn judge(
+        &self,
+        attempts: &mut Attempts,
+        failed: Failed,
+        node: &Node,
+        is_throttling: bool,
+    ) -> Verdict {
+        let mut needs_budget = failed.is_overloaded();
+        if needs_budget && is_throttling {
+            attempts.exempt_last();
+            needs_budget = false;
+        }
         match attempts.failed(failed, &node.address, rand::random()) {
-            Verdict::Retry(_) if overloaded && !self.retries.spend() => Verdict::Fail(attempts.error()),
+            Verdict::Retry(_) if needs_budget && !self.retries.spend() => Verdict::Fail(attempts.error()),
             verdict => verdict,
         }
     }

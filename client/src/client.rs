@@ -18,11 +18,14 @@ use crate::{
     error::Error,
     memory::Stats,
     status::{Failed, Origin},
-    types::{Context, Found, ReadOptions, WriteOptions, Written},
+    ttl::ttl_ms,
+    types::{Context, Found, Quorums, ReadOptions, Replicas, WriteOptions, Written},
 };
 
 /// The bucket of requests that name none.
 const BUCKET_DEFAULT: &str = "default";
+/// A key that is normally absent, for requests that should not transfer a value.
+pub(crate) const PROBE_KEY: &[u8] = b"\0";
 
 /// A handle on a cluster; clones share their connections and the ring. Dropping the last one ends the background work.
 ///
@@ -31,6 +34,7 @@ const BUCKET_DEFAULT: &str = "default";
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) bucket: Arc<str>,
+    pub(crate) quorums: Quorums,
 }
 
 /// What one read has brought.
@@ -77,6 +81,7 @@ impl Client {
         let shared = Arc::new(Shared::new(builder, runtime)?);
         background::start(&shared);
         Ok(Self {
+            quorums: shared.settings.quorums,
             shared,
             bucket: BUCKET_DEFAULT.into(),
         })
@@ -88,6 +93,17 @@ impl Client {
         Self {
             shared: Arc::clone(&self.shared),
             bucket: bucket.into(),
+            quorums: self.quorums,
+        }
+    }
+
+    /// Returns a handle that shares this client's connections and overrides the quorums that are set in `quorums`.
+    /// Use it for calls that take no options, such as [`Client::resolve`] and [`Client::counter`].
+    #[must_use]
+    pub fn with_quorums(&self, quorums: Quorums) -> Self {
+        Self {
+            quorums: quorums.or(self.quorums),
+            ..self.clone()
         }
     }
 
@@ -112,6 +128,15 @@ impl Client {
     /// What this client and its clones have done so far.
     pub fn stats(&self) -> Stats {
         self.shared.memory.stats()
+    }
+
+    /// Checks that the credentials work and that a read quorum for one key of the bucket is reachable. Meant for
+    /// readiness probes.
+    ///
+    /// # Errors
+    /// See [`Client::find`].
+    pub async fn ping(&self) -> Result<(), Error> {
+        self.find(PROBE_KEY).await.map(drop)
     }
 
     /// All causally unrelated values of a key. Paper: §4.4.
@@ -152,7 +177,12 @@ impl Client {
         let mut coordinated = None;
         if self.shared.settings.coordination == Coordination::Client {
             let until = Instant::now() + operation.deadline;
-            coordinated = Box::pin(coordinate::get(&self.shared, &message, options, until)).await;
+            let options = ReadOptions {
+                r: options.r.or(self.quorums.r),
+                pr: options.pr.or(self.quorums.pr),
+                ..*options
+            };
+            coordinated = Box::pin(coordinate::get(&self.shared, &message, &options, until)).await;
             operation.deadline = until.saturating_duration_since(Instant::now());
         }
         let mut left_out = false;
@@ -201,7 +231,7 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<Written, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        let message = self.put_request(key, value.into(), context, options);
+        let message = self.put_request(key, value.into(), context, options)?;
         self.send_put(message, options.deadline).await
     }
 
@@ -245,10 +275,10 @@ impl Client {
                 .map(|context| context.as_bytes().clone())
                 .unwrap_or_default(),
             force: context.is_none(),
-            w: options.w.map(crate::Replicas::encode),
-            pw: options.pw.map(crate::Replicas::encode),
-            dw: options.dw.map(crate::Replicas::encode),
-            zones: options.zones.map(crate::Replicas::encode),
+            w: options.w.or(self.quorums.w).map(Replicas::encode),
+            pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
+            dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
+            zones: options.zones.map(Replicas::encode),
             op_id: op_id(options),
             bucket_version: self.bucket_version(),
         };
@@ -264,8 +294,8 @@ impl Client {
         v1::GetRequest {
             bucket: self.bucket.to_string(),
             key,
-            r: options.r.map(crate::Replicas::encode),
-            pr: options.pr.map(crate::Replicas::encode),
+            r: options.r.or(self.quorums.r).map(Replicas::encode),
+            pr: options.pr.or(self.quorums.pr).map(Replicas::encode),
             bucket_version: self.bucket_version(),
             reply_bytes_max: 0,
             absent_ok,
@@ -278,21 +308,22 @@ impl Client {
         value: Bytes,
         context: &Context,
         options: &WriteOptions,
-    ) -> v1::PutRequest {
-        v1::PutRequest {
+    ) -> Result<v1::PutRequest, Error> {
+        Ok(v1::PutRequest {
             bucket: self.bucket.to_string(),
             key,
             value,
             context: context.as_bytes().clone(),
-            w: options.w.map(crate::Replicas::encode),
-            pw: options.pw.map(crate::Replicas::encode),
-            dw: options.dw.map(crate::Replicas::encode),
+            w: options.w.or(self.quorums.w).map(Replicas::encode),
+            pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
+            dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
             op_id: op_id(options),
-            ttl_ms: options.ttl_ms(),
-            zones: options.zones.map(crate::Replicas::encode),
+            ttl_ms: ttl_ms(options.ttl)?,
+            zones: options.zones.map(Replicas::encode),
             expires_at_ms: 0,
+            default_expires_at_ms: 0,
             bucket_version: self.bucket_version(),
-        }
+        })
     }
 
     /// Of the bucket's policy, as far as this client has heard.

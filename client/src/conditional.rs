@@ -12,6 +12,7 @@ use crate::{
     error::Error,
     status::Failed,
     stub::{Stub, unfitting, with_timeout},
+    ttl::{latest_expiry, ttl_ms},
     typed::Typed,
     types::{Context, Found, WriteOptions, Written},
 };
@@ -49,8 +50,17 @@ impl Client {
         expires_at_ms: Option<u64>,
     ) -> Result<Written, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        let mut put = self.put_request(key.clone(), value.into(), context, options);
+        let mut put = self.put_request(key, value.into(), context, options)?;
         put.expires_at_ms = expires_at_ms.unwrap_or_default();
+        self.send_put_if(put, options).await
+    }
+
+    pub(crate) async fn send_put_if(
+        &self,
+        put: v1::PutRequest,
+        options: &WriteOptions,
+    ) -> Result<Written, Error> {
+        let key = put.key.clone();
         let message = v1::PutIfRequest { put: Some(put) };
         self.decide(&key, options, message.encoded_len(), |mut stub, limit| {
             let request = with_timeout(message.clone(), limit);
@@ -78,18 +88,40 @@ impl Client {
     /// As [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted. [`Error::InvalidArgument`] unless `found` has
     /// exactly one plain value (identical siblings count as one).
     pub async fn touch(&self, key: impl AsRef<[u8]>, found: &Found, ttl: Duration) -> Result<Written, Error> {
+        let options = WriteOptions {
+            ttl: Some(ttl),
+            ..WriteOptions::default()
+        };
+        self.touch_with(key, found, &options).await
+    }
+
+    /// Like [`Client::touch`], with options. Without [`WriteOptions::ttl`], the bucket's TTL restarts; in a bucket
+    /// without a TTL, the value keeps its expiry. That takes an extra read if `found` is the result of a write.
+    ///
+    /// # Errors
+    /// See [`Client::touch`].
+    pub async fn touch_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        found: &Found,
+        options: &WriteOptions,
+    ) -> Result<Written, Error> {
         let is_only = |value: &&Bytes| found.typed.is_none() && found.values().all(|other| other == *value);
         let Some(value) = found.values().next().filter(is_only) else {
             let message = "only a key with exactly one plain value can be touched";
             return Err(invalid(message.to_owned()));
         };
-        let options = WriteOptions {
-            ttl: Some(ttl),
-            ..WriteOptions::default()
-        };
-        let value = Bytes::clone(value);
-        self.put_if_until(key, value, &found.context, &options, None)
-            .await
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let mut put = self.put_request(key, value.clone(), &found.context, options)?;
+        if options.ttl.is_none() {
+            let expiry = if found.is_of_write() {
+                latest_expiry(&self.find(&put.key).await?)
+            } else {
+                latest_expiry(found)
+            };
+            put.default_expires_at_ms = expiry.unwrap_or(0);
+        }
+        self.send_put_if(put, options).await
     }
 
     /// Reads a key and renews its TTL, like Redis's `GETEX`. Concurrent calls all return the value. The result is absent if the
@@ -98,6 +130,7 @@ impl Client {
     /// # Errors
     /// As [`Client::find`] and [`Client::touch`], but never [`Error::Conflict`].
     pub async fn get_and_touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Found, Error> {
+        ttl_ms(Some(ttl))?;
         let key = key.as_ref();
         let mut found = self.find(key).await?;
         if !found.is_absent() && !found.deleted_concurrently {

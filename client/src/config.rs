@@ -10,6 +10,7 @@ use crate::{
     credentials::Credentials,
     dial::{Dial, Tunnel},
     error::Error,
+    types::{Quorums, Replicas},
 };
 
 /// One operation with all its retries. A zone that drops packets costs one attempt; three more fit in.
@@ -76,6 +77,7 @@ pub(crate) struct Settings {
     pub(crate) watch_silence: Duration,
     pub(crate) ring_aware: bool,
     pub(crate) coordination: Coordination,
+    pub(crate) quorums: Quorums,
     pub(crate) hedge_percent: u32,
     pub(crate) overload_retries: u32,
     pub(crate) send_bytes_max: usize,
@@ -117,6 +119,7 @@ impl Default for Builder {
             watch_silence: WATCH_SILENCE,
             ring_aware: true,
             coordination: Coordination::default(),
+            quorums: Quorums::default(),
             hedge_percent: HEDGE_PERCENT,
             overload_retries: OVERLOAD_RETRIES,
             send_bytes_max: SEND_BYTES_MAX,
@@ -174,6 +177,13 @@ impl Builder {
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
+        self
+    }
+
+    /// Sets the default quorums of all reads and writes. By default, the bucket's settings apply.
+    #[must_use]
+    pub fn quorums(mut self, quorums: Quorums) -> Self {
+        self.settings.quorums = quorums;
         self
     }
 
@@ -320,6 +330,10 @@ impl Builder {
         {
             return invalid(error.to_string());
         }
+        let Quorums { r, w, .. } = self.settings.quorums;
+        if [r, w].contains(&Some(Replicas::Count(0))) {
+            return invalid("the quorums r and w must be at least 1".to_owned());
+        }
         let times = [
             ("deadline", self.settings.deadline),
             ("attempt timeout", self.settings.attempt_timeout),
@@ -434,6 +448,10 @@ mod tests {
             Builder::default().endpoint("x:1").deadline(Duration::ZERO),
             Builder::default().endpoint("x:1").channels_max(0),
             Builder::default().endpoint("x:1").hedge_percent(101),
+            Builder::default().endpoint("x:1").quorums(Quorums {
+                w: Some(Replicas::Count(0)),
+                ..Quorums::default()
+            }),
             Builder::default().endpoint("https://x:1"),
             Builder::default().endpoint("x:1").credentials("/nowhere"),
             Builder::default()

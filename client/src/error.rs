@@ -137,6 +137,19 @@ impl Error {
         self
     }
 
+    /// Adds the key to the message, for calls that take several keys.
+    pub(crate) fn with_key(mut self, key: &[u8]) -> Self {
+        if let Self::InvalidArgument { detail }
+        | Self::Unavailable { detail, .. }
+        | Self::DeadlineExceeded { detail, .. }
+        | Self::ResourceExhausted { detail, .. }
+        | Self::Refused { detail, .. } = &mut self
+        {
+            detail.message = format!("key {:?}: {}", String::from_utf8_lossy(key), detail.message);
+        }
+        self
+    }
+
     /// What the node said, if one was asked.
     pub fn detail(&self) -> Option<&Detail> {
         match self {

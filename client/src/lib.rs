@@ -27,11 +27,15 @@ mod conditional;
 
 mod update;
 
+mod handles;
+
 mod resolve;
 
 mod bucket;
 
 mod batch;
+
+mod many;
 
 mod listing;
 
@@ -45,11 +49,15 @@ mod types;
 
 mod typed;
 
+mod ttl;
+
 mod error;
 
 mod call;
 
 mod attempts;
+
+mod limiter;
 
 mod status;
 
@@ -77,9 +85,12 @@ pub use config::{Builder, Coordination};
 #[doc(hidden)]
 pub use dial::{Connection, Dial, Tunnel};
 pub use error::{Detail, Error, Outcome, There};
+pub use handles::{CounterHandle, FlagHandle, MapHandle, RegisterHandle, SetHandle};
 pub use listing::{KeyFound, KeyPage, ListOptions};
+pub use many::KeyError;
 pub use memory::Stats;
-pub use typed::Typed;
-pub use types::{Context, Found, Info, OpId, ReadOptions, Replicas, Value, WriteOptions, Written};
+pub use resolve::ResolveOptions;
+pub use typed::{MapValue, Typed};
+pub use types::{Context, Found, Info, OpId, Quorums, ReadOptions, Replicas, Value, WriteOptions, Written};
 pub use update::{MapUpdate, Update, Updated};
 pub use watch::{Change, Heard, Watch};

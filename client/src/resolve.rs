@@ -1,13 +1,14 @@
 //! Read, resolve, write back, until nothing is left to resolve. Paper: §4.4, semantic reconciliation.
 
-use std::{convert::Infallible, ops::ControlFlow, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamo_proto::v1;
 
 use crate::{
-    client::{Client, Read, invalid},
+    client::{Client, PROBE_KEY, Read, invalid},
     error::Error,
+    ttl::{latest_expiry, ttl_ms, ttl_pair_ms},
     types::{Context, Found, ReadOptions, WriteOptions, Written},
 };
 
@@ -17,11 +18,19 @@ const ROUNDS_MAX: u32 = 8;
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds.
 const SWAP_ROUNDS_MAX: u32 = 32;
-/// Any key returns the bucket's rules. An unused key avoids transferring a value.
-const RULES_KEY: &[u8] = b"\0";
 
 /// The last write of a resolution, and the key's state after it.
 type Resolved = (Written, Result<Found, Error>);
+
+/// Options of [`Client::resolve_with`]. Set at most one field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ResolveOptions {
+    /// A TTL that restarts with this write.
+    pub ttl: Option<Duration>,
+    /// A TTL that applies only if the key is absent. An existing value keeps its expiry, even in a bucket with a
+    /// TTL.
+    pub initial_ttl: Option<Duration>,
+}
 
 impl Client {
     /// Reads a key, lets `merge` make one value of all its siblings (none if the key is absent), and writes that back
@@ -45,7 +54,10 @@ impl Client {
         key: impl AsRef<[u8]>,
         merge: impl FnMut(Vec<Bytes>) -> V,
     ) -> Result<Written, Error> {
-        Ok(self.resolve_in_rounds(key.as_ref(), merge).await?.0)
+        Ok(self
+            .resolve_in_rounds(key.as_ref(), &ResolveOptions::default(), merge)
+            .await?
+            .0)
     }
 
     /// As [`Client::resolve`], but returns what the last read has found: the merged value, unless somebody has written since.
@@ -57,7 +69,20 @@ impl Client {
         key: impl AsRef<[u8]>,
         merge: impl FnMut(Vec<Bytes>) -> V,
     ) -> Result<Found, Error> {
-        let (_, last) = self.resolve_in_rounds(key.as_ref(), merge).await?;
+        self.resolve_with(key, &ResolveOptions::default(), merge).await
+    }
+
+    /// Like [`Client::resolve_and_find`], with a TTL.
+    ///
+    /// # Errors
+    /// See [`Client::resolve_and_find`]. [`Error::InvalidArgument`] if a TTL is zero or both are set.
+    pub async fn resolve_with<V: Into<Bytes>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        options: &ResolveOptions,
+        merge: impl FnMut(Vec<Bytes>) -> V,
+    ) -> Result<Found, Error> {
+        let (_, last) = self.resolve_in_rounds(key.as_ref(), options, merge).await?;
         last.map_err(Error::after_write)
     }
 
@@ -72,6 +97,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
+        ttl_ms(options.ttl)?;
         let (key, value, mut options) = (key.as_ref(), value.into(), *options);
         let read_options = ReadOptions {
             deadline: options.deadline,
@@ -95,49 +121,47 @@ impl Client {
     async fn resolve_in_rounds<V: Into<Bytes>>(
         &self,
         key: &[u8],
+        options: &ResolveOptions,
         mut merge: impl FnMut(Vec<Bytes>) -> V,
     ) -> Result<Resolved, Error> {
-        let mut merged = |found: &Found| {
+        let (ttl_ms, initial_ttl_ms) = ttl_pair_ms(options.ttl, options.initial_ttl)?;
+        let merged_put = |found: &Found, expiry: Option<u64>| {
             if found.typed.is_some() {
-                let message = "the key holds a value of a data type, which has no siblings to resolve";
+                let message = "the key holds a CRDT, which has no siblings to resolve; use update";
                 return Err(invalid(message.to_owned()));
             }
-            Ok(merge(found.values().cloned().collect()).into())
+            let (key, value) = (
+                Bytes::copy_from_slice(key),
+                merge(found.values().cloned().collect()),
+            );
+            let mut put = self.put_request(key, value.into(), &found.context, &WriteOptions::default())?;
+            match (ttl_ms, initial_ttl_ms) {
+                (0, 0) => put.default_expires_at_ms = expiry.unwrap_or(0),
+                (0, _) if found.is_absent() => put.ttl_ms = initial_ttl_ms,
+                (0, _) => put.expires_at_ms = expiry.unwrap_or(0),
+                _ => put.ttl_ms = ttl_ms,
+            }
+            Ok(put)
         };
         let found = self.find(key).await?;
-        let mut expiry = latest_expiry(&found);
         let rules = self.shared.memory.rules(&self.bucket);
         let policy_version = self.bucket_version().max(rules.map_or(0, |rules| rules.version));
-        if policy_version == 0 {
-            // A bucket without a policy keeps siblings and has no default TTL.
-            return Box::pin(self.merge_siblings(key, found, expiry, merged)).await;
-        }
-        let resolved = if self.is_lww(policy_version).await? {
-            let swapped = self.swap(key, found, None, |found| {
-                expiry = latest_expiry(found);
-                merged(found).map(ControlFlow::<Infallible, _>::Continue)
-            });
-            let ControlFlow::Continue(resolved) = Box::pin(swapped).await?;
-            resolved
+        // A bucket without a policy keeps siblings.
+        if policy_version > 0 && self.is_lww(policy_version).await? {
+            Box::pin(self.compare_and_swap(key, found, merged_put)).await
         } else {
-            Box::pin(self.merge_siblings(key, found, None, merged)).await?
-        };
-        let has_expiry = matches!(&resolved.1, Ok(found) if latest_expiry(found).is_some());
-        if expiry.is_none() || has_expiry {
-            return Ok(resolved);
+            Box::pin(self.merge_siblings(key, found, merged_put)).await
         }
-        let restored = Box::pin(self.restore_expiry(key, expiry)).await;
-        Ok(restored.map_err(Error::after_write)?.unwrap_or(resolved))
     }
 
     async fn is_lww(&self, bucket_version: u64) -> Result<bool, Error> {
         let message = v1::ReplicaGetRequest {
             bucket: self.bucket().to_owned(),
-            key: Bytes::from_static(RULES_KEY),
+            key: Bytes::from_static(PROBE_KEY),
             bucket_version,
             ..v1::ReplicaGetRequest::default()
         };
-        let operation = self.operation(RULES_KEY, false, None);
+        let operation = self.operation(PROBE_KEY, false, None);
         let reply = self
             .shared
             .call(operation, |stub, limit| stub.replica_get(message.clone(), limit));
@@ -150,15 +174,13 @@ impl Client {
         &self,
         key: &[u8],
         mut found: Found,
-        expiry: Option<u64>,
-        mut merged: impl FnMut(&Found) -> Result<Bytes, Error>,
+        mut merged_put: impl FnMut(&Found, Option<u64>) -> Result<v1::PutRequest, Error>,
     ) -> Result<Resolved, Error> {
-        let (mut round, mut wrote) = (1, false);
+        let (mut round, mut wrote, mut expiry) = (1, false, None);
         loop {
             let failed = move |error: Error| if wrote { error.after_write() } else { error };
-            let (value, options) = (merged(&found).map_err(failed)?, WriteOptions::default());
-            let mut put = self.put_request(Bytes::copy_from_slice(key), value, &found.context, &options);
-            put.expires_at_ms = expiry.filter(|_| !found.is_absent()).unwrap_or_default();
+            expiry = latest_expiry(&found).or(expiry);
+            let put = merged_put(&found, expiry).map_err(failed)?;
             let written = match self.send_put(put, None).await {
                 Ok(written) => Some(written),
                 // Concurrent writers have reached the sibling limit. The next round replaces their values.
@@ -181,32 +203,23 @@ impl Client {
         }
     }
 
-    /// Runs a compare-and-swap loop. `plan` returns the value to write, or breaks the loop.
-    async fn swap<B>(
+    /// Writes the merged value conditionally, and starts over after a conflict.
+    async fn compare_and_swap(
         &self,
         key: &[u8],
         mut found: Found,
-        expiry: Option<u64>,
-        mut plan: impl FnMut(&Found) -> Result<ControlFlow<B, Bytes>, Error>,
-    ) -> Result<ControlFlow<B, Resolved>, Error> {
-        let (mut round, options) = (1, WriteOptions::default());
+        mut merged_put: impl FnMut(&Found, Option<u64>) -> Result<v1::PutRequest, Error>,
+    ) -> Result<Resolved, Error> {
+        let mut round = 1;
         loop {
-            let value = match plan(&found)? {
-                ControlFlow::Continue(value) => value,
-                ControlFlow::Break(end) => return Ok(ControlFlow::Break(end)),
-            };
             if found.is_absent() {
-                // A conditional write with the context of a deleted or expired value would be rejected.
+                // Older nodes reject a conditional write with the context of a deleted or expired value.
                 found.context = Context::none();
             }
-            match self
-                .put_if_until(key, value.clone(), &found.context, &options, expiry)
-                .await
-            {
-                Ok(written) => {
-                    let found = Found::of_write(value, written.clone());
-                    return Ok(ControlFlow::Continue((written, Ok(found))));
-                }
+            let put = merged_put(&found, latest_expiry(&found))?;
+            let value = put.value.clone();
+            match self.send_put_if(put, &WriteOptions::default()).await {
+                Ok(written) => return Ok((written.clone(), Ok(Found::of_write(value, written)))),
                 Err(Error::Conflict { .. }) if round < SWAP_ROUNDS_MAX => {}
                 Err(error) => return Err(error),
             }
@@ -215,30 +228,11 @@ impl Client {
             found = self.find(key).await?;
         }
     }
-
-    /// Writes the expiry back if a write without a TTL has removed it. The protocol does not report a bucket's default TTL, so
-    /// only a read shows whether one was applied.
-    async fn restore_expiry(&self, key: &[u8], expiry: Option<u64>) -> Result<Option<Resolved>, Error> {
-        let found = self.find(key).await?;
-        let restored = |found: &Found| match found.single() {
-            Some(value) if latest_expiry(found).is_none() => Ok(ControlFlow::Continue(value.clone())),
-            _ => Ok(ControlFlow::Break(())),
-        };
-        Ok(self.swap(key, found, expiry, restored).await?.continue_value())
-    }
 }
 
 async fn pause_after(round: u32) {
     let pause = (PAUSE_MAX * (1 << (round - 1).min(6))).min(Duration::from_millis(500));
     tokio::time::sleep(pause.mul_f64(rand::random::<f64>())).await;
-}
-
-/// Returns when the last sibling expires, in Unix milliseconds; `None` if there is none or one never expires.
-fn latest_expiry(found: &Found) -> Option<u64> {
-    let mut expiries = found.versions.iter().map(|version| version.expires_at_ms);
-    expiries
-        .try_fold(0, |latest, expiry| Some(expiry?.max(latest)))
-        .filter(|latest| *latest > 0)
 }
 
 fn has_siblings(read: &Read) -> bool {

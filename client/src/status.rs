@@ -130,6 +130,10 @@ impl Failed {
             && ["NOT_READY", "FOREIGN_CLUSTER", "WRONG_RECIPIENT"].contains(&self.reason.as_str())
     }
 
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.reason == "OVERLOADED"
+    }
+
     /// One end refuses the other's certificate.
     pub(crate) fn is_refusal(&self) -> bool {
         self.origin == Origin::Connect && self.code == Code::Unauthenticated

@@ -1,5 +1,7 @@
 //! Values of data types as a read returns them. Paper: §4.4, reconciliation by what the data means.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use dynamo_proto::v1;
 
@@ -16,6 +18,20 @@ pub enum Typed {
     Register(Bytes),
     /// Fields by name, ascending.
     Map(Vec<(Bytes, Typed)>),
+}
+
+/// A map's fields, by type and name. One name can have a field of each type.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct MapValue {
+    /// The counter fields.
+    pub counters: BTreeMap<Bytes, i64>,
+    /// The set fields, each with its members in ascending order.
+    pub sets: BTreeMap<Bytes, Vec<Bytes>>,
+    /// The flag fields.
+    pub flags: BTreeMap<Bytes, bool>,
+    /// The register fields.
+    pub registers: BTreeMap<Bytes, Bytes>,
 }
 
 impl Typed {
@@ -63,6 +79,33 @@ impl Typed {
     pub fn field(&self, name: impl AsRef<[u8]>) -> Option<&Self> {
         let (_, value) = self.map()?.iter().find(|(field, _)| field == name.as_ref())?;
         Some(value)
+    }
+
+    /// Returns the fields grouped by type, if this is a map.
+    pub fn map_value(&self) -> Option<MapValue> {
+        let mut map = MapValue::default();
+        for (name, value) in self.map()?.iter().cloned() {
+            match value {
+                Self::Counter(sum) => map.counters.extend([(name, sum)]),
+                Self::Set(members) => map.sets.extend([(name, members)]),
+                Self::Flag(is_enabled) => map.flags.extend([(name, is_enabled)]),
+                Self::Register(value) => map.registers.extend([(name, value)]),
+                // Maps do not nest.
+                Self::Map(_) => {}
+            }
+        }
+        Some(map)
+    }
+
+    /// Returns the name of the type, for error messages.
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Counter(_) => "counter",
+            Self::Set(_) => "set",
+            Self::Flag(_) => "flag",
+            Self::Register(_) => "register",
+            Self::Map(_) => "map",
+        }
     }
 
     /// None for a type that this release does not know. A map's fields of such types are left out.

@@ -96,6 +96,22 @@ pub enum Replicas {
     All,
 }
 
+/// Default quorums of a client. [`ReadOptions`] and [`WriteOptions`] override them field by field; where neither
+/// is set, the bucket's setting applies. Listings and watches ignore them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Quorums {
+    /// The number of replicas that must respond to a read.
+    pub r: Option<Replicas>,
+    /// How many of them must be primaries.
+    pub pr: Option<Replicas>,
+    /// The number of replicas that must acknowledge a write.
+    pub w: Option<Replicas>,
+    /// How many of them must be primaries.
+    pub pw: Option<Replicas>,
+    /// How many of them must have synced the write to disk.
+    pub dw: Option<Replicas>,
+}
+
 /// Choices for one read; what is left out, the cluster's configuration decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
@@ -171,6 +187,18 @@ impl Found {
         }
     }
 
+    /// Returns true for the result of [`Found::of_write`], whose expiry is unknown.
+    pub(crate) fn is_of_write(&self) -> bool {
+        matches!(
+            self.versions.as_slice(),
+            [Value {
+                written_at_ms: 0,
+                expires_at_ms: None,
+                ..
+            }]
+        )
+    }
+
     /// Whether the key has no value: it never had one, was deleted, or has expired.
     pub fn is_absent(&self) -> bool {
         self.versions.is_empty() && self.typed.is_none()
@@ -212,11 +240,16 @@ impl Replicas {
     }
 }
 
-impl WriteOptions {
-    /// For the wire: 0 is "the bucket's".
-    pub(crate) fn ttl_ms(&self) -> u64 {
-        let ms = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1);
-        self.ttl.map_or(0, ms)
+impl Quorums {
+    /// Fills the unset fields from `defaults`.
+    pub(crate) fn or(self, defaults: Self) -> Self {
+        Self {
+            r: self.r.or(defaults.r),
+            pr: self.pr.or(defaults.pr),
+            w: self.w.or(defaults.w),
+            pw: self.pw.or(defaults.pw),
+            dw: self.dw.or(defaults.dw),
+        }
     }
 }
 

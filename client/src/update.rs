@@ -1,18 +1,19 @@
 //! Operations on values of data types: increments, additions and removals that commute, so that none is ever lost and
 //! nobody has to resolve siblings. Paper: §4.4.
 
-use std::marker::PhantomData;
+use std::{marker::PhantomData, time::Duration};
 
 use bytes::Bytes;
-use dynamo_proto::v1::{self, update_request::Operation as Wire};
+use dynamo_proto::v1::{self, field_update::Operation as FieldOperation, update_request::Operation as Wire};
 use prost::Message as _;
 
 use crate::{
     call::{Reply as _, op_id},
-    client::Client,
+    client::{Client, invalid},
     error::Error,
+    ttl::ttl_pair_ms,
     typed::Typed,
-    types::{Context, WriteOptions, Written},
+    types::{Context, Found, Replicas, WriteOptions, Written},
 };
 
 /// An update of one key, begun by [`Client::update`]: choices first, then one operation, which sends it.
@@ -27,6 +28,9 @@ pub struct Update<Answer = Written> {
     context: Context,
     options: WriteOptions,
     expires_at_ms: u64,
+    ttl: Option<Duration>,
+    initial_ttl: Option<Duration>,
+    keep_expiry: bool,
     only_if: bool,
     answer: PhantomData<fn() -> Answer>,
 }
@@ -93,6 +97,9 @@ impl Client {
             context: Context::none(),
             options: WriteOptions::default(),
             expires_at_ms: 0,
+            ttl: None,
+            initial_ttl: None,
+            keep_expiry: true,
             only_if: false,
             answer: PhantomData,
         }
@@ -115,6 +122,9 @@ impl Update {
             context: self.context,
             options: self.options,
             expires_at_ms: self.expires_at_ms,
+            ttl: self.ttl,
+            initial_ttl: self.initial_ttl,
+            keep_expiry: self.keep_expiry,
             only_if: self.only_if,
             answer: PhantomData,
         }
@@ -137,6 +147,26 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// The whole value counts as deleted from then on, in milliseconds since 1970, instead of as the bucket says.
     pub fn until(mut self, expires_at_ms: u64) -> Self {
         self.expires_at_ms = expires_at_ms;
+        self
+    }
+
+    /// Restarts the whole value's TTL. Set at most one of `ttl`, [`Update::initial_ttl`] and [`Update::until`]. With
+    /// none of them, the bucket's TTL restarts; in a bucket without a TTL, the value keeps its expiry.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets a TTL only if this update creates the value. An existing value keeps its expiry, even in a bucket with a
+    /// TTL.
+    pub fn initial_ttl(mut self, ttl: Duration) -> Self {
+        self.initial_ttl = Some(ttl);
+        self
+    }
+
+    /// Removes the value's expiry, unless this update or the bucket sets one.
+    pub fn clear_expiry(mut self) -> Self {
+        self.keep_expiry = false;
         self
     }
 
@@ -221,21 +251,40 @@ impl<Answer: sealed::Answer> Update<Answer> {
         .await
     }
 
+    /// Validates the expiry options, and returns `ttl` and `initial_ttl` in their wire form.
+    pub(crate) fn ttls_ms(&self) -> Result<(u64, u64), Error> {
+        if self.expires_at_ms > 0 && self.ttl.or(self.initial_ttl).is_some() {
+            return Err(invalid(
+                "both until and a TTL are set; set at most one".to_owned(),
+            ));
+        }
+        ttl_pair_ms(self.ttl, self.initial_ttl)
+    }
+
+    /// Reads the key that this update would change.
+    pub(crate) async fn find(&self) -> Result<Found, Error> {
+        self.client.find(&self.key).await
+    }
+
     async fn send(self, wire: Wire) -> Result<Answer, Error> {
-        let options = &self.options;
+        let (options, quorums) = (&self.options, self.client.quorums);
+        let (ttl_ms, initial_ttl_ms) = self.ttls_ms()?;
         let message = v1::UpdateRequest {
             bucket: self.client.bucket().to_owned(),
             key: self.key.clone(),
             operation: Some(wire),
             context: self.context.as_bytes().clone(),
             op_id: op_id(options),
-            w: options.w.map(crate::Replicas::encode),
-            pw: options.pw.map(crate::Replicas::encode),
-            dw: options.dw.map(crate::Replicas::encode),
-            zones: options.zones.map(crate::Replicas::encode),
+            w: options.w.or(quorums.w).map(Replicas::encode),
+            pw: options.pw.or(quorums.pw).map(Replicas::encode),
+            dw: options.dw.or(quorums.dw).map(Replicas::encode),
+            zones: options.zones.map(Replicas::encode),
             bucket_version: self.client.bucket_version(),
             expires_at_ms: self.expires_at_ms,
             return_value: Answer::WITH_VALUE,
+            ttl_ms,
+            initial_ttl_ms,
+            keep_expiry: self.keep_expiry,
         };
         let (written, value) = if self.only_if {
             self.client.update_if(message, options).await?
@@ -243,13 +292,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
             self.unconditional(message).await?
         };
         let value = match value {
-            None if Answer::WITH_VALUE => {
-                self.client
-                    .find(&self.key)
-                    .await
-                    .map_err(Error::after_write)?
-                    .typed
-            }
+            None if Answer::WITH_VALUE => self.find().await.map_err(Error::after_write)?.typed,
             value => value,
         };
         Ok(Answer::new(written, value))
@@ -280,7 +323,7 @@ impl MapUpdate {
     /// Adds `by` to a counter field.
     #[must_use]
     pub fn increment(self, field: impl Into<Bytes>, by: i64) -> Self {
-        self.with(field, v1::field_update::Operation::Increment(by))
+        self.with(field, FieldOperation::Increment(by))
     }
 
     /// Adds to and removes from a set field. Removals need a context.
@@ -291,28 +334,76 @@ impl MapUpdate {
         add: impl IntoIterator<Item = A>,
         remove: impl IntoIterator<Item = R>,
     ) -> Self {
-        self.with(field, v1::field_update::Operation::Set(set_update(add, remove)))
+        self.with(field, FieldOperation::Set(set_update(add, remove)))
+    }
+
+    /// Adds members to a set field.
+    #[must_use]
+    pub fn add_members<B: AsRef<[u8]>>(
+        self,
+        field: impl Into<Bytes>,
+        members: impl IntoIterator<Item = B>,
+    ) -> Self {
+        self.set(field, members, None::<B>)
+    }
+
+    /// Removes members from a set field, as far as the context covers their addition.
+    #[must_use]
+    pub fn remove_members<B: AsRef<[u8]>>(
+        self,
+        field: impl Into<Bytes>,
+        members: impl IntoIterator<Item = B>,
+    ) -> Self {
+        self.set(field, None::<B>, members)
     }
 
     /// Enables or disables a flag field.
     #[must_use]
     pub fn flag(self, field: impl Into<Bytes>, enabled: bool) -> Self {
-        self.with(field, v1::field_update::Operation::Flag(enabled))
+        self.with(field, FieldOperation::Flag(enabled))
     }
 
     /// Writes a register field.
     #[must_use]
     pub fn register(self, field: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.with(field, v1::field_update::Operation::Register(value.into()))
+        self.with(field, FieldOperation::Register(value.into()))
     }
 
     /// Takes a field away, as far as the context covers it.
     #[must_use]
     pub fn remove(self, field: impl Into<Bytes>) -> Self {
-        self.with(field, v1::field_update::Operation::Remove(true))
+        self.with(field, FieldOperation::Remove(true))
     }
 
-    fn with(mut self, field: impl Into<Bytes>, operation: v1::field_update::Operation) -> Self {
+    /// Returns true if any operation needs a context.
+    pub(crate) fn has_removals(&self) -> bool {
+        self.fields.iter().any(|field| match &field.operation {
+            Some(FieldOperation::Set(set)) => !set.remove.is_empty(),
+            Some(FieldOperation::Flag(false) | FieldOperation::Remove(_)) => true,
+            _ => false,
+        })
+    }
+
+    pub(crate) fn without_removals(mut self) -> Self {
+        self.fields.retain_mut(|field| match &mut field.operation {
+            Some(FieldOperation::Set(set)) => {
+                set.remove.clear();
+                true
+            }
+            Some(FieldOperation::Flag(false) | FieldOperation::Remove(_)) => false,
+            _ => true,
+        });
+        self.without_empty_sets()
+    }
+
+    /// Drops set operations without members, which a node would reject.
+    pub(crate) fn without_empty_sets(mut self) -> Self {
+        let empty = Some(FieldOperation::Set(v1::SetUpdate::default()));
+        self.fields.retain(|field| field.operation != empty);
+        self
+    }
+
+    fn with(mut self, field: impl Into<Bytes>, operation: FieldOperation) -> Self {
         self.fields.push(v1::FieldUpdate {
             name: field.into(),
             operation: Some(operation),

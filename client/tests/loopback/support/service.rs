@@ -411,7 +411,7 @@ impl KeyValue for Service {
         &self,
         _: Request<v1::EnsureBucketRequest>,
     ) -> Result<Response<v1::EnsureBucketResponse>, Status> {
-        Ok(Response::new(v1::EnsureBucketResponse {}))
+        Ok(Response::new(v1::EnsureBucketResponse::default()))
     }
 
     async fn delete(

@@ -1,0 +1,34 @@
+//! Validation of TTL arguments, and their wire form.
+
+use std::time::Duration;
+
+use crate::{client::invalid, error::Error, types::Found};
+
+/// Converts a TTL to milliseconds, rounded up to at least 1. `None` becomes 0, which selects the bucket's TTL.
+pub(crate) fn ttl_ms(ttl: Option<Duration>) -> Result<u64, Error> {
+    match ttl {
+        None => Ok(0),
+        Some(Duration::ZERO) => Err(invalid(
+            "the TTL is zero; pass a positive TTL, or none to use the bucket's".to_owned(),
+        )),
+        Some(ttl) => Ok(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)),
+    }
+}
+
+/// Converts `ttl` and `initial_ttl`, of which at most one may be set, with [`ttl_ms`].
+pub(crate) fn ttl_pair_ms(ttl: Option<Duration>, initial_ttl: Option<Duration>) -> Result<(u64, u64), Error> {
+    if ttl.is_some() && initial_ttl.is_some() {
+        return Err(invalid(
+            "both ttl and initial_ttl are set; set at most one".to_owned(),
+        ));
+    }
+    Ok((ttl_ms(ttl)?, ttl_ms(initial_ttl)?))
+}
+
+/// Returns when the last sibling expires, in Unix milliseconds; `None` if there is none or one never expires.
+pub(crate) fn latest_expiry(found: &Found) -> Option<u64> {
+    let mut expiries = found.versions.iter().map(|version| version.expires_at_ms);
+    expiries
+        .try_fold(0, |latest, expiry| Some(expiry?.max(latest)))
+        .filter(|latest| *latest > 0)
+}
