@@ -3,15 +3,15 @@
 //! ```text
 //! cargo run --example cart -- 127.0.0.1:7700
 //! ```
-//! Two devices of one customer put into the same cart without having seen each other's put; both succeed. The next
-//! reader finds two siblings, and the application, which alone knows what a cart means, merges them by union.
+//! Two devices of one customer write to the same cart concurrently, and both writes succeed. The next read
+//! returns two siblings, which the application merges by union.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error};
 
-/// Item names, one a line. A removal can be undone by a concurrent addition, never the other way round.
+/// Item names, one per line. A concurrent addition can undo a removal, but an addition is never lost.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Cart {
     items: BTreeSet<String>,
@@ -34,7 +34,7 @@ impl Cart {
         lines.join("\n").into()
     }
 
-    /// Semantic resolution: the union of what each sibling holds.
+    /// Merges siblings into the union of their items (semantic reconciliation).
     fn union(siblings: &[Bytes]) -> Self {
         Self {
             items: siblings
@@ -45,7 +45,7 @@ impl Cart {
     }
 }
 
-/// Puts an item into a cart, whatever its siblings; safe to call from many devices at once.
+/// Adds an item to a cart and merges its siblings. Safe to call from many devices at once.
 async fn add(client: &Client, key: &str, item: &str) -> Result<(), Error> {
     let merge = |siblings: Vec<Bytes>| {
         let mut cart = Cart::union(&siblings);
@@ -76,12 +76,12 @@ async fn main() -> Result<(), Error> {
         .with_bucket("carts");
     let key = format!("cart:{}", std::process::id());
 
-    println!("phone and laptop put into the same cart, neither having seen the other:");
+    println!("a phone and a laptop write to the same cart concurrently:");
     client.put(&key, "potato", &Context::none()).await?;
     client.put(&key, "onion", &Context::none()).await?;
     show(&client, &key).await?;
 
-    println!("the phone adds a carrot: it reads, merges and writes with the context of what it read:");
+    println!("the phone adds a carrot: it reads, merges and writes with the context of its read:");
     add(&client, &key, "carrot").await?;
     show(&client, &key).await?;
 

@@ -1,5 +1,5 @@
-//! Decides, after each failed attempt, whether to try again and when, and remembers what a write may have done.
-//! No clock and no I/O: the caller brings both.
+//! The retry policy: decides after each failed attempt whether and when to retry, and tracks the outcome of a
+//! write. It has no clock and does no I/O.
 
 use std::time::Duration;
 
@@ -11,39 +11,41 @@ use crate::{
     types::Found,
 };
 
-/// Requests per operation at most; the deadline usually ends it long before.
+/// The maximum number of attempts per operation. The deadline usually ends the operation much earlier.
 pub(crate) const ATTEMPTS_MAX: u32 = 32;
-/// Connections of one operation on which a certificate is refused: other nodes may have heard of a new authority already.
+/// The number of certificate rejections after which an operation fails. Other nodes may already trust a new
+/// CA.
 const REFUSED_MAX: u32 = 3;
-/// The first pause; it doubles with each failure.
+/// The initial backoff. It doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// The first pause after a node said that it is overloaded.
+/// The initial backoff after a node has reported overload.
 const BACKOFF_OVERLOADED_MIN: Duration = Duration::from_millis(50);
-/// The longest pause.
+/// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// One operation's history.
+/// The attempt history of one operation.
 #[derive(Debug)]
 pub(crate) struct Attempts {
     write: bool,
-    /// The worst that may have happened to the write so far.
+    /// The worst outcome of the write's attempts so far.
     outcome: Outcome,
     count: u32,
     count_max: u32,
-    /// Of these, how many ended because a certificate was refused.
+    /// The number of attempts that ended with a certificate rejection.
     refused: u32,
-    /// How often each node was asked.
-    asked: Vec<(usize, u32)>,
-    /// What to report: a node's own word is worth more than a broken connection.
+    /// The number of attempts per node id.
+    by_node: Vec<(usize, u32)>,
+    /// The failure to report, and its node's address. A node's response takes precedence over a transport
+    /// error.
     last: Option<(Failed, String)>,
 }
 
-/// What to do after a failure.
+/// The decision after a failed attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Trying again cannot help.
+    /// A retry cannot help.
     Fail(Error),
-    /// Try again, at another node if there is one, after this pause.
+    /// Retry after this backoff, at another node if there is one.
     Retry(Duration),
 }
 
@@ -55,12 +57,12 @@ impl Attempts {
             count: 0,
             count_max: ATTEMPTS_MAX,
             refused: 0,
-            asked: Vec::new(),
+            by_node: Vec::new(),
             last: None,
         }
     }
 
-    /// Of a watch, which has no deadline.
+    /// Returns a history without an attempt limit, for a watch.
     pub(crate) fn endless() -> Self {
         Self {
             count_max: u32::MAX,
@@ -68,12 +70,12 @@ impl Attempts {
         }
     }
 
-    /// An attempt is about to be made at a node.
+    /// Records the start of an attempt at a node.
     pub(crate) fn begin(&mut self, node: usize) {
         self.count += 1;
-        match self.asked.iter_mut().find(|(asked, _)| *asked == node) {
+        match self.by_node.iter_mut().find(|(id, _)| *id == node) {
             Some((_, times)) => *times += 1,
-            None => self.asked.push((node, 1)),
+            None => self.by_node.push((node, 1)),
         }
     }
 
@@ -87,22 +89,22 @@ impl Attempts {
         self.outcome != Outcome::NotApplied
     }
 
-    /// How often a node was asked.
-    pub(crate) fn asked(&self, node: usize) -> u32 {
-        self.asked
+    /// Returns the number of attempts at a node.
+    pub(crate) fn count_at(&self, node: usize) -> u32 {
+        self.by_node
             .iter()
-            .find(|(asked, _)| *asked == node)
+            .find(|(id, _)| *id == node)
             .map_or(0, |(_, times)| *times)
     }
 
-    /// Takes the failure of the last attempt. `jitter` is in 0.0..1.0.
+    /// Records the failure of the last attempt and decides whether to retry. `jitter` is in 0.0..1.0.
     pub(crate) fn failed(&mut self, failed: Failed, node: &str, jitter: f64) -> Verdict {
         if self.write {
-            // The largest claim: of two partial ones, the one with more acknowledgements.
+            // Keep the worst outcome. Of two partial outcomes, that is the one with more acknowledgements.
             self.outcome = self.outcome.max(failed.write_outcome());
         }
         let pause = self.pause(&failed, jitter);
-        self.refused += u32::from(failed.is_refusal());
+        self.refused += u32::from(failed.is_certificate_rejection());
         let again = may_retry(&failed) && self.count < self.count_max && self.refused < REFUSED_MAX;
         let keep = failed.origin != Origin::Node
             && matches!(&self.last, Some((last, _)) if last.origin == Origin::Node);
@@ -116,13 +118,13 @@ impl Attempts {
         }
     }
 
-    /// The deadline has passed, or no node is left to ask.
+    /// Returns the error to report when the operation gives up.
     pub(crate) fn error(&self) -> Error {
         let Some((failed, node)) = &self.last else {
             let detail = Detail {
                 code: Code::DeadlineExceeded,
                 reason: String::new(),
-                message: "no time was left to ask a node; give a longer deadline".to_owned(),
+                message: "the deadline expired before a request could be sent; use a longer deadline or fewer concurrent calls".to_owned(),
                 node: String::new(),
                 attempts: self.count,
             };
@@ -156,7 +158,8 @@ impl Attempts {
             (_, Code::AlreadyExists) if failed.there.is_some() => Error::Conflict {
                 found: Box::new(There::new(there(), outcome, *detail)),
             },
-            // An earlier attempt may have been applied even if a later one is refused: then the outcome must be told.
+            // An earlier attempt may have been applied although a later one was rejected. `InvalidArgument`
+            // could not report that.
             (_, Code::InvalidArgument) if outcome == Outcome::NotApplied => Error::InvalidArgument { detail },
             (_, Code::OutOfRange) if self.write && outcome == Outcome::NotApplied => {
                 Error::InvalidArgument { detail }
@@ -166,7 +169,7 @@ impl Attempts {
         }
     }
 
-    /// Doubles with each failure, and the second half is random, so that clients do not return in step.
+    /// Returns an exponential backoff. Its upper half is random, so that clients do not retry in lockstep.
     fn pause(&self, failed: &Failed, jitter: f64) -> Duration {
         let least = if failed.code == Code::ResourceExhausted {
             BACKOFF_OVERLOADED_MIN
@@ -180,13 +183,13 @@ impl Attempts {
     }
 }
 
-/// Whether another node, or the same one later, may do better.
+/// Returns true if a retry, at this node or another, may succeed.
 fn may_retry(failed: &Failed) -> bool {
     match failed.origin {
         Origin::Connect | Origin::Unsent | Origin::TimedOut => true,
-        // Too large an answer is too large everywhere.
+        // A response that exceeds the size limit would exceed it at every node.
         Origin::Transport => failed.code != Code::OutOfRange,
-        Origin::Node if failed.is_no_member() => true,
+        Origin::Node if failed.is_wrong_node() => true,
         Origin::Node => match failed.code {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => true,
             Code::ResourceExhausted => {
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_retried() {
+    fn only_transient_failures_are_retried() {
         let retried = [
             (node(Code::Unavailable, "QUORUM_NOT_MET"), true),
             (node(Code::Unavailable, ""), true),
@@ -267,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_certificate_is_shown_to_three_nodes_at_most() {
+    fn certificate_rejection_fails_after_three_attempts() {
         let refused = || Failed::local(Origin::Connect, Code::Unauthenticated, String::new());
         let (_, verdict) = run(true, vec![refused(), refused()]);
         assert!(matches!(verdict, Verdict::Retry(_)));
@@ -301,9 +304,9 @@ mod tests {
                 durable: 0
             }
         );
-        // A node's own word is reported rather than the broken connection after it.
+        // The node's error is reported, not the later connection failure.
         assert_eq!(attempts.error().reason(), "QUORUM_NOT_MET");
-        // Refused at last, but an earlier attempt may have been applied.
+        // The last attempt was rejected, but an earlier one may have been applied.
         let (_, verdict) = run(
             true,
             vec![
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_and_are_bounded_and_attempts_end() {
+    fn backoff_grows_to_its_maximum_and_attempts_are_limited() {
         let mut attempts = Attempts::new(false);
         let mut pauses = Vec::new();
         loop {
@@ -334,7 +337,7 @@ mod tests {
                 Verdict::Fail(_) => break,
             }
         }
-        assert_eq!(attempts.asked(0), ATTEMPTS_MAX);
+        assert_eq!(attempts.count_at(0), ATTEMPTS_MAX);
         assert_eq!(pauses[0], BACKOFF_MIN);
         assert!(pauses.is_sorted());
         assert_eq!(pauses.last(), Some(&BACKOFF_MAX));

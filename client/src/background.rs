@@ -1,5 +1,4 @@
-//! What a client does between requests: it refreshes its ring, probes the nodes that it has put aside, and
-//! takes up new credentials.
+//! Background tasks: ring refresh, probes of nodes that are marked down, and credential reload.
 
 use std::{
     sync::{Arc, Weak},
@@ -11,16 +10,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tonic::Code;
 
 use dynamo_proto::v1::GetRingRequest;
-use dynamo_tls::Credentials as Known;
+use dynamo_tls::Credentials as Identity;
 
 use crate::{call::Shared, status::Failed};
 
-/// Replies that show a newer ring cause one refresh per so much time at most.
+/// The minimum interval between ring refreshes.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
-/// Probes in flight at once.
+/// The maximum number of concurrent probes.
 const PROBES_IN_FLIGHT_MAX: usize = 16;
 
-/// Starts all of it.
+/// Starts the background tasks.
 pub(crate) fn start(shared: &Arc<Shared>) {
     let (settings, runtime, weak) = (&shared.settings, &shared.runtime, Arc::downgrade(shared));
     let probes = probe(weak.clone(), settings.probe_interval);
@@ -36,7 +35,7 @@ pub(crate) fn start(shared: &Arc<Shared>) {
     let _ = shared.tasks.set(tasks);
 }
 
-/// Refreshes the ring at each interval and when woken, until the client is gone.
+/// Refreshes the ring periodically and on demand, until the client is dropped.
 async fn refresh(client: Weak<Shared>, every: Duration, wake: Arc<tokio::sync::Notify>) {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -47,16 +46,16 @@ async fn refresh(client: Weak<Shared>, every: Duration, wake: Arc<tokio::sync::N
         }
         let Some(client) = client.upgrade() else { return };
         if let Err(error) = client.refresh().await {
-            tracing::debug!(%error, "ring was not refreshed");
+            tracing::debug!(%error, "failed to refresh the ring");
         }
         drop(client);
         tokio::time::sleep(REFRESH_PAUSE).await;
     }
 }
 
-/// Asks nodes that were put aside whether they answer again, until the client is gone.
+/// Probes the nodes that are marked down, until the client is dropped.
 async fn probe(client: Weak<Shared>, every: Duration) {
-    // Looking more often than probing keeps the interval of each node close to what was asked for.
+    // Polling faster than the probe interval keeps each node's actual interval close to the configured one.
     let mut ticks = interval((every / 4).max(Duration::from_millis(10)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -73,11 +72,11 @@ async fn probe(client: Weak<Shared>, every: Duration) {
                 };
                 let mut stub = nodes.stub(&node);
                 match timeout(client.settings.attempt_timeout, stub.calls.get_ring(request)).await {
-                    Ok(Ok(_)) => node.heard(),
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => node.heard(),
-                    // A node that is draining or has no ring yet stays aside.
-                    Ok(Err(status)) => nodes.failed(&node, started, status.message()),
-                    Err(_) => nodes.failed(&node, started, "no answer to a probe"),
+                    Ok(Ok(_)) => node.on_response(),
+                    Ok(Err(status)) if status.code() == Code::Unimplemented => node.on_response(),
+                    // A node that is draining or has no ring yet stays marked down.
+                    Ok(Err(status)) => nodes.mark_down(&node, started, status.message()),
+                    Err(_) => nodes.mark_down(&node, started, "the probe timed out"),
                 }
             }
         });
@@ -88,46 +87,47 @@ async fn probe(client: Weak<Shared>, every: Duration) {
     }
 }
 
-/// Looks for new credentials, until the client is gone.
+/// Polls for new credentials, until the client is dropped.
 async fn renew(client: Weak<Shared>, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         let Some(client) = client.upgrade() else { return };
-        take_up_credentials(&client).await;
+        reload_credentials(&client).await;
     }
 }
 
-/// Uses what the folder of the credentials holds now.
-pub(crate) async fn take_up_credentials(client: &Shared) {
+/// Switches to the current contents of the credentials directory, if they have changed.
+pub(crate) async fn reload_credentials(client: &Shared) {
     let Some(credentials) = &client.settings.credentials else {
         return;
     };
     let Some(new) = credentials.changed() else { return };
     if new.authorization() != credentials.now().authorization() && is_refused(client, &new).await {
-        tracing::debug!("a node does not know yet who has signed the new token; keeping the last one");
+        tracing::debug!("a node does not trust the new token's signing key yet; keeping the previous token");
         return;
     }
-    tracing::debug!("taking up new credentials");
+    tracing::debug!("switching to new credentials");
     credentials.take(new);
-    client.router.nodes.connect_anew();
+    client.router.nodes.reconnect_all();
 }
 
-/// Whether a node refuses a new token, as it may for minutes after its issuer has changed keys.
-async fn is_refused(client: &Shared, new: &Known) -> bool {
-    let asked = client
+/// Returns true if a node rejects the new token, which can happen for minutes after the issuer has rotated
+/// its keys.
+async fn is_refused(client: &Shared, new: &Identity) -> bool {
+    let checks = client
         .router
         .nodes
-        .in_use_as(new)
+        .connections_with(new)
         .into_iter()
         .map(|mut calls| async move {
-            let asked = calls.get_ring(GetRingRequest::default());
-            match timeout(client.settings.deadline, asked).await {
+            let checks = calls.get_ring(GetRingRequest::default());
+            match timeout(client.settings.deadline, checks).await {
                 Ok(Err(status)) => Failed::from_status(&status).reason == "INVALID_TOKEN",
-                // What else may be wrong is not the token's fault.
+                // Other failures are not caused by the token.
                 _ => false,
             }
         });
-    let mut refused = stream::iter(asked).buffer_unordered(PROBES_IN_FLIGHT_MAX);
+    let mut refused = stream::iter(checks).buffer_unordered(PROBES_IN_FLIGHT_MAX);
     while let Some(refused) = refused.next().await {
         if refused {
             return true;

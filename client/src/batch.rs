@@ -1,4 +1,4 @@
-//! Many keys in one call: grouped by the node that is best for each, and retried key by key.
+//! Batch calls. Keys are grouped by their best node and retried individually.
 
 use std::{
     collections::BTreeMap,
@@ -26,13 +26,13 @@ use crate::{
     types::{Context, Found, OpId, ReadOptions, WriteOptions, Written},
 };
 
-/// Keys in one message, as the protocol says.
+/// The protocol's limit on keys per message.
 pub(crate) const MESSAGE_KEYS_MAX: usize = 100;
-/// Bytes in one message of several keys, so that it stays far below any node's limit.
+/// The size limit of a message with several keys, far below any node's limit.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Messages in flight of one call.
+/// The maximum number of concurrent messages per call.
 const MESSAGES_IN_FLIGHT_MAX: usize = 16;
-/// A message of many keys takes longer than one key.
+/// The factor by which an unthrottled batch's attempt timeout exceeds that of a single request.
 const ATTEMPT_FACTOR: u32 = 2;
 
 /// One put of a batch.
@@ -42,14 +42,14 @@ pub struct PutEntry {
     pub key: Bytes,
     /// Up to 1 MiB unless the cluster allows more.
     pub value: Bytes,
-    /// What it supersedes.
+    /// The context of the versions that this put supersedes.
     pub context: Context,
-    /// Instead of a random one: entries of one key with equal ids count once.
+    /// The idempotency key; random if `None`. Entries with the same key and id are applied once.
     pub op_id: Option<OpId>,
 }
 
 impl PutEntry {
-    /// A blind put.
+    /// Returns a blind put.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self {
             key: key.into(),
@@ -61,7 +61,7 @@ impl PutEntry {
 }
 
 impl Client {
-    /// Gets many keys within one deadline. The results are in the order of the keys; each key fails alone.
+    /// Reads many keys within one deadline. The results are in key order, and each key can fail separately.
     pub async fn batch_get<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -71,8 +71,8 @@ impl Client {
         found.map(|found| Ok(found?.0)).collect()
     }
 
-    /// As [`Client::batch_get`], with the time from which a value of a data type counts as deleted, in milliseconds since
-    /// 1970; none: never. Plain values say it themselves.
+    /// Like [`Client::batch_get`], but also returns when a CRDT expires, in Unix milliseconds (`None` means
+    /// never). Plain values carry their own expiry.
     pub async fn batch_get_until<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -94,8 +94,8 @@ impl Client {
         replies.into_iter().map(|reply| reply.map(with_end)).collect()
     }
 
-    /// As [`Client::batch_get`], but an absent key is an answer without values, as of [`Client::find`]. Each attempt has the time of
-    /// a single get, as in the clients of other languages.
+    /// Like [`Client::batch_get`], but an absent key is a result without values, as for [`Client::find`].
+    /// Each attempt has the timeout of a single get.
     pub async fn batch_find<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -112,7 +112,7 @@ impl Client {
                 Ok(reply) if reply.left_out == 0 => Ok(reply.into()),
                 Err(Error::NotFound { context }) => Ok(Found::absent(context)),
                 Err(error) if !is_too_large(&error) => Err(error),
-                // It has more room in a reply of its own.
+                // The key's values may fit into a response of their own.
                 _ => self.find_with(key, options).await,
             });
         }
@@ -129,8 +129,8 @@ impl Client {
         Batch::new(self, keys.iter().map(request).collect())
     }
 
-    /// Puts many keys within one deadline. The results are in the order of the entries; each fails alone, never all or
-    /// nothing. Each entry has its own op id, so [`WriteOptions::op_id`] is not used.
+    /// Writes many keys within one deadline. The results are in entry order. The batch is not atomic: each
+    /// entry can fail separately. Each entry has its own op id, so [`WriteOptions::op_id`] is ignored.
     pub async fn batch_put(
         &self,
         entries: impl IntoIterator<Item = PutEntry>,
@@ -140,9 +140,8 @@ impl Client {
         self.batch_put_until(entries, options).await
     }
 
-    /// As [`Client::batch_put`], with the time from which each value counts as deleted, in milliseconds since
-    /// 1970 as in [`Value::expires_at_ms`](crate::Value::expires_at_ms). Without one, [`WriteOptions::ttl`]
-    /// or the bucket says.
+    /// Like [`Client::batch_put`], with an absolute expiry for each value, in Unix milliseconds. Without one,
+    /// [`WriteOptions::ttl`] or the bucket's TTL applies.
     pub async fn batch_put_until(
         &self,
         entries: impl IntoIterator<Item = (PutEntry, Option<u64>)>,
@@ -202,24 +201,25 @@ pub(crate) trait Batched: Message + Clone + Sized {
     ) -> impl Future<Output = Result<Answers<Self::Output>, Failed>> + Send;
 }
 
-/// The answers in the order of the requests, and the newest ring and policy of the bucket that they tell of.
+/// The results of one message in request order, and the latest ring epoch and policy version that they
+/// report.
 pub(crate) struct Answers<T> {
     by_request: Vec<Result<T, Failed>>,
     ring_epoch: u64,
     bucket_version: u64,
 }
 
-/// One key on its way.
+/// One request of a batch.
 struct Item<R: Batched> {
     request: R,
     hash: KeyHash,
     attempts: Attempts,
-    /// Its batch was too large to answer.
+    /// The response to its message was too large, so the request is sent in a message of its own.
     alone: bool,
     result: Option<Result<R::Output, Error>>,
 }
 
-/// Items of one message to one node.
+/// The items of one message to one node.
 struct Chunk {
     node: Arc<Node>,
     items: Vec<usize>,
@@ -270,8 +270,8 @@ impl<'a, R: Batched> Batch<'a, R> {
         self.into_results()
     }
 
-    /// Sends the pending requests in rounds, until all have a result. Stops early, and returns the key and its
-    /// error, if a request fails with an error that `is_fatal`, or is still pending at `until`.
+    /// Sends the pending requests in rounds, until all have a result. Stops early, and returns the key and
+    /// its error, if a request fails with an error that `is_fatal`, or is still pending at `until`.
     pub(crate) async fn run_until_error(
         &mut self,
         until: Instant,
@@ -304,7 +304,9 @@ impl<'a, R: Batched> Batch<'a, R> {
     async fn run_round(&mut self, until: Instant, usual: Duration) -> Option<Duration> {
         let (shared, is_throttled) = (self.shared, self.is_throttled);
         let mut calls = Vec::new();
-        for chunk in chunks(shared, &mut self.items) {
+        // Large writes to one node would compete for bandwidth and time out together.
+        let is_one_per_node = is_throttled && R::IS_WRITE;
+        for chunk in chunks(shared, &mut self.items, is_one_per_node) {
             let requests = chunk.items.iter().map(|index| self.items[*index].request.clone());
             let requests = requests.collect();
             calls.push(async move {
@@ -329,7 +331,13 @@ impl<'a, R: Batched> Batch<'a, R> {
             .await;
         let mut pause = None;
         for (chunk, answer, is_throttling) in answers.into_iter().flatten() {
-            pause = pause.max(absorb(shared, &mut self.items, &chunk, answer, is_throttling));
+            pause = pause.max(record_results(
+                shared,
+                &mut self.items,
+                &chunk,
+                answer,
+                is_throttling,
+            ));
         }
         pause
     }
@@ -358,8 +366,9 @@ fn is_overloaded<T>(answer: &Result<Answers<T>, Failed>) -> bool {
     }
 }
 
-/// Groups what is pending by the node that is best for it now.
-fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
+/// Groups the pending items into messages by their currently best node. With `is_one_per_node`, items that do
+/// not fit into their node's first message stay pending.
+fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>], is_one_per_node: bool) -> Vec<Chunk> {
     let mut full = Vec::new();
     let mut open: BTreeMap<usize, Chunk> = BTreeMap::new();
     let turn = shared.router.turn();
@@ -369,9 +378,9 @@ fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
         .filter(|(_, item)| item.result.is_none())
     {
         let node = shared.router.pick(Some(item.hash), None, &item.attempts, turn);
-        item.attempts.begin(node.id);
         let bytes = item.request.encoded_len();
         if item.alone {
+            item.attempts.begin(node.id);
             full.push(Chunk {
                 node,
                 items: vec![index],
@@ -386,6 +395,9 @@ fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
         });
         let fits = chunk.items.len() < MESSAGE_KEYS_MAX && chunk.bytes + bytes <= MESSAGE_BYTES_MAX;
         if !fits && !chunk.items.is_empty() {
+            if is_one_per_node {
+                continue;
+            }
             let next = Chunk {
                 node,
                 items: Vec::new(),
@@ -393,6 +405,7 @@ fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
             };
             full.push(std::mem::replace(chunk, next));
         }
+        item.attempts.begin(chunk.node.id);
         chunk.items.push(index);
         chunk.bytes += bytes;
     }
@@ -400,8 +413,8 @@ fn chunks<R: Batched>(shared: &Shared, items: &mut [Item<R>]) -> Vec<Chunk> {
     full
 }
 
-/// Takes the answers of one message; returns how long to wait if something has to be tried again.
-fn absorb<R: Batched>(
+/// Records the results of one message. Returns the backoff if an item must be retried.
+fn record_results<R: Batched>(
     shared: &Shared,
     items: &mut [Item<R>],
     chunk: &Chunk,
@@ -410,10 +423,12 @@ fn absorb<R: Batched>(
 ) -> Option<Duration> {
     let answers = match answer {
         Ok(answers) => {
-            shared.notice(answers.ring_epoch);
+            shared.observe_epoch(answers.ring_epoch);
             if let Some(first) = chunk.items.first() {
                 let bucket = items[*first].request.bucket();
-                shared.memory.hears_of(bucket, answers.bucket_version);
+                shared
+                    .memory
+                    .observe_policy_version(bucket, answers.bucket_version);
             }
             answers.by_request
         }
@@ -430,7 +445,7 @@ fn absorb<R: Batched>(
     for index in &chunk.items {
         let item = &mut items[*index];
         let answer = answers.next().unwrap_or_else(|| {
-            let message = "the node's answer leaves this key out".to_owned();
+            let message = "the node's response omits this key".to_owned();
             Err(Failed::local(Origin::Transport, Code::Internal, message))
         });
         match answer {
@@ -452,7 +467,7 @@ fn unset() -> Failed {
     Failed::local(
         Origin::Transport,
         Code::Internal,
-        "the node's answer for this key is empty".to_owned(),
+        "the node's response for this key is empty".to_owned(),
     )
 }
 
@@ -480,8 +495,8 @@ impl Batched for v1::GetRequest {
         let answers = reply.results.into_iter().map(|result| match result.result {
             Some(v1::get_result::Result::Response(response)) => {
                 ring_epoch = ring_epoch.max(response.ring_epoch());
-                let told = response.info().map_or(0, |info| info.bucket_version);
-                bucket_version = bucket_version.max(told);
+                let reported = response.info().map_or(0, |info| info.bucket_version);
+                bucket_version = bucket_version.max(reported);
                 Ok(response)
             }
             Some(v1::get_result::Result::Error(error)) => Err(Failed::from_error(error)),
@@ -515,8 +530,8 @@ impl Batched for v1::PutRequest {
         let answers = reply.results.into_iter().map(|result| match result.result {
             Some(v1::put_result::Result::Response(response)) => {
                 ring_epoch = ring_epoch.max(response.ring_epoch());
-                let told = response.info().map_or(0, |info| info.bucket_version);
-                bucket_version = bucket_version.max(told);
+                let reported = response.info().map_or(0, |info| info.bucket_version);
+                bucket_version = bucket_version.max(reported);
                 Ok(Written::new(response.context, response.outcome, response.info))
             }
             Some(v1::put_result::Result::Error(error)) => Err(Failed::from_error(error)),

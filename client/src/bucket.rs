@@ -1,4 +1,4 @@
-//! Buckets that programs make for themselves.
+//! Bucket creation by applications.
 
 use std::time::Duration;
 
@@ -12,29 +12,32 @@ use crate::{
     ttl::ttl_ms,
 };
 
-/// What becomes of concurrent writes to a key of a bucket, and so what its values are.
+/// A bucket's conflict rule: how concurrent writes are resolved, and therefore the type of its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Conflict {
-    /// Plain values. All stay, for the next reader to merge.
+    /// Plain values. Concurrent writes are all kept, for the next reader to merge.
     Siblings,
-    /// Plain values. The last one by the nodes' clocks stays.
+    /// Plain values. The last write by the nodes' clocks wins.
     LastWriteWins,
-    /// Counters, which add up.
+    /// Counters. Concurrent increments add up.
     Counter,
-    /// Sets: what is added stays, unless somebody removes it who has seen it.
+    /// Add-wins sets. A removal affects only the additions that it has seen.
     Set,
     /// Maps of counters, sets, flags and registers.
     Map,
-    /// Flags. Enabling wins.
+    /// Flags. An enable wins against a concurrent disable.
     Flag,
-    /// Registers. The last write stays.
+    /// Registers. The last write wins.
     Register,
 }
 
 impl Client {
-    /// Gives this handle's bucket its policy if it has none, so that a program can make the bucket that it needs. Without `ttl` its
-    /// values stay until they are deleted.
+    /// Creates the policy of this handle's bucket if it has none. Without `ttl`, values do not expire by
+    /// default.
+    ///
+    /// If only the TTL differs from the existing policy, the call succeeds, the bucket keeps its TTL, and the
+    /// client logs a warning.
     ///
     /// ```no_run
     /// # async fn demo(client: dynamo_client::Client) -> Result<(), dynamo_client::Error> {
@@ -43,8 +46,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Refused`] with the reason `OTHER_POLICY` if it has another one, and by nodes of older releases, which do not know the
-    /// call. If the cluster has grants, it needs `admin` for the bucket.
+    /// [`Error::Refused`] with the reason `OTHER_POLICY` if the bucket has another conflict rule. Nodes of
+    /// older releases also reject a different TTL, or do not implement the call. If the cluster has grants,
+    /// creating the policy needs the `admin` right for the bucket.
     pub async fn ensure_bucket(&self, conflict: Conflict, ttl: Option<Duration>) -> Result<(), Error> {
         use v1::ensure_bucket_request::Conflict as Wire;
         let conflict = match conflict {
@@ -93,5 +97,21 @@ fn ttl_warning(bucket: &str, actual_ms: u64, requested_ms: u64) -> String {
 impl Reply for v1::EnsureBucketResponse {
     fn info(&self) -> Option<&v1::ResponseInfo> {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ttl_warning_has_both_values_and_the_command() {
+        let warning = ttl_warning("sessions", 1500, 3_600_000);
+        assert!(warning.contains("keeps its TTL (1500ms)"), "{warning}");
+        assert!(
+            warning.ends_with("`dynamoctl bucket set sessions --ttl 3600s`"),
+            "{warning}"
+        );
+        assert!(ttl_warning("sessions", 1500, 0).ends_with("--ttl never`"));
     }
 }

@@ -1,4 +1,4 @@
-//! The loop that carries an operation to its end, and what clones of a client share.
+//! The retry loop, and the state that clones of a client share.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -32,67 +32,68 @@ use crate::{
     types::{OpId, WriteOptions},
 };
 
-/// With less time left than this, no further attempt is begun.
+/// No attempt starts with less time left than this.
 pub(crate) const ATTEMPT_MIN: Duration = Duration::from_millis(5);
 
-/// Requests that overloaded nodes have refused are made again for so many of a hundred operations: where all nodes are
-/// overloaded, more would only add to it.
+/// The retry budget for `OVERLOADED` rejections, as a percentage of all operations. If all nodes are
+/// overloaded, more retries would only add load.
 const RETRIES_PERCENT: u32 = 20;
 
-/// Bytes of large writes that a client sends at a time. More would share the wire until none of them ends within its attempt.
+/// The maximum total size of a client's concurrent large writes. More would compete for bandwidth until all
+/// attempts time out.
 const UPLOAD_BYTES: u32 = 16 << 20;
-/// Writes of fewer bytes do not count.
+/// Smaller writes do not count towards `UPLOAD_BYTES`.
 const SMALL_BYTES: u32 = 64 << 10;
 
-/// What clones of a client share.
+/// The state that clones of a client share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) router: Router,
     pub(crate) memory: Memory,
-    /// Where the background and watches run.
+    /// The runtime of the background tasks and watches.
     pub(crate) runtime: Handle,
     pub(crate) limiter: Limiter,
     hedges: Budget,
     retries: Budget,
     upload: Semaphore,
-    /// The ring is to be fetched.
+    /// Triggers a ring refresh.
     pub(crate) wake: Arc<Notify>,
-    /// They end with the last clone.
+    /// The background tasks. They are aborted when the last clone is dropped.
     pub(crate) tasks: OnceLock<Vec<AbortHandle>>,
 }
 
-/// What the loop needs to know of an operation.
+/// The properties of an operation that the retry loop needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Operation {
     pub(crate) hash: Option<KeyHash>,
     pub(crate) write: bool,
-    /// It is decided by the key's first primary.
+    /// The operation is a conditional write, which the key's first primary coordinates.
     pub(crate) conditional: bool,
-    /// That a put sends; 0 for everything else.
+    /// The size of a put's request; 0 for other operations.
     pub(crate) bytes: usize,
     pub(crate) deadline: Duration,
 }
 
 impl Operation {
-    /// Reads of one key may be hedged: they change nothing, and any node of the key's can answer them.
+    /// Single-key reads may be hedged: they have no side effects, and any replica can serve them.
     fn is_read_of_key(self) -> bool {
         !self.write && self.hash.is_some()
     }
 }
 
-/// Replies that may tell how they were served.
+/// A response that may report how its request was served.
 pub(crate) trait Reply {
     fn info(&self) -> Option<&v1::ResponseInfo>;
 
-    /// Of the ring that it was served by; 0 if the reply does not tell.
+    /// Returns the coordinator's ring epoch, or 0 if the response does not report it.
     fn ring_epoch(&self) -> u64 {
         self.info().map_or(0, |info| info.ring_epoch)
     }
 }
 
 impl Shared {
-    /// What clones share; `background::start` is to keep it up to date.
+    /// Creates the shared state. The caller must pass it to `background::start`.
     pub(crate) fn new(builder: Builder, runtime: Handle) -> Result<Self, Error> {
         let Builder {
             endpoints,
@@ -117,7 +118,7 @@ impl Shared {
         })
     }
 
-    /// Asks nodes until one answers or the deadline passes.
+    /// Sends a request, and retries until it succeeds, fails permanently or reaches its deadline.
     pub(crate) fn call<T, F>(
         &self,
         operation: Operation,
@@ -128,10 +129,10 @@ impl Shared {
         F: Future<Output = Result<T, Failed>>,
     {
         let span = tracing::debug_span!("dynamo request", write = operation.write);
-        self.carry(operation, send).instrument(span)
+        self.retry_loop(operation, send).instrument(span)
     }
 
-    async fn carry<T, F>(
+    async fn retry_loop<T, F>(
         &self,
         operation: Operation,
         mut send: impl FnMut(Stub, Duration) -> F,
@@ -148,8 +149,8 @@ impl Shared {
         }
         let bytes = u32::try_from(operation.bytes).map_or(UPLOAD_BYTES, |bytes| bytes.min(UPLOAD_BYTES));
         let bytes = if bytes < SMALL_BYTES { 0 } else { bytes };
-        // If there is no room before the deadline, the loop says so.
-        let _room = timeout_at(until, self.upload.acquire_many(bytes)).await;
+        // If the deadline passes first, the loop below reports it.
+        let _upload_permit = timeout_at(until, self.upload.acquire_many(bytes)).await;
         loop {
             // Requests without a key, such as ring refreshes, must not wait behind a burst.
             let permit = match operation.hash {
@@ -164,7 +165,7 @@ impl Shared {
                 .await
             {
                 Ok(reply) => {
-                    self.notice(reply.ring_epoch());
+                    self.observe_epoch(reply.ring_epoch());
                     return Ok(reply);
                 }
                 Err(Verdict::Fail(error)) => return Err(error),
@@ -173,8 +174,8 @@ impl Shared {
         }
     }
 
-    /// Asks the best node, and for a read that takes it unusually long another one as well: the first reply, or the last
-    /// failure's verdict.
+    /// Sends to the best node, and hedges a slow read at a second node. Returns the first response, or the
+    /// verdict on the last failure.
     async fn round<T, F>(
         &self,
         operation: Operation,
@@ -224,13 +225,13 @@ impl Shared {
         }
     }
 
-    /// An operation is begun, which may one day pay for another one's retry.
+    /// Credits the retry budget for a new operation.
     pub(crate) fn earn_retry(&self) {
         self.retries.earn();
     }
 
-    /// Decides whether to retry a failed attempt. Retrying an `OVERLOADED` rejection takes from the retry budget,
-    /// unless the limiter is reducing the load (`is_throttling`).
+    /// Decides whether to retry a failed attempt. Retrying an `OVERLOADED` rejection takes from the retry
+    /// budget, unless the limiter is reducing the load (`is_throttling`).
     pub(crate) fn judge(
         &self,
         attempts: &mut Attempts,
@@ -255,10 +256,10 @@ impl Shared {
             .pick(operation.hash, preferred.as_ref(), attempts, self.router.turn())
     }
 
-    /// Another node for a read that waits, if there is one, time enough, and something left of the budget.
+    /// Returns a node for a hedged read, if an untried node, enough time and hedge budget are available.
     fn second(&self, operation: Operation, attempts: &Attempts, until: Instant) -> Option<Arc<Node>> {
         let node = self.pick(operation, attempts);
-        let fresh = !node.is_aside() && attempts.asked(node.id) == 0;
+        let fresh = !node.is_down() && attempts.count_at(node.id) == 0;
         let left = until.saturating_duration_since(Instant::now());
         (fresh && left >= ATTEMPT_MIN && self.hedges.spend()).then(|| {
             self.memory.hedged();
@@ -266,7 +267,7 @@ impl Shared {
         })
     }
 
-    /// One attempt, with the node that it was made at; of a read, it is noted how long it took.
+    /// Runs one attempt and returns its node with the result. Records the latency of a read.
     async fn timed<T>(
         &self,
         operation: Operation,
@@ -291,7 +292,7 @@ impl Shared {
         (node, result)
     }
 
-    /// One request to one node, and what its end says about the node.
+    /// Runs one request to one node, and updates the node's health from the result.
     pub(crate) async fn attempt<T>(
         &self,
         node: &Node,
@@ -302,27 +303,28 @@ impl Shared {
         let started = Instant::now();
         let failed = match timeout(limit, request).await {
             Ok(Ok(reply)) => {
-                node.heard();
+                node.on_response();
                 return Ok(reply);
             }
             Ok(Err(failed)) => failed,
-            Err(_) => Failed::timed_out(format!("no answer within {} ms", limit.as_millis())),
+            Err(_) => Failed::timed_out(format!("no response within {} ms", limit.as_millis())),
         };
         let nodes = &self.router.nodes;
         match failed.origin {
-            Origin::Node if failed.is_no_member() => nodes.failed(node, started, &failed.message),
-            Origin::Node => node.heard(),
-            // The rest of a deadline may be too short to blame the node.
+            Origin::Node if failed.is_wrong_node() => nodes.mark_down(node, started, &failed.message),
+            Origin::Node => node.on_response(),
+            // An attempt that the deadline cut short does not count against the node.
             Origin::TimedOut if limit < usual / 2 => {}
-            Origin::Unsent => nodes.connect_again(node),
+            Origin::Unsent => nodes.reconnect(node),
             Origin::Connect | Origin::Transport | Origin::TimedOut => {
-                nodes.failed(node, started, &failed.message);
+                nodes.mark_down(node, started, &failed.message);
             }
         }
         Err(failed)
     }
 
-    /// A write goes to the node that answered the key's last read first. Paper: §5.
+    /// Returns a write's preferred coordinator: the first primary for a conditional write, otherwise the
+    /// replica that responded first to the key's last read. Paper: §5.
     fn preferred(&self, operation: Operation) -> Option<MemberId> {
         let hash = operation.hash.filter(|_| operation.write)?;
         if operation.conditional {
@@ -331,7 +333,7 @@ impl Shared {
         self.memory.fastest(hash)
     }
 
-    /// Notes that a node served a write.
+    /// Records that a node served a write.
     pub(crate) fn wrote(&self, bucket: &str, operation: Operation, info: Option<&v1::ResponseInfo>) {
         self.memory.served(bucket, info);
         if let Some(fastest) = self.preferred(operation) {
@@ -340,16 +342,16 @@ impl Shared {
         }
     }
 
-    /// Notes that a node served a read.
+    /// Records that a node served a read.
     pub(crate) fn read(&self, bucket: &str, hash: KeyHash, info: Option<&v1::ResponseInfo>) {
         self.memory.served(bucket, info);
         let fastest = info.and_then(|info| MemberId::new(info.fastest.clone()).ok());
         if let Some(fastest) = fastest {
-            self.memory.answered_first(hash, fastest);
+            self.memory.set_fastest(hash, fastest);
         }
     }
 
-    /// Fetches the ring and takes it.
+    /// Fetches and adopts the ring.
     pub(crate) async fn refresh(&self) -> Result<(), Error> {
         let operation = Operation {
             hash: None,
@@ -358,7 +360,7 @@ impl Shared {
             bytes: 0,
             deadline: self.settings.deadline,
         };
-        self.memory.forget_refusals();
+        self.memory.forget_nodes_only_rules();
         let known_epoch = self.router.known_epoch();
         let reply = self.call(operation, |mut stub, limit| {
             let request = with_timeout(v1::GetRingRequest { known_epoch }, limit);
@@ -369,19 +371,19 @@ impl Shared {
             && self.settings.ring_aware
             && let Err(error) = self.router.adopt(ring)
         {
-            tracing::warn!(%error, "ring is not taken");
+            tracing::warn!(%error, "rejected the ring from a node");
         }
         Ok(())
     }
 
-    /// A reply shows a ring: a newer one is fetched in the background.
-    pub(crate) fn notice(&self, epoch: u64) {
+    /// Triggers a background refresh if a response reports a newer ring.
+    pub(crate) fn observe_epoch(&self, epoch: u64) {
         if self.settings.ring_aware && epoch > self.router.epoch() {
             self.refresh_soon();
         }
     }
 
-    /// Has the ring fetched in the background.
+    /// Triggers a background refresh of the ring.
     pub(crate) fn refresh_soon(&self) {
         self.wake.notify_one();
     }
@@ -395,7 +397,7 @@ impl Drop for Shared {
     }
 }
 
-/// The operation's own id, or a random one; its retries repeat it.
+/// Returns the caller's op id, or a random one. Retries reuse it.
 pub(crate) fn op_id(options: &WriteOptions) -> Bytes {
     let id: OpId = options.op_id.unwrap_or_else(rand::random);
     Bytes::copy_from_slice(&id)
@@ -436,7 +438,7 @@ impl Reply for v1::ReplicaGetResponse {
 }
 
 impl Reply for v1::GetRingResponse {
-    /// The reply itself brings the ring.
+    /// The response contains the ring itself.
     fn info(&self) -> Option<&v1::ResponseInfo> {
         None
     }

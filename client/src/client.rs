@@ -1,4 +1,4 @@
-//! The client's operations on single keys.
+//! Single-key operations.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,14 +22,15 @@ use crate::{
     types::{Context, Found, Quorums, ReadOptions, Replicas, WriteOptions, Written},
 };
 
-/// The bucket of requests that name none.
+/// The bucket of a new client.
 const BUCKET_DEFAULT: &str = "default";
 /// A key that is normally absent, for requests that should not transfer a value.
 pub(crate) const PROBE_KEY: &[u8] = b"\0";
 
-/// A handle on a cluster; clones share their connections and the ring. Dropping the last one ends the background work.
+/// A handle to a cluster. Clones share their connections and the ring. Dropping the last clone stops the
+/// background tasks.
 ///
-/// Cancelling a returned future ends the waiting; a write may then have been applied or not.
+/// Dropping a returned future stops waiting for the result; a write may or may not have been applied.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -37,29 +38,30 @@ pub struct Client {
     pub(crate) quorums: Quorums,
 }
 
-/// What one read has brought.
+/// The result of one read.
 pub(crate) struct Read {
     pub(crate) found: Found,
-    /// Some values had no room in the reply, and the context does not cover them.
+    /// Some siblings did not fit into the response, and the context does not cover them.
     pub(crate) left_out: bool,
 }
 
 impl Builder {
-    /// Makes the client without asking any node. Needs a running tokio runtime.
+    /// Creates the client without contacting a node. Needs a running tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Configuration`] for a missing or malformed endpoint, credentials that cannot be used, a bad
-    /// zone, or a zero among the times and limits.
+    /// [`Error::Configuration`] for a missing or malformed endpoint, unusable credentials, an invalid zone,
+    /// or a timeout, limit or quorum of zero.
     pub fn build(self) -> Result<Client, Error> {
         let builder = self.identify()?;
         builder.check()?;
         Client::new(builder)
     }
 
-    /// Makes the client and fetches the ring, so that a wrong endpoint is noticed now.
+    /// Creates the client and fetches the ring, so that a wrong endpoint is detected at once.
     ///
     /// # Errors
-    /// As [`Builder::build`]; [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if no endpoint answers in time.
+    /// See [`Builder::build`]. [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if no endpoint responds
+    /// in time.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.build()?;
         client.refresh_ring().await?;
@@ -68,7 +70,7 @@ impl Builder {
 }
 
 impl Client {
-    /// Begins a configuration.
+    /// Returns a builder with the default settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -87,7 +89,8 @@ impl Client {
         })
     }
 
-    /// The same client for another bucket: 1..=63 characters of `[a-z0-9-]`.
+    /// Returns a handle for another bucket, whose name is 1..=63 characters of `[a-z0-9-]`. It shares this
+    /// client's connections.
     #[must_use]
     pub fn with_bucket(&self, bucket: &str) -> Self {
         Self {
@@ -97,8 +100,8 @@ impl Client {
         }
     }
 
-    /// Returns a handle that shares this client's connections and overrides the quorums that are set in `quorums`.
-    /// Use it for calls that take no options, such as [`Client::resolve`] and [`Client::counter`].
+    /// Returns a handle that shares this client's connections and overrides the quorums that are set in
+    /// `quorums`. Use it for calls that take no options, such as [`Client::resolve`] and [`Client::counter`].
     #[must_use]
     pub fn with_quorums(&self, quorums: Quorums) -> Self {
         Self {
@@ -107,31 +110,32 @@ impl Client {
         }
     }
 
-    /// The bucket that this handle reads and writes.
+    /// Returns the bucket that this handle reads and writes.
     pub fn bucket(&self) -> &str {
         &self.bucket
     }
 
-    /// The ring in use; none before the first refresh or if the client is not ring-aware.
+    /// Returns the ring in use; `None` before the first refresh or if the client is not ring-aware.
     pub fn ring(&self) -> Option<Arc<Ring>> {
         self.shared.router.ring()
     }
 
-    /// Asks for the ring now. The background does so every 10 s and when a reply shows a newer one.
+    /// Fetches the ring now. A background task does so every 10 s, and when a response reports a newer ring.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if no node answers in time.
+    /// [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if no node responds in time.
     pub async fn refresh_ring(&self) -> Result<(), Error> {
         self.shared.refresh().await
     }
 
-    /// What this client and its clones have done so far.
+    /// Returns the request counters of this client and its clones.
     pub fn stats(&self) -> Stats {
         self.shared.memory.stats()
     }
 
-    /// Checks that the credentials work and that a read quorum for one key of the bucket is reachable. Meant for
-    /// readiness probes.
+    /// Checks that the credentials work and that a read quorum for one key of the bucket is reachable. Meant
+    /// for readiness probes. The key is absent, so at least N - W + 1 primaries must respond, whatever
+    /// `r` is.
     ///
     /// # Errors
     /// See [`Client::find`].
@@ -139,29 +143,29 @@ impl Client {
         self.find(PROBE_KEY).await.map(drop)
     }
 
-    /// All causally unrelated values of a key. Paper: §4.4.
+    /// Returns all concurrent values of a key. Paper: §4.4.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if no value is live, and the others as their names say.
+    /// [`Error::NotFound`] if no value is live. See [`Error`] for the others.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Found, Error> {
         self.get_with(key, &ReadOptions::default()).await
     }
 
-    /// As [`Client::get`], with choices.
+    /// Like [`Client::get`], with options.
     pub async fn get_with(&self, key: impl AsRef<[u8]>, options: &ReadOptions) -> Result<Found, Error> {
         Ok(self.read(key.as_ref(), options, false).await?.found)
     }
 
-    /// As [`Client::get`], but an absent key is an answer without values ([`Found::is_absent`]), and not an error. Its context
-    /// belongs to the next put of the key, as always.
+    /// Like [`Client::get`], but an absent key is a result without values ([`Found::is_absent`]) instead of
+    /// an error. Pass its context to the next put of the key, as usual.
     ///
     /// # Errors
-    /// As [`Client::get`], without [`Error::NotFound`].
+    /// See [`Client::get`], except for [`Error::NotFound`].
     pub async fn find(&self, key: impl AsRef<[u8]>) -> Result<Found, Error> {
         self.find_with(key, &ReadOptions::default()).await
     }
 
-    /// As [`Client::find`], with choices.
+    /// Like [`Client::find`], with options.
     pub async fn find_with(&self, key: impl AsRef<[u8]>, options: &ReadOptions) -> Result<Found, Error> {
         Ok(self.read(key.as_ref(), options, true).await?.found)
     }
@@ -199,20 +203,20 @@ impl Client {
             })
         };
         match found {
-            // From nodes of older releases, and from this client's own coordination.
+            // Nodes of older releases and client-coordinated reads ignore `absent_ok`.
             Err(Error::NotFound { context }) if absent_ok => Ok(Found::absent(context)),
             found => found,
         }
         .map(|found| Read { found, left_out })
     }
 
-    /// Writes a value that supersedes exactly the versions that the context covers; with [`Context::none`] it
-    /// supersedes nothing and becomes a sibling of what is there.
+    /// Writes a value that supersedes exactly the versions that the context covers. With [`Context::none`] it
+    /// supersedes nothing and becomes a sibling of any existing values.
     ///
-    /// A retry repeats the same op id, so that nodes can deduplicate it while its value is still stored.
+    /// Retries reuse the op id, so that nodes can deduplicate them while the value is still stored.
     ///
     /// # Errors
-    /// Every error tells by [`Error::outcome`] what became of the write.
+    /// [`Error::outcome`] reports whether a failed write may have been applied.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -222,7 +226,7 @@ impl Client {
         self.put_with(key, value, context, &WriteOptions::default()).await
     }
 
-    /// As [`Client::put`], with choices.
+    /// Like [`Client::put`], with options.
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -251,16 +255,17 @@ impl Client {
         Ok(Written::new(reply.context, reply.outcome, reply.info))
     }
 
-    /// Deletes exactly the versions that the context covers. A put that is concurrent with it stays.
+    /// Deletes exactly the versions that the context covers. A concurrent put survives.
     ///
     /// # Errors
-    /// As [`Client::put`]; [`Error::InvalidArgument`] for an empty context.
+    /// See [`Client::put`]. [`Error::InvalidArgument`] for an empty context.
     pub async fn delete(&self, key: impl AsRef<[u8]>, context: &Context) -> Result<Written, Error> {
         self.delete_with(key, Some(context), &WriteOptions::default())
             .await
     }
 
-    /// As [`Client::delete`], with choices. Without a context the coordinator reads first and deletes what it read.
+    /// Like [`Client::delete`], with options. Without a context, the coordinator reads the key and deletes
+    /// all versions that it finds.
     pub async fn delete_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -326,7 +331,7 @@ impl Client {
         })
     }
 
-    /// Of the bucket's policy, as far as this client has heard.
+    /// Returns the latest version of the bucket's policy that this client has seen.
     pub(crate) fn bucket_version(&self) -> u64 {
         self.shared.memory.bucket_version(&self.bucket)
     }
@@ -335,14 +340,15 @@ impl Client {
         KeyHash::of(&self.bucket, key)
     }
 
-    /// An encoder that refuses a message half-way looks like a broken connection: better to refuse it here.
+    /// Rejects an oversized message before it is sent. A failure in the encoder would look like a broken
+    /// connection.
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         let bytes_max = self.shared.settings.send_bytes_max;
         if bytes <= bytes_max {
             return Ok(());
         }
         Err(invalid(format!(
-            "the message has {bytes} bytes, more than the client sends ({bytes_max})"
+            "the request has {bytes} bytes, more than the client's message_bytes_max of {bytes_max}"
         )))
     }
 
@@ -358,7 +364,7 @@ impl Client {
     }
 }
 
-/// For what the client itself refuses to send.
+/// Returns the error for a request that the client rejects locally.
 pub(crate) fn invalid(message: String) -> Error {
     let mut attempts = Attempts::new(true);
     let failed = Failed::local(Origin::Node, Code::InvalidArgument, message);

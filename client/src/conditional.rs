@@ -1,4 +1,4 @@
-//! Writes that succeed only if nothing else is there.
+//! Conditional writes.
 
 use std::time::Duration;
 
@@ -11,21 +11,23 @@ use crate::{
     client::{Client, invalid},
     error::Error,
     status::Failed,
-    stub::{Stub, unfitting, with_timeout},
+    stub::{Stub, unexpected_response, with_timeout},
     ttl::{latest_expiry, ttl_ms},
     typed::Typed,
     types::{Context, Found, WriteOptions, Written},
 };
 
 impl Client {
-    /// Writes a value only if nothing else is there: with [`Context::none`] if the key has no value, else only if it has just
-    /// what the context covers. Normally only one of several concurrent calls succeeds.
+    /// Writes a value conditionally: with [`Context::none`] only if the key has no value, otherwise only if
+    /// it has exactly the versions that the context covers. Normally only one of several concurrent calls
+    /// succeeds.
     ///
-    /// It needs a majority of the key's primaries. It is not a lock: two calls can both succeed around a node restart, or while
-    /// the link between two nodes is down. Unconditional puts are not blocked.
+    /// The write needs a majority of the key's primaries. It is not a lock: two calls can both succeed around
+    /// a node restart, or while the link between two nodes is down. Unconditional puts are not blocked.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with what is there; the others as [`Client::put`]. Nodes of older releases do not know the call.
+    /// [`Error::Conflict`] with the current values; otherwise see [`Client::put`]. Nodes of older releases do
+    /// not implement the call.
     pub async fn put_if(
         &self,
         key: impl AsRef<[u8]>,
@@ -36,11 +38,11 @@ impl Client {
         self.put_if_until(key, value, context, &options, None).await
     }
 
-    /// As [`Client::put_if`], with choices, and with the time from which the value counts as deleted, in milliseconds since 1970
-    /// as in [`Value::expires_at_ms`](crate::Value::expires_at_ms). Without one, [`WriteOptions::ttl`] or the bucket says.
+    /// Like [`Client::put_if`], with options and an absolute expiry in Unix milliseconds. Without an expiry,
+    /// [`WriteOptions::ttl`] or the bucket's TTL applies.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Client::put_if`].
     pub async fn put_if_until(
         &self,
         key: impl AsRef<[u8]>,
@@ -73,7 +75,7 @@ impl Client {
                         typed: None,
                     }),
                     Some(put_if_response::Result::There(there)) => Err(self.conflict(there)),
-                    None => Err(unfitting()),
+                    None => Err(unexpected_response()),
                 }
             }
         })
@@ -81,12 +83,13 @@ impl Client {
         .map(|(written, _)| written)
     }
 
-    /// Sets a new TTL, unless the value was changed, deleted or touched since `found` was read. For sessions use
-    /// [`Client::get_and_touch`].
+    /// Sets a new TTL, unless the value was changed, deleted or touched since `found` was read. For sessions
+    /// use [`Client::get_and_touch`].
     ///
     /// # Errors
-    /// As [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted. [`Error::InvalidArgument`] unless `found` has
-    /// exactly one plain value (identical siblings count as one).
+    /// See [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted.
+    /// [`Error::InvalidArgument`] unless `found` has exactly one plain value (identical siblings count as
+    /// one).
     pub async fn touch(&self, key: impl AsRef<[u8]>, found: &Found, ttl: Duration) -> Result<Written, Error> {
         let options = WriteOptions {
             ttl: Some(ttl),
@@ -95,8 +98,9 @@ impl Client {
         self.touch_with(key, found, &options).await
     }
 
-    /// Like [`Client::touch`], with options. Without [`WriteOptions::ttl`], the bucket's TTL restarts; in a bucket
-    /// without a TTL, the value keeps its expiry. That takes an extra read if `found` is the result of a write.
+    /// Like [`Client::touch`], with options. Without [`WriteOptions::ttl`], the bucket's TTL restarts; in a
+    /// bucket without a TTL, the value keeps its expiry. That takes an extra read if `found` is the result of
+    /// a write.
     ///
     /// # Errors
     /// See [`Client::touch`].
@@ -124,11 +128,11 @@ impl Client {
         self.send_put_if(put, options).await
     }
 
-    /// Reads a key and renews its TTL, like Redis's `GETEX`. Concurrent calls all return the value. The result is absent if the
-    /// key is absent, has expired, or was deleted concurrently with its last write.
+    /// Reads a key and renews its TTL, like Redis's `GETEX`. Concurrent calls all return the value. The
+    /// result is absent if the key is absent, has expired, or was deleted concurrently with its last write.
     ///
     /// # Errors
-    /// As [`Client::find`] and [`Client::touch`], but never [`Error::Conflict`].
+    /// See [`Client::find`] and [`Client::touch`], but never [`Error::Conflict`].
     pub async fn get_and_touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Found, Error> {
         ttl_ms(Some(ttl))?;
         let key = key.as_ref();
@@ -146,7 +150,7 @@ impl Client {
         Ok(found)
     }
 
-    /// As [`Client::put_if`], for an update of a data type.
+    /// Like [`Client::put_if`], for a CRDT update.
     pub(crate) async fn update_if(
         &self,
         update: v1::UpdateRequest,
@@ -160,7 +164,7 @@ impl Client {
                 match stub.calls.update_if(request).await?.into_inner().result {
                     Some(update_if_response::Result::Written(written)) => Ok(written),
                     Some(update_if_response::Result::There(there)) => Err(self.conflict(there)),
-                    None => Err(unfitting()),
+                    None => Err(unexpected_response()),
                 }
             }
         })
@@ -188,7 +192,7 @@ impl Client {
 
     fn conflict(&self, there: v1::GetResponse) -> Failed {
         self.shared.memory.served(&self.bucket, there.info());
-        self.shared.notice(there.ring_epoch());
+        self.shared.observe_epoch(there.ring_epoch());
         Failed::conflict(there)
     }
 }

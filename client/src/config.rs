@@ -1,9 +1,9 @@
-//! What a client can be told, with its defaults and their reasons.
+//! The client's settings, with their defaults and the reasons for them.
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use dynamo_core::types::Zone;
-use dynamo_tls::Credentials as Known;
+use dynamo_tls::Credentials as Identity;
 use tonic::transport::Endpoint;
 
 use crate::{
@@ -13,49 +13,53 @@ use crate::{
     types::{Quorums, Replicas},
 };
 
-/// One operation with all its retries. A zone that drops packets costs one attempt; three more fit in.
+/// The deadline of an operation with all its retries. A zone that drops packets costs one attempt, which
+/// leaves time for three more.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// One attempt: far above a healthy p99.9, and a quarter of the deadline.
+/// The timeout of one attempt: far above a healthy p99.9, and a quarter of the deadline.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Making a connection, so that a node that drops packets is not waited for longer than for an answer.
+/// Equal to the attempt timeout, so that connecting to a node that drops packets takes no longer than a
+/// request.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// HTTP/2 pings, also on idle channels: without them a channel over a healed split never recovers. A dead connection
-/// is closed after interval plus timeout, 3 s; requests do not wait for that, since a node that does not answer is put
-/// aside at once. A shorter interval would only cost idle traffic: 17 bytes per node and interval.
+/// HTTP/2 pings, also on idle channels. Without them, a channel never recovers from a network partition. A
+/// dead connection is closed after interval plus timeout (3 s). Requests do not wait for that, because an
+/// unresponsive node is marked down at once. A shorter interval would only add idle traffic: 17 bytes per
+/// node and interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Paper: §6.4, the client polls a random node every 10 seconds.
 const RING_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Nodes that are put aside are asked again so often (as nodes do with each other).
+/// The interval between probes of a node that is marked down. Nodes probe each other at the same rate.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node says every two seconds that it is alive.
+/// Three missed heartbeats: a node sends one every two seconds.
 const WATCH_SILENCE: Duration = Duration::from_secs(6);
-/// A second node for so many of a hundred reads, at most: enough for the one of twenty that takes unusually long.
+/// The maximum percentage of hedged reads: enough for those slower than the 95th percentile.
 const HEDGE_PERCENT: u32 = 5;
-/// For a node that is overloaded for a moment, while a program has many requests under way.
+/// Covers a node that is briefly overloaded while the application has many requests in flight.
 const OVERLOAD_RETRIES: u32 = 100;
-/// A batch of values, or a value of a cluster that allows more than 1 MiB.
+/// Fits a batch of values, or one value in a cluster that allows more than 1 MiB.
 const SEND_BYTES_MAX: usize = 16 << 20;
-/// A key with many large siblings.
+/// Fits a key with many large siblings.
 const RECEIVE_BYTES_MAX: usize = 64 << 20;
-/// Open connections; beyond, the one used longest ago is closed.
+/// The maximum number of open connections. Beyond it, the least recently used one is closed.
 const CHANNELS_MAX: usize = 1024;
 
-/// Who merges the answers of a key's replicas when it is read. Paper: §6.4.
+/// The coordinator of reads, which merges the responses of a key's replicas. Paper: §6.4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Coordination {
-    /// A node: one of the key's replicas if the ring is known. The default: one message instead of N, it works behind
-    /// a Service or a port-forward, and only nodes repair the replicas that a read finds stale (§5, read repair).
+    /// A node coordinates: one of the key's replicas if the ring is known. This is the default, because it
+    /// takes one request instead of N, works behind a Service or a port-forward, and only nodes perform read
+    /// repair (§5).
     #[default]
     Server,
-    /// This client: it asks the key's replicas itself, which saves one trip between nodes. What it cannot decide (the
-    /// ring has changed, too few replicas answer, the bucket does not allow it) it hands over to a node.
+    /// The client reads from the replicas itself, which saves one network hop. It falls back to a node if the
+    /// ring has changed, too few replicas respond, or the bucket does not allow client coordination.
     ///
-    /// Times to live are judged by this machine's clock. Batches and listings are always coordinated by nodes.
+    /// Expiry is evaluated with this machine's clock. Batches and listings are always coordinated by nodes.
     Client,
 }
 
-/// Collects what a [`Client`](crate::Client) needs. Only endpoints are required.
+/// Configures a [`Client`](crate::Client). Only endpoints are required.
 #[derive(Debug, Clone)]
 pub struct Builder {
     pub(crate) endpoints: Vec<String>,
@@ -64,7 +68,7 @@ pub struct Builder {
     pub(crate) settings: Settings,
 }
 
-/// The numbers, with their defaults.
+/// The settings that a running client uses.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) deadline: Duration,
@@ -83,18 +87,18 @@ pub(crate) struct Settings {
     pub(crate) send_bytes_max: usize,
     pub(crate) receive_bytes_max: usize,
     pub(crate) channels_max: usize,
-    /// None: plaintext.
+    /// `None` selects plaintext.
     pub(crate) credentials: Option<Credentials>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
     pub(crate) traces: Traces,
 }
 
-/// Names the span that a request belongs to, if there is one.
+/// The callback that returns the current trace context, if one is configured.
 #[derive(Clone, Default)]
 pub(crate) struct Traces(Option<Arc<dyn Fn() -> Option<String> + Send + Sync>>);
 
 impl Traces {
-    /// Of the request that leaves now.
+    /// Returns the `traceparent` for a request that is sent now.
     pub(crate) fn parent(&self) -> Option<String> {
         self.0.as_ref()?()
     }
@@ -139,9 +143,9 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Adds `host:port` of any node, or of a Service before the nodes. With
-    /// [credentials](Builder::credentials) that means `https://host:port`; `http://` says that all nodes are
-    /// to be spoken with in plaintext.
+    /// Adds the `host:port` of any node, or of a Service in front of the nodes. With
+    /// [credentials](Builder::credentials), the scheme defaults to `https://`. `http://` selects plaintext
+    /// for all nodes.
     #[must_use]
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Self {
         self.endpoints.push(endpoint.into());
@@ -155,25 +159,26 @@ impl Builder {
         self
     }
 
-    /// Proves who this client is, and speaks TLS. The folder is what a pod has at `/var/run/dynamo`:
-    /// `ca.crt`, the pod's `token`, or `tls.crt` and `tls.key`, and the `endpoint`, which need not be named
-    /// then. Its files may change at any time.
+    /// Enables TLS and authentication. The directory has the layout of `/var/run/dynamo` in a pod: `ca.crt`,
+    /// either `token` or `tls.crt` and `tls.key`, and `endpoint`, which is used if no endpoint is added. The
+    /// files may change at any time.
     #[must_use]
     pub fn credentials(mut self, folder: impl Into<PathBuf>) -> Self {
         self.credentials = Some(folder.into());
         self
     }
 
-    /// Reaches all nodes through a tunnel, in plaintext unless it is said who this client is, here or by a folder.
+    /// Connects to all nodes through a tunnel. Uses plaintext unless credentials are given, here or as a
+    /// directory.
     #[doc(hidden)]
     #[must_use]
-    pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>, who: Option<Known>) -> Self {
+    pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>, identity: Option<Identity>) -> Self {
         self.settings.tunnel = Some(tunnel);
-        self.settings.credentials = who.map(Credentials::given);
+        self.settings.credentials = identity.map(Credentials::given);
         self
     }
 
-    /// The zone that this client runs in: replicas there are asked first.
+    /// Sets the zone that this client runs in. Replicas in that zone are preferred.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
@@ -187,28 +192,30 @@ impl Builder {
         self
     }
 
-    /// For one operation with all its retries (2 s). A batch is one operation; a listing has it per page.
+    /// Sets the deadline of one operation, including its retries and its wait in the client's queue (default
+    /// 2 s). A batch is one operation; a listing has one deadline per page.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.settings.deadline = deadline;
         self
     }
 
-    /// For one attempt (500 ms); never longer than what is left of the deadline.
+    /// Sets the timeout of one attempt (default 500 ms). An attempt never outlasts the deadline.
     #[must_use]
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.settings.attempt_timeout = timeout;
         self
     }
 
-    /// For making a connection (500 ms).
+    /// Sets the timeout for establishing a connection (default 500 ms).
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.connect_timeout = timeout;
         self
     }
 
-    /// HTTP/2 pings on every channel, also idle ones (every 2 s), and how long their answer may take (1 s).
+    /// Sets the interval (default 2 s) and timeout (default 1 s) of HTTP/2 pings on all channels, including
+    /// idle ones.
     #[must_use]
     pub fn keepalive(mut self, interval: Duration, timeout: Duration) -> Self {
         self.settings.keepalive_interval = interval;
@@ -216,61 +223,68 @@ impl Builder {
         self
     }
 
-    /// How often the ring is asked for (10 s); a reply from a newer ring causes it at once.
+    /// Sets the interval between ring refreshes (default 10 s). A response that reports a newer ring triggers
+    /// one at once.
     #[must_use]
     pub fn ring_refresh_interval(mut self, interval: Duration) -> Self {
         self.settings.ring_refresh_interval = interval;
         self
     }
 
-    /// How often a node that was put aside is asked whether it answers again, and the credentials are looked at for
-    /// changes (1 s).
+    /// Sets how often a node that is marked down is probed, and how often the credentials are checked for
+    /// changes (default 1 s).
     #[must_use]
     pub fn probe_interval(mut self, interval: Duration) -> Self {
         self.settings.probe_interval = interval;
         self
     }
 
-    /// How long a watch waits for a word of its node before it goes on at another one (6 s). Nodes say one every 2 s.
+    /// Sets how long a watch waits for an event before it fails over to another node (default 6 s). Nodes
+    /// send a heartbeat every 2 s.
     #[must_use]
     pub fn watch_silence(mut self, silence: Duration) -> Self {
         self.settings.watch_silence = silence;
         self
     }
 
-    /// Whether to keep the ring and send to replicas (true). Without, only the endpoints are used: right for single
-    /// requests, and where the nodes' own addresses cannot be reached, as behind a port-forward.
+    /// Sets whether the client fetches the ring and sends requests directly to replicas (default true).
+    /// Otherwise it uses only the endpoints, which suits single requests, and networks where the nodes' own
+    /// addresses are unreachable, such as behind a port-forward.
     #[must_use]
     pub fn ring_aware(mut self, ring_aware: bool) -> Self {
         self.settings.ring_aware = ring_aware;
         self
     }
 
-    /// Who coordinates reads (a node). Writes always go to a node of the key's preference list. Without a ring there is
-    /// only [`Coordination::Server`].
+    /// Sets the coordinator of reads (default: a node). Writes always go to a node of the key's preference
+    /// list. [`Coordination::Client`] requires a ring-aware client.
     #[must_use]
     pub fn coordination(mut self, coordination: Coordination) -> Self {
         self.settings.coordination = coordination;
         self
     }
 
-    /// For how many of a hundred reads a second node may be asked when the first takes longer than it usually does (5; 0
-    /// for never; at most 100). The first answer counts.
+    /// Sets the maximum percentage of hedged reads (default 5, at most 100; 0 disables hedging). A read that
+    /// takes unusually long is also sent to a second node, and the first response wins.
     #[must_use]
     pub fn hedge_percent(mut self, percent: u32) -> Self {
         self.settings.hedge_percent = percent;
         self
     }
 
-    /// How many requests that overloaded nodes have refused may be repeated in a burst (100). Beyond that, each operation earns
-    /// a fifth of a repetition.
+    /// Sets the size of the retry budget for `OVERLOADED` rejections (default 100). Each operation adds 0.2
+    /// retries to it.
+    ///
+    /// Each rejection also lowers the client's concurrency limit, which starts at 1,024. While that limit is
+    /// above its minimum of 8 and other requests are in flight, a rejected request is retried until its
+    /// deadline without using the budget.
     #[must_use]
     pub fn overload_retries(mut self, retries: u16) -> Self {
         self.settings.overload_retries = retries.into();
         self
     }
 
-    /// Largest messages to send (16 MiB) and to receive (64 MiB).
+    /// Sets the maximum sizes of sent (default 16 MiB) and received (default 64 MiB) messages.
     #[must_use]
     pub fn message_bytes_max(mut self, send: usize, receive: usize) -> Self {
         self.settings.send_bytes_max = send;
@@ -278,32 +292,32 @@ impl Builder {
         self
     }
 
-    /// Open connections at most (1024), one per node.
+    /// Sets the maximum number of open connections (default 1,024). The client opens one per node.
     #[must_use]
     pub fn channels_max(mut self, channels_max: usize) -> Self {
         self.settings.channels_max = channels_max;
         self
     }
 
-    /// Has the nodes trace what belongs to a trace of yours (nothing). The function gives the span that a request
-    /// belongs to when it leaves, as W3C spells it: `00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01`. It runs
-    /// in a span of this crate, by `tracing` at the level `debug`.
+    /// Propagates trace context to the nodes (off by default). `current` returns the W3C `traceparent` of a
+    /// request as it is sent, such as `00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01`. It is called
+    /// inside this crate's `tracing` span, which has the level `debug`.
     #[must_use]
     pub fn traceparent(mut self, current: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
         self.settings.traces = Traces(Some(Arc::new(current)));
         self
     }
 
-    /// Reads the credentials, if there are any and nobody has asked for plaintext.
+    /// Loads the credentials, if they are configured and no endpoint selects plaintext.
     pub(crate) fn identify(mut self) -> Result<Self, Error> {
         let begins = |with: &str| self.endpoints.iter().any(|endpoint| endpoint.starts_with(with));
         let (plaintext, tls) = (begins("http://"), begins("https://"));
         match self.credentials.take() {
             _ if plaintext && tls => Err(Error::Configuration(
-                "endpoints begin with http:// and with https://: a client speaks one of them".to_owned(),
+                "endpoints mix http:// and https://; use one scheme for all".to_owned(),
             )),
             None if tls => Err(Error::Configuration(
-                "https:// needs credentials: a folder with the cluster's ca.crt".to_owned(),
+                "https:// needs credentials: a directory with the cluster's ca.crt".to_owned(),
             )),
             Some(folder) if !plaintext => {
                 let credentials = Credentials::open(folder)?;
@@ -320,7 +334,7 @@ impl Builder {
     pub(crate) fn check(&self) -> Result<(), Error> {
         let invalid = |message: String| Err(Error::Configuration(message));
         if self.endpoints.is_empty() {
-            return invalid("no endpoint is given: name host:port of at least one node".to_owned());
+            return invalid("no endpoint is configured; add the host:port of at least one node".to_owned());
         }
         for endpoint in &self.endpoints {
             check_address(endpoint)?;
@@ -352,7 +366,7 @@ impl Builder {
             )),
             None if self.settings.channels_max == 0 => invalid("channels_max is zero".to_owned()),
             None if self.settings.coordination == Coordination::Client && !self.settings.ring_aware => {
-                invalid("a client that coordinates reads needs the ring".to_owned())
+                invalid("Coordination::Client requires ring_aware(true)".to_owned())
             }
             None => Ok(()),
         }
@@ -360,16 +374,16 @@ impl Builder {
 }
 
 impl Settings {
-    /// How every channel is set up.
+    /// Returns the channel configuration for an address.
     pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint, Error> {
         let bad = |error: &dyn fmt::Display| malformed(address, &error.to_string());
         let mut endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| bad(&error))?;
         if self.credentials.is_some() {
-            // Connections are `Dial`'s; this is what requests say of them.
-            let said = format!("https://{address}")
+            // `Dial` makes the connections. The origin only sets the scheme of requests.
+            let origin = format!("https://{address}")
                 .parse()
                 .map_err(|error| bad(&error))?;
-            endpoint = endpoint.origin(said);
+            endpoint = endpoint.origin(origin);
         }
         Ok(endpoint
             .http2_keep_alive_interval(self.keepalive_interval)
@@ -377,17 +391,17 @@ impl Settings {
             .keep_alive_while_idle(true))
     }
 
-    /// What they connect with, by somebody's credentials or in plaintext.
-    pub(crate) fn dial(&self, who: Option<&Known>) -> Dial {
+    /// Returns the connector: TLS with an identity, otherwise plaintext.
+    pub(crate) fn dial(&self, identity: Option<&Identity>) -> Dial {
         Dial {
             timeout: self.connect_timeout,
-            tls: who.map(|who| Arc::clone(who.tls())),
+            tls: identity.map(|identity| Arc::clone(identity.tls())),
             tunnel: self.tunnel.clone(),
         }
     }
 }
 
-/// The `host:port` of an endpoint.
+/// Validates an endpoint and returns its `host:port`.
 pub(crate) fn check_address(endpoint: &str) -> Result<&str, Error> {
     let address = ["http://", "https://"]
         .iter()
@@ -395,7 +409,7 @@ pub(crate) fn check_address(endpoint: &str) -> Result<&str, Error> {
         .unwrap_or(endpoint)
         .trim_end_matches('/');
     if address.contains("://") {
-        return Err(malformed(endpoint, "only http:// and https:// are spoken"));
+        return Err(malformed(endpoint, "only http:// and https:// are supported"));
     }
     let Some((host, port)) = address.rsplit_once(':') else {
         return Err(malformed(endpoint, "the port is missing, as in 127.0.0.1:7700"));
@@ -407,7 +421,7 @@ pub(crate) fn check_address(endpoint: &str) -> Result<&str, Error> {
 }
 
 fn malformed(endpoint: &str, why: &str) -> Error {
-    Error::Configuration(format!("endpoint {endpoint:?} cannot be used: {why}"))
+    Error::Configuration(format!("invalid endpoint {endpoint:?}: {why}"))
 }
 
 #[cfg(test)]
@@ -440,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_cannot_work_is_refused() {
+    fn invalid_configuration_is_rejected() {
         let refused = [
             Builder::default(),
             Builder::default().endpoint("x"),

@@ -1,8 +1,8 @@
-//! Reads that this client coordinates: the core's machine over `ReplicaGet`. Paper: §6.4, client-driven coordination.
+//! Client-coordinated reads: runs the core's `GetCoordinator` over `ReplicaGet`. Paper: §6.4.
 //!
-//! What cannot be decided here is handed over to a node, which can always tell: after a change of the ring or of the
-//! bucket's rules, when too few replicas answer *this* client, or when the bucket wants it so. The machine's repairs are
-//! not carried out: only nodes write to replicas, and they do it when they coordinate.
+//! The client hands a read over to a node if the ring or the bucket's rules have changed, if too few replicas
+//! respond to this client, or if the bucket requires it. The client performs no read repair, because only
+//! nodes write to replicas.
 
 use std::{
     sync::Arc,
@@ -35,12 +35,12 @@ use crate::{
     types::{Context, Found, Info, ReadOptions, Value},
 };
 
-/// Why a node has to coordinate a read in the client's place.
+/// The reason why a node must coordinate a read instead of the client.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum HandOver {
     #[error("no ring is known")]
     NoRing,
-    #[error("what holds for the bucket is not known")]
+    #[error("the bucket's read rules are unknown")]
     RulesUnknown,
     #[error("only nodes coordinate reads of the bucket")]
     NodesOnly,
@@ -52,14 +52,14 @@ enum HandOver {
     NewerRules,
     #[error("a replica refused the read with {0:?}")]
     Refused(Code),
-    #[error("{got} of {needed} replicas answered")]
+    #[error("{got} of {needed} replicas responded")]
     TooFew { needed: u32, got: u32 },
 }
 
-/// A replica's answer on its way to the machine.
+/// A replica's response, with its member id and whether it is a fallback node.
 type Arrival = (MemberId, bool, Result<v1::ReplicaGetResponse, Failed>);
 
-/// One read under way.
+/// A read in progress.
 struct Read<'a> {
     shared: &'a Shared,
     routes: Arc<Routes>,
@@ -71,14 +71,14 @@ struct Read<'a> {
     wall_ms: u64,
 }
 
-/// What is told about a read besides its result.
+/// Statistics that are reported with a read's result.
 #[derive(Default)]
 struct Tally {
-    asked: u32,
+    requests: u32,
     fastest: Option<MemberId>,
 }
 
-/// Reads a key from its replicas. `None`: a node has to coordinate the read.
+/// Reads a key from its replicas. Returns `None` if a node must coordinate the read.
 pub(crate) async fn get(
     shared: &Shared,
     request: &v1::GetRequest,
@@ -104,11 +104,11 @@ impl<'a> Read<'a> {
         until: Instant,
     ) -> Result<Self, HandOver> {
         let hash = KeyHash::of(&request.bucket, &request.key);
-        // Rules of an older policy than this client has heard of are learnt again.
+        // Fetch the rules again if this client has seen a newer policy version.
         let current = |rules: &v1::ReadRules| rules.nodes_only || rules.version >= request.bucket_version;
         let rules = match shared.memory.rules(&request.bucket).filter(current) {
             Some(rules) => rules,
-            None => learn(shared, request, hash, until).await?,
+            None => fetch_rules(shared, request, hash, until).await?,
         };
         if rules.nodes_only {
             return Err(HandOver::NodesOnly);
@@ -131,7 +131,7 @@ impl<'a> Read<'a> {
         })
     }
 
-    /// Drives the machine to its reply. Requests still under way then are dropped.
+    /// Runs the state machine until it replies. Requests that are still in flight are then dropped.
     async fn run(&self) -> Result<Result<Found, Error>, HandOver> {
         let candidates = candidates(&self.routes, self.hash, self.quorum.n);
         let mut machine = GetCoordinator::new(self.quorum, ReadRepair::Off, candidates, self.wall_ms);
@@ -144,12 +144,12 @@ impl<'a> Read<'a> {
             for effect in effects.drain(..) {
                 match effect {
                     GetEffect::Read { member, fallback } => {
-                        tally.asked += 1;
-                        reads.push(self.ask(member, fallback));
+                        tally.requests += 1;
+                        reads.push(self.read_replica(member, fallback));
                     }
                     GetEffect::Recheck { member } => {
-                        tally.asked += 1;
-                        reads.push(self.ask(member, false));
+                        tally.requests += 1;
+                        reads.push(self.read_replica(member, false));
                     }
                     GetEffect::Reply(outcome) => return self.reply(outcome, tally),
                     GetEffect::Repair { .. } | GetEffect::LeftOut { .. } => {}
@@ -164,7 +164,8 @@ impl<'a> Read<'a> {
         }
     }
 
-    /// Asks no more primaries than are needed if these answer as fast as they usually do; returns how fast that is.
+    /// Restricts the read to as few primaries as the quorum needs. Returns their usual latency, after which
+    /// the others are contacted.
     fn hold_back(&self, machine: &mut GetCoordinator) -> Duration {
         if self.shared.memory.is_sample() {
             return Duration::ZERO;
@@ -181,7 +182,7 @@ impl<'a> Read<'a> {
         Duration::from_micros(late_us.unwrap_or_default())
     }
 
-    async fn ask(&self, member: MemberId, fallback: bool) -> Arrival {
+    async fn read_replica(&self, member: MemberId, fallback: bool) -> Arrival {
         let Some(node) = self.routes.node_of(&member) else {
             let message = "its address is not known".to_owned();
             let failed = Failed::local(Origin::Connect, Code::Unavailable, message);
@@ -196,7 +197,7 @@ impl<'a> Read<'a> {
         let limit = self.until.saturating_duration_since(Instant::now()).min(usual);
         let stub = self.shared.router.nodes.stub(node);
         let request = stub.replica_get(message, limit);
-        // A replica that is given up for faster ones is to be known as slow.
+        // A replica whose request is cancelled in favour of faster ones must be recorded as slow.
         let watch = Stopwatch::start(&node.latencies);
         let answer = self.shared.attempt(node, limit, usual, request).await;
         match &answer {
@@ -211,14 +212,14 @@ impl<'a> Read<'a> {
             Ok(reply) => self.answered(&member, fallback, reply)?,
             Err(failed) => {
                 if failed.code == Code::FailedPrecondition {
-                    // It may refuse because its ring is newer.
+                    // The replica may have rejected the request because its ring is newer.
                     self.shared.refresh_soon();
                 }
                 Err(failure(&failed)?)
             }
         };
         if result.as_ref().is_ok_and(|read| !read.suspect) && !fallback && tally.fastest.is_none() {
-            self.shared.memory.answered_first(self.hash, member.clone());
+            self.shared.memory.set_fastest(self.hash, member.clone());
             tally.fastest = Some(member.clone());
         }
         Ok(GetEvent::ReplicaDone { member, result })
@@ -230,19 +231,21 @@ impl<'a> Read<'a> {
         fallback: bool,
         reply: v1::ReplicaGetResponse,
     ) -> Result<Result<ReplicaRead, ReplicaFailure>, HandOver> {
-        self.shared.notice(reply.ring_epoch);
+        self.shared.observe_epoch(reply.ring_epoch);
         if reply.ring_epoch > self.routes.placement.ring().epoch() {
             return Err(HandOver::NewerRing);
         }
         if let Some(rules) = &reply.rules {
             self.shared.memory.learn(&self.request.bucket, rules);
-            self.shared.memory.hears_of(&self.request.bucket, rules.version);
+            self.shared
+                .memory
+                .observe_policy_version(&self.request.bucket, rules.version);
             if rules.version > self.rules.version {
                 return Err(HandOver::NewerRules);
             }
         }
         if !fallback && !reply.primary {
-            // It uses an older ring, under which it does not hold the key: its word is no primary's.
+            // In the replica's older ring it is not a primary of the key, so its response does not count.
             return Ok(Err(failed(FailureKind::StaleEpoch)));
         }
         let state = match reply.state.map(KeyState::decode).transpose() {
@@ -271,10 +274,10 @@ impl<'a> Read<'a> {
                 timed_out: late,
                 ..
             } => {
-                // The last requests to replicas end with the deadline itself.
+                // The last replica requests time out at the deadline itself.
                 let left = self.until.saturating_duration_since(Instant::now());
                 if late || left < ATTEMPT_MIN {
-                    return Ok(Err(timed_out(needed, got, tally.asked)));
+                    return Ok(Err(timed_out(needed, got, tally.requests)));
                 }
                 Err(HandOver::TooFew { needed, got })
             }
@@ -327,7 +330,7 @@ impl<'a> Read<'a> {
         })
     }
 
-    /// Byte for byte what a node gives out for the same state.
+    /// Returns the same bytes that a node would return for this state.
     fn context(&self, state: &KeyState) -> Context {
         let seen = state.context_seen();
         let cluster = self.routes.placement.ring().cluster_id();
@@ -342,14 +345,14 @@ impl<'a> Read<'a> {
     }
 }
 
-/// Asks one replica what holds for the bucket's reads, once per bucket.
-async fn learn(
+/// Fetches the bucket's read rules from one replica, and caches them.
+async fn fetch_rules(
     shared: &Shared,
     request: &v1::GetRequest,
     hash: KeyHash,
     until: Instant,
 ) -> Result<v1::ReadRules, HandOver> {
-    // Half of the time: should nobody answer, the get itself has to find out why.
+    // Use half of the time, so that the get itself can report why no node responds.
     let operation = Operation {
         hash: Some(hash),
         write: false,
@@ -361,11 +364,11 @@ async fn learn(
     let reply = shared.call(operation, |stub, limit| stub.replica_get(message.clone(), limit));
     let rules = match Box::pin(reply).await {
         Ok(reply) => reply.rules,
-        // A node of a release that does not know the call.
+        // The node's release does not implement the call.
         Err(Error::Refused { .. }) => None,
         Err(_) => return Err(HandOver::RulesUnknown),
     };
-    // Asked again after the next refresh of the ring.
+    // This placeholder is dropped at the next ring refresh.
     let rules = rules.unwrap_or_else(|| v1::ReadRules {
         nodes_only: true,
         ..v1::ReadRules::default()
@@ -384,31 +387,31 @@ fn replica_request(request: &v1::GetRequest, ring_epoch: u64, member_id: String)
     }
 }
 
-/// The bucket's numbers with the request's own in their place.
+/// Returns the bucket's quorum with the request's overrides.
 fn quorum(rules: &v1::ReadRules, options: &ReadOptions) -> Result<Quorum, HandOver> {
-    let told = rules.quorum.unwrap_or_default();
+    let defaults = rules.quorum.unwrap_or_default();
     let overrides = QuorumOverrides {
         r: options.r.map(crate::Replicas::count),
         pr: Some(
             options
                 .pr
-                .map_or(ReplicaCount::Count(told.pr), crate::Replicas::count),
+                .map_or(ReplicaCount::Count(defaults.pr), crate::Replicas::count),
         ),
         ..QuorumOverrides::default()
     };
-    Quorum::new(told.replicas, told.r, told.w)
+    Quorum::new(defaults.replicas, defaults.r, defaults.w)
         .and_then(|quorum| quorum.with(&overrides))
         .map_err(|_| HandOver::Quorum)
 }
 
-/// Primaries of the own zone first, else in the list's order.
+/// Returns the preference list, with the primaries in the client's zone first.
 fn candidates(routes: &Routes, hash: KeyHash, n: u32) -> Candidates {
     let ring = routes.placement.ring();
     let mut list = ring.preference_list_for(ring.partition_of(hash), n);
     list.primaries.sort_by_key(|index| !routes.in_own_zone[*index]);
     let candidate = |index: usize| {
         let member = &ring.members()[index];
-        let reachable = |node: &Arc<Node>| !node.is_aside();
+        let reachable = |node: &Arc<Node>| !node.is_down();
         Candidate {
             member: member.id.clone(),
             zone: member.zone.clone(),
@@ -430,7 +433,7 @@ fn value(sibling: &Sibling) -> Option<Value> {
     })
 }
 
-/// What a failed request says about the replica; a refusal is for a node to explain.
+/// Classifies a failed replica request. A rejection is handed over to a node, which can report its cause.
 fn failure(failed: &Failed) -> Result<ReplicaFailure, HandOver> {
     let kind = match (failed.origin, failed.code) {
         (Origin::TimedOut, _) | (_, Code::DeadlineExceeded | Code::Cancelled) => FailureKind::TimedOut,
@@ -451,13 +454,13 @@ fn failed(kind: FailureKind) -> ReplicaFailure {
     ReplicaFailure { sent: true, kind }
 }
 
-fn timed_out(needed: u32, got: u32, asked: u32) -> Error {
+fn timed_out(needed: u32, got: u32, requests: u32) -> Error {
     let detail = Detail {
         code: Code::DeadlineExceeded,
         reason: "READ_TIMED_OUT".to_owned(),
-        message: format!("{got} of {needed} replicas answered in time"),
+        message: format!("{got} of {needed} replicas responded in time"),
         node: "its replicas".to_owned(),
-        attempts: asked,
+        attempts: requests,
     };
     Error::DeadlineExceeded {
         outcome: Outcome::NotApplied,
@@ -509,7 +512,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn d11_primaries_of_the_own_zone_come_first_and_all_are_asked() {
+    async fn d11_local_zone_primaries_come_first_and_all_are_candidates() {
         let ((_a, anywhere), (_b, in_b)) = (routes(None), routes(Some("b")));
         for hash in (0..64u64).map(|index| KeyHash(index << 58)) {
             let usual = candidates(&anywhere, hash, 3);
@@ -522,25 +525,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_put_aside_are_not_reachable() {
+    async fn nodes_marked_down_are_unreachable() {
         let (router, routes) = routes(None);
-        let aside = MemberId::new("n4").unwrap();
-        let node = routes.node_of(&aside).unwrap();
-        router.nodes.failed(node, Instant::now(), "refused");
+        let down = MemberId::new("n4").unwrap();
+        let node = routes.node_of(&down).unwrap();
+        router.nodes.mark_down(node, Instant::now(), "refused");
         let all = candidates(&routes, KeyHash(0), 3);
         let mut all = all.primaries.into_iter().chain(all.fallbacks);
-        assert!(all.all(|candidate| candidate.reachable == (candidate.member != aside)));
+        assert!(all.all(|candidate| candidate.reachable == (candidate.member != down)));
     }
 
     #[test]
-    fn a_refusal_is_no_failed_replica() {
-        let told = |code| failure(&Failed::local(Origin::Node, code, String::new()));
+    fn rejection_is_not_a_replica_failure() {
+        let classify = |code| failure(&Failed::local(Origin::Node, code, String::new()));
         assert_eq!(
-            told(Code::Unimplemented),
+            classify(Code::Unimplemented),
             Err(HandOver::Refused(Code::Unimplemented))
         );
         assert_eq!(
-            told(Code::ResourceExhausted).unwrap().kind,
+            classify(Code::ResourceExhausted).unwrap().kind,
             FailureKind::Overloaded
         );
         let refused = Failed::local(Origin::Connect, Code::Unavailable, String::new());

@@ -1,9 +1,8 @@
-//! Connects to whichever address of a name accepts first.
+//! Connects to the first address of a host name that accepts.
 //!
-//! A headless Service has one address for each pod, and some of them may be silent. hyper-util tries one
-//! after the other, and gives each its part of the time: 10 of 500 ms where there are 50 pods
-//! (`ConnectingTcpRemote` in its `client/legacy/connect/http.rs`). Here an attempt goes on while the next one
-//! begins, as in RFC 8305.
+//! A headless Service has one address per pod, and some may be unresponsive. hyper-util tries them in
+//! sequence and divides the timeout among them: 10 of 500 ms each for 50 pods (`ConnectingTcpRemote` in its
+//! `client/legacy/connect/http.rs`). Here, attempts overlap, as in Happy Eyeballs (RFC 8305).
 
 use std::{
     fmt, io,
@@ -24,31 +23,32 @@ use tokio::{
 use tokio_util::either::Either;
 use tonic::{codegen::Service, transport::Uri};
 
-/// An address that has not answered for so long gets company.
-const COMPANY_AFTER: Duration = Duration::from_millis(100);
-/// For a node's verdict on this client's certificate; only some proxies say nothing that long.
-const JUDGED_WITHIN: Duration = Duration::from_millis(250);
-/// Of the time for a connection.
-const LAST_MOMENT: Duration = Duration::from_millis(5);
+/// The delay before the next address is tried in parallel.
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+/// How long to wait for a node to accept or reject the client's certificate. Only some proxies stay silent
+/// that long.
+const CERTIFICATE_VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The part of the connect timeout that is not spent on that wait.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(5);
 
-/// What channels connect with.
+/// The connector of all channels.
 #[derive(Debug, Clone)]
 pub struct Dial {
-    /// For all addresses together, for finding them, and for beginning TLS.
+    /// The total timeout for name resolution, all connection attempts and the TLS handshake.
     pub timeout: Duration,
-    /// None: plaintext.
+    /// `None` selects plaintext.
     pub tls: Option<Arc<ClientConfig>>,
-    /// None: the addresses can be reached from here.
+    /// `None` if the addresses are directly reachable.
     pub tunnel: Option<Arc<dyn Tunnel>>,
 }
 
-/// Leads to nodes whose addresses mean nothing here. TLS is spoken through it, with the node itself.
+/// A route to nodes whose addresses are not directly reachable. TLS runs through the tunnel, end to end.
 pub trait Tunnel: fmt::Debug + Send + Sync {
-    /// A connection to a port of the node that has this name or address.
+    /// Opens a connection to a port of the node with this name or address.
     fn open(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
 }
 
-/// What a [`Tunnel`] opens.
+/// A connection that a [`Tunnel`] has opened.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
@@ -86,9 +86,11 @@ impl Service<Uri> for Dial {
                     None => Either::Left(stream),
                     Some(tls) => {
                         let host = uri.host().unwrap_or_default();
-                        // What is left, so that a slow way is no reason to fail.
+                        // Stay within the remaining time, so that a slow network does not fail the
+                        // connection.
                         let patience = until.saturating_duration_since(Instant::now());
-                        let patience = JUDGED_WITHIN.min(patience.saturating_sub(LAST_MOMENT));
+                        let patience =
+                            CERTIFICATE_VERDICT_TIMEOUT.min(patience.saturating_sub(TIMEOUT_MARGIN));
                         Either::Right(dynamo_tls::connect_judged(&tls, host, stream, patience).await?)
                     }
                 })
@@ -102,7 +104,7 @@ impl Service<Uri> for Dial {
     }
 }
 
-/// The first connection there is. If none can be made, why the first one could not.
+/// Returns the first connection that succeeds, or the first error if all fail.
 async fn first<C, F: Future<Output = io::Result<C>>>(
     mut addresses: impl Iterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -110,11 +112,11 @@ async fn first<C, F: Future<Output = io::Result<C>>>(
     let (mut connecting, mut refused) = (FuturesUnordered::new(), None);
     loop {
         connecting.extend(addresses.next().map(&connect));
-        match timeout(COMPANY_AFTER, connecting.next()).await {
+        match timeout(NEXT_ATTEMPT_DELAY, connecting.next()).await {
             Ok(Some(Ok(connection))) => return Ok(connection),
             Ok(Some(Err(error))) => refused = refused.or(Some(error)),
             Ok(None) => return Err(refused.unwrap_or_else(|| io::ErrorKind::NotFound.into())),
-            // Nobody has answered yet.
+            // No attempt has finished yet.
             Err(_) => {}
         }
     }
@@ -128,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// As many as a headless Service may have.
+    /// Returns as many addresses as a large headless Service has.
     fn pods() -> impl Iterator<Item = SocketAddr> {
         (0..50).map(|pod| SocketAddr::from(([10, 0, 0, pod], 7700)))
     }
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn those_that_refuse_cost_no_time() {
+    async fn refused_connections_cause_no_delay() {
         let last = pods().last().unwrap();
         let begun = Instant::now();
         let connect = move |address: SocketAddr| async move {
@@ -158,6 +160,6 @@ mod tests {
         assert_eq!(first(pods(), connect).await.unwrap(), last);
         let refused = first(pods().take(3), connect).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-        assert!(begun.elapsed() < COMPANY_AFTER, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < NEXT_ATTEMPT_DELAY, "{:?}", begun.elapsed());
     }
 }

@@ -1,35 +1,39 @@
-//! How an operation can end without success.
+//! Errors, and the outcome of failed writes.
 
 use crate::types::{Context, Found};
 
-/// Why an operation did not succeed. Everything that can be retried within the deadline has been.
+/// The reason why an operation failed. The client has already retried as far as the deadline allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No value is live. The next put of the key should pass the context, so that it supersedes deletes.
+    /// The key has no live value. Pass the context to the next put of the key, so that it supersedes the
+    /// tombstones.
     #[error("the key is not found")]
     NotFound {
-        /// Empty if the key never existed; else covers its tombstones.
+        /// Covers the key's tombstones. Empty if the key never existed.
         context: Context,
     },
-    /// A conditional write found something else there. Nothing was written, unless [`Error::outcome`] says that an earlier
-    /// attempt, whose answer was lost, may have been.
-    #[error("the key holds something else ({})", found.outcome)]
+    /// The condition of a conditional write failed. Nothing was written, unless [`Error::outcome`] reports
+    /// that an earlier attempt, whose response was lost, may have been applied.
+    #[error("the conditional write conflicts with the current value ({})", found.outcome)]
     Conflict {
-        /// What is there. No value: the key was deleted since the write's context was read.
+        /// The key's current state. If it has no value, the key was deleted after the write's context was
+        /// read.
         found: Box<There>,
     },
-    /// The request can never succeed as it is: a damaged context, a key too long, an impossible quorum.
+    /// The request can never succeed, for example because of a corrupt context, an overlong key, a zero TTL
+    /// or an impossible quorum.
     #[error("the request is invalid: {detail}")]
     InvalidArgument {
-        /// What the node said.
+        /// The cause.
         detail: Box<Detail>,
     },
-    /// No node could serve the request, or not enough replicas answered. With the code `Unauthenticated` none will before somebody
-    /// changes something: the nodes refuse this client's certificate, or it refuses theirs.
+    /// No node could serve the request, or too few replicas responded. The code `Unauthenticated` means that
+    /// the nodes reject this client's certificate, or that it rejects theirs; that needs a configuration
+    /// change.
     #[error("{what} ({outcome}): {detail}", what = unavailable(detail))]
     Unavailable {
-        /// What became of a write.
+        /// The outcome of a write.
         outcome: Outcome,
         /// The last failure.
         detail: Box<Detail>,
@@ -37,56 +41,58 @@ pub enum Error {
     /// The deadline passed.
     #[error("the deadline passed ({outcome}): {detail}")]
     DeadlineExceeded {
-        /// What became of a write.
+        /// The outcome of a write.
         outcome: Outcome,
         /// The last failure.
         detail: Box<Detail>,
     },
-    /// A limit: too many siblings of the key, an overloaded node, a message too large to read.
+    /// A limit was reached: the key has too many siblings, a node is overloaded, or a response is too large.
     #[error("a limit is reached ({outcome}): {detail}")]
     ResourceExhausted {
-        /// What became of a write.
+        /// The outcome of a write.
         outcome: Outcome,
-        /// What the node said.
+        /// The node's error.
         detail: Box<Detail>,
     },
-    /// Refused or failed for another reason, named by the code.
+    /// The request was rejected or failed for another reason, which the gRPC code identifies.
     #[error("the request was refused with {code:?} ({outcome}): {detail}", code = detail.code)]
     Refused {
-        /// What became of a write.
+        /// The outcome of a write.
         outcome: Outcome,
-        /// What the node said.
+        /// The node's error.
         detail: Box<Detail>,
     },
-    /// The client's own configuration cannot work.
+    /// The client's configuration is invalid.
     #[error("the client's configuration is invalid: {0}")]
     Configuration(String),
 }
 
-/// What a conditional write has found in its way. It can be read as the [`Found`] that a get would have returned.
+/// The state of a key that made a conditional write fail. Dereferences to the [`Found`] that a get would have
+/// returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct There {
-    /// With this one the next try replaces what is there.
+    /// The context with which the next attempt replaces the current values.
     pub context: Context,
     found: Found,
     outcome: Outcome,
     detail: Detail,
 }
 
-/// What became of a write that did not succeed. Reads always have [`Outcome::NotApplied`].
+/// The outcome of a failed write. Reads always have [`Outcome::NotApplied`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
-    /// No node holds it: safe to repeat.
+    /// No node has stored the write, so a retry is safe.
     NotApplied,
-    /// It may have been applied. Repeat it with the same op id, or read.
+    /// The write may have been applied. Retry it with the same op id, or read the key.
     Unknown,
-    /// Some nodes may hold it: one read may see it and the next miss it, until it is repaired.
+    /// Some nodes may have stored the write. Until it is repaired, one read may return it and the next may
+    /// not.
     Partial {
-        /// Nodes that accepted it.
+        /// The number of nodes that acknowledged the write.
         acks: u32,
-        /// Of these, primaries.
+        /// How many of them are primaries.
         primaries: u32,
-        /// Of these, nodes that have synced it to disk.
+        /// How many of them have synced the write to disk.
         durable: u32,
     },
 }
@@ -96,18 +102,19 @@ pub enum Outcome {
 pub struct Detail {
     /// The gRPC code.
     pub code: tonic::Code,
-    /// Machine-readable, such as `QUORUM_NOT_MET`; empty if no node named one.
+    /// The machine-readable reason, such as `QUORUM_NOT_MET`. Empty if no node reported one.
     pub reason: String,
-    /// For people.
+    /// The human-readable description.
     pub message: String,
-    /// Address of the node that was asked last; empty if none was.
+    /// The address of the node that the failure came from. Empty if no request was sent.
     pub node: String,
-    /// Requests that were sent.
+    /// The number of requests that were sent.
     pub attempts: u32,
 }
 
 impl Error {
-    /// What became of the write; [`Outcome::NotApplied`] for errors that are given before anything is sent on.
+    /// Returns the outcome of the write; [`Outcome::NotApplied`] for errors that occur before anything is
+    /// stored.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Unavailable { outcome, .. }
@@ -121,7 +128,7 @@ impl Error {
         }
     }
 
-    /// The same failure in a call of several requests, of which an earlier one has written.
+    /// Raises the outcome to at least `Unknown`, for a call in which an earlier request has written.
     pub(crate) fn after_write(mut self) -> Self {
         match self {
             Self::Unavailable { ref mut outcome, .. }
@@ -150,7 +157,7 @@ impl Error {
         self
     }
 
-    /// What the node said, if one was asked.
+    /// Returns the details of the last failure, if this kind of error has any.
     pub fn detail(&self) -> Option<&Detail> {
         match self {
             Self::InvalidArgument { detail }
@@ -163,7 +170,7 @@ impl Error {
         }
     }
 
-    /// The machine-readable reason; empty if there is none.
+    /// Returns the machine-readable reason, or an empty string.
     pub fn reason(&self) -> &str {
         match self {
             Self::NotFound { .. } => "KEY_NOT_FOUND",
@@ -171,7 +178,7 @@ impl Error {
         }
     }
 
-    /// Whether the key has no live value.
+    /// Returns true if the key has no live value.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound { .. })
     }
@@ -198,7 +205,7 @@ impl std::ops::Deref for There {
 
 fn unavailable(detail: &Detail) -> &'static str {
     if detail.code == tonic::Code::Unauthenticated {
-        "there is no connection"
+        "the TLS connection was rejected"
     } else {
         "the cluster is unavailable for this key"
     }
@@ -231,7 +238,7 @@ impl std::fmt::Display for Detail {
         }
         match self.attempts {
             0 => Ok(()),
-            1 => write!(f, "; asked {}", self.node),
+            1 => write!(f, "; node {}", self.node),
             attempts => write!(f, "; {attempts} attempts, the last at {}", self.node),
         }
     }

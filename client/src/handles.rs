@@ -41,8 +41,8 @@ macro_rules! handle {
                 Self(self.0.initial_ttl(ttl))
             }
 
-            /// Sets the write's idempotency key. Repeat a write whose outcome is unknown with the same key, and
-            /// never use that key for another write. See [`Update`] for the limits of deduplication.
+            /// Sets the write's idempotency key. Repeat a write whose outcome is unknown with the same key,
+            /// and never use that key for another write. See [`Update`] for the limits of deduplication.
             pub fn op_id(self, op_id: OpId) -> Self {
                 Self(self.0.options(WriteOptions {
                     op_id: Some(op_id),
@@ -162,8 +162,8 @@ impl MapHandle {
         Ok(found.map(|(fields, _)| fields).unwrap_or_default())
     }
 
-    /// Applies several field operations atomically. If any of them is a removal, the map is read first; if the
-    /// key is absent, the removals are dropped. An update without operations sends nothing.
+    /// Applies several field operations atomically. If any of them is a removal, the map is read first; if
+    /// the key is absent, the removals are dropped. An update without operations sends nothing.
     pub async fn update(self, changes: MapUpdate) -> Result<(), Error> {
         let (mut update, mut changes) = (self.0, changes.without_empty_sets());
         update.ttls_ms()?;

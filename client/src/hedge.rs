@@ -1,8 +1,8 @@
-//! When a read gets a second node beside the one that keeps it waiting. Paper: §6.2 and §4.8.3, the slowest of the nodes asked
-//! decides the 99.9th percentile, and a slow node is not a dead one: it is not put aside for being slow.
+//! Hedged reads: a read that takes unusually long is also sent to a second node. The slowest node determines
+//! the 99.9th percentile, but a slow node is not marked down. Paper: §6.2 and §4.8.3.
 //!
-//! A node that coordinates a read asks another replica by itself when one is late; what one slow node can hold up is the reads that
-//! it coordinates itself. How late a replica is that this client reads from is known in the same way.
+//! A coordinating node hedges its own replica requests, so a slow node delays only the reads that it
+//! coordinates. Client-coordinated reads use the same latency samples to detect a late replica.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -12,25 +12,25 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The answers by which it is known how long a node usually takes.
+/// The number of latency samples per node.
 const SAMPLES: usize = 64;
-/// With fewer than these nothing is usual yet.
+/// With fewer samples, reads are not hedged.
 const SAMPLES_MIN: usize = 16;
-/// No second node is asked before: below, timers and schedulers decide more than nodes.
+/// The minimum hedge delay. Below it, timers and schedulers dominate the latency.
 const DELAY_MIN: Duration = Duration::from_millis(1);
-/// Hedges that can be saved up for a bad moment: a third of what 7,000 reads a second begin while one of three nodes stands still
-/// for 100 ms. More would help an overloaded cluster less than it costs.
+/// The capacity of the hedge budget: a third of the reads that start, at 7,000 a second, while one of three
+/// nodes stalls for 100 ms. More would cost an overloaded cluster more than it helps.
 pub(crate) const HEDGES_SAVED_MAX: u32 = 256;
-/// What one additional request costs; every operation earns the budget's percentage of it.
+/// The cost of one extra request. Each operation earns the budget's percentage of it.
 const COST: u32 = 100;
 
-/// How long one node took for its last reads.
+/// The latencies of a node's recent reads.
 #[derive(Debug)]
 pub(crate) struct Latencies(Mutex<Samples>);
 
 #[derive(Debug)]
 struct Samples {
-    /// In microseconds; the one after the last is overwritten next.
+    /// A ring buffer of latencies in microseconds.
     us: [u32; SAMPLES],
     taken: usize,
 }
@@ -44,7 +44,7 @@ impl Default for Latencies {
     }
 }
 
-/// Additional requests may be made for so many of a hundred operations.
+/// A token bucket that allows extra requests for a percentage of the operations.
 #[derive(Debug)]
 pub(crate) struct Budget {
     percent: u32,
@@ -52,8 +52,8 @@ pub(crate) struct Budget {
     saved: AtomicU32,
 }
 
-/// Takes the time of one read at one node, also of one that is given up because another node was faster: then the node
-/// would have taken at least as long.
+/// Measures one read at one node. If the read is cancelled because another node was faster, the elapsed time
+/// is recorded as a lower bound.
 pub(crate) struct Stopwatch<'a> {
     node: &'a Latencies,
     started: Instant,
@@ -74,7 +74,7 @@ impl Latencies {
         self.add(self.hedge_after().map_or(took, |usual| took.min(usual)));
     }
 
-    /// What the node has exceeded in one of twenty reads: after this time a second node may be asked.
+    /// Returns the 95th percentile of the node's latency, after which a read may be hedged.
     pub(crate) fn hedge_after(&self) -> Option<Duration> {
         let (mut us, taken) = {
             let samples = self.0.lock();
@@ -91,7 +91,7 @@ impl Latencies {
 }
 
 impl Budget {
-    /// Nothing is saved yet.
+    /// Returns an empty budget.
     pub(crate) fn new(percent: u32, saved_max: u32) -> Self {
         Self {
             percent,
@@ -100,13 +100,13 @@ impl Budget {
         }
     }
 
-    /// As much is saved as can be.
+    /// Fills the budget to its capacity.
     pub(crate) fn full(self) -> Self {
         self.saved.store(self.saved_max * COST, Ordering::Relaxed);
         self
     }
 
-    /// An operation is begun.
+    /// Credits the budget for a new operation.
     pub(crate) fn earn(&self) {
         let most = self.saved_max * COST;
         let more = |saved: u32| Some(saved.saturating_add(self.percent).min(most));
@@ -115,7 +115,7 @@ impl Budget {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
-    /// Whether one more request may be made now.
+    /// Takes one extra request from the budget. Returns false if the budget is exhausted.
     pub(crate) fn spend(&self) -> bool {
         self.saved
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |saved| {
@@ -134,20 +134,20 @@ impl<'a> Stopwatch<'a> {
         }
     }
 
-    /// A read that is given up counts as no more than what is usual. Else the second node, which it is given up for, would be asked
-    /// later and later while the first one stands still.
+    /// Caps the sample of a cancelled read at the current hedge delay. Otherwise the delay would keep growing
+    /// while a node is stalled.
     pub(crate) fn at_most_usual(mut self) -> Self {
         self.at_most_usual = true;
         self
     }
 
-    /// The node has answered, or has not in time.
+    /// Records the latency of a response or a timeout.
     pub(crate) fn stop(self) {
         self.node.add(self.started.elapsed());
         self.forget();
     }
 
-    /// The node could not be asked, which tells nothing of its speed.
+    /// Discards the measurement, for a failure that is unrelated to the node's speed.
     pub(crate) fn forget(self) {
         std::mem::forget(self);
     }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_stands_still_is_not_waited_for_longer_and_longer() {
+    fn stalled_node_does_not_raise_the_hedge_delay() {
         let latencies = Latencies::default();
         for _ in 0..SAMPLES {
             latencies.add(Duration::from_millis(2));
@@ -179,7 +179,7 @@ mod tests {
             latencies.add_at_most_usual(waited);
         }
         assert_eq!(latencies.hedge_after(), Some(Duration::from_millis(2)));
-        // Who answers late is slow, and is given the time.
+        // Late responses do raise the delay.
         for _ in 0..SAMPLES {
             latencies.add(Duration::from_millis(50));
         }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_95th_percentile_of_the_last_reads_is_what_is_usual() {
+    fn hedge_delay_is_the_95th_percentile_of_recent_reads() {
         let latencies = Latencies::default();
         for ms in 1..SAMPLES_MIN as u64 {
             latencies.add(Duration::from_millis(ms));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_is_a_share_of_the_reads_and_little_of_it_is_saved() {
+    fn budget_is_a_percentage_of_reads_with_a_bounded_capacity() {
         let budget = Budget::new(5, 10);
         let mut spent = 0;
         for _ in 0..1000 {

@@ -3,23 +3,24 @@
 //!
 //! # How it works
 //!
-//! A [`Client`] keeps the cluster's ring, sends each request straight to a replica of its key (paper: §6.4), retries on
-//! other replicas within one deadline, and reports truthfully what became of a write.
-//! A get returns *all* causally unrelated values and one opaque [`Context`]; the put that resolves them passes it back (§4.4).
+//! A [`Client`] caches the cluster's ring, sends each request directly to a replica of its key (paper: §6.4),
+//! retries at other replicas within one deadline, and reports the outcome of a failed write. A get returns
+//! *all* concurrent values and one opaque [`Context`]; the put that resolves them passes the context back
+//! (§4.4).
 //!
-//! A client belongs to the cluster whose ring it learns first: a node of another one that has got a member's address gets
-//! none of its requests. What overloaded nodes refuse is tried again for a fifth of the operations, and fails otherwise.
+//! A client is bound to the cluster whose ring it fetches first, so a node of another cluster that has taken
+//! over a member's address rejects its requests. When nodes are overloaded, the client lowers its concurrency
+//! and queues requests; see [`Builder::overload_retries`].
 //!
-//! Reads are coordinated by a node, or by the client itself if it is told so ([`Coordination`]). Values of data types
-//! are updated by [`Client::update`] and never have siblings.
+//! Reads are coordinated by a node, or optionally by the client ([`Coordination`]). CRDTs are changed with
+//! handles such as [`Client::counter`], or with [`Client::update`], and never have siblings.
 //!
-//! Modules in reading order: [`Client`] (`client`, `conditional`, `update`, `resolve`, `batch`, `listing`, `watch`, `bucket`),
-//! its [`Builder`] (`config`), values (`types`, `typed`), [`Error`] (`error`); then the machinery: `call` carries an
-//! operation to its end, `attempts` decides whether and when to try again, `routing` where, `hedge` when a
-//! slow node gets company; `coordinate` reads replicas without a coordinating node, `memory` keeps what was
-//! learnt on the way, `nodes` one channel and the local opinion per node, `dial` how it connects,
-//! `credentials` who it is, `stub` what is said on it, `background` refreshes the ring, probes nodes put
-//! aside and takes up new credentials.
+//! The public API is in the modules `client`, `conditional`, `update`, `handles`, `resolve`, `batch`, `many`,
+//! `listing`, `watch`, `bucket`, `config`, `types`, `typed` and `error`. Internally, `call` runs the retry
+//! loop, `attempts` is the retry policy, `limiter` bounds concurrency, `routing` selects nodes, and `hedge`
+//! times hedged reads. `coordinate` reads from replicas directly, `memory` caches metadata from responses,
+//! `nodes` tracks connections and node health, `dial` connects, `credentials` loads the identity, `stub`
+//! sends requests, and `background` runs the periodic tasks.
 
 mod client;
 
@@ -81,7 +82,7 @@ pub use batch::PutEntry;
 pub use bucket::Conflict;
 pub use client::Client;
 pub use config::{Builder, Coordination};
-/// These are for `dynamoctl`, which also speaks with the nodes' admin ports.
+/// For `dynamoctl`, which also connects to the nodes' admin ports.
 #[doc(hidden)]
 pub use dial::{Connection, Dial, Tunnel};
 pub use error::{Detail, Error, Outcome, There};

@@ -1,4 +1,4 @@
-//! Listing of keys: a stream that goes on at another node where the last one left off.
+//! Key listings. After a failure, a listing resumes at another node from its last page token.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,41 +20,42 @@ use crate::{
     types::Context,
 };
 
-/// What to list.
+/// The options of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ListOptions {
-    /// Only keys that begin so.
+    /// List only keys with this prefix.
     pub prefix: Bytes,
-    /// Keys per page, 1..=1000; 0: 1000.
+    /// Keys per page, up to 1000. 0 means 1000.
     pub page_size: u32,
-    /// Stop after so many keys; 0: all.
+    /// The maximum number of keys. 0 means no limit.
     pub limit: u64,
-    /// Go on after this page of an earlier listing of the same bucket and prefix.
+    /// The token from a page of an earlier listing with the same bucket and prefix, after which to resume.
     pub page_token: Bytes,
 }
 
-/// Some keys in the order of the ring.
+/// One page of keys, in ring order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyPage {
     /// Keys with a live value.
     pub keys: Vec<Bytes>,
-    /// Goes on after this page; empty on the last one.
+    /// The token that resumes after this page. Empty on the last page.
     pub next_page_token: Bytes,
 }
 
-/// A key as a listing found it.
+/// A listed key with its context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyFound {
-    /// Its name.
+    /// The key.
     pub key: Bytes,
-    /// Covers what was found there: a delete with it leaves what is written later. None from nodes of the first release.
+    /// Covers the listed versions, so that a delete with it keeps later writes. `None` from nodes of the
+    /// first release.
     pub context: Option<Context>,
 }
 
 impl Client {
-    /// Every key that has a live value and begins with `prefix`: those acknowledged before the call and not deleted
-    /// since, each once, in the order of the ring. Memory: one page.
+    /// Lists the live keys that start with `prefix`, each once and in ring order. Includes every key that was
+    /// acknowledged before the call and has not been deleted since. Keeps one page in memory.
     ///
     /// The stream ends after its first error.
     pub fn list_keys(&self, prefix: impl AsRef<[u8]>) -> BoxStream<'static, Result<Bytes, Error>> {
@@ -69,7 +70,7 @@ impl Client {
             .boxed()
     }
 
-    /// As [`Client::list_keys`], page by page, so that a caller can go on later from a page's token.
+    /// Like [`Client::list_keys`], but yields pages, whose tokens let the caller resume later.
     pub fn list_pages(&self, options: ListOptions) -> BoxStream<'static, Result<KeyPage, Error>> {
         let pages = self.list(options, false).map_ok(|page| KeyPage {
             keys: page.keys,
@@ -78,7 +79,8 @@ impl Client {
         pages.boxed()
     }
 
-    /// As [`Client::list_keys`], each key with a context, for a caller that deletes what it was shown and nothing else.
+    /// Like [`Client::list_keys`], with each key's context, so that the caller can delete exactly the listed
+    /// versions.
     pub fn list_found(&self, prefix: impl AsRef<[u8]>) -> BoxStream<'static, Result<KeyFound, Error>> {
         let options = ListOptions {
             prefix: Bytes::copy_from_slice(prefix.as_ref()),
@@ -116,39 +118,39 @@ impl Client {
 
 struct Listing {
     client: Client,
-    /// Its token and limit move on with each page.
+    /// The token and the limit are updated after each page.
     options: ListOptions,
     with_contexts: bool,
     open: Option<Open>,
     finished: bool,
 }
 
-/// A listing under way at a node.
+/// An open listing stream at a node.
 struct Open {
     node: Arc<Node>,
     pages: Streaming<v1::ListKeysResponse>,
 }
 
 impl Listing {
-    /// The next page with keys.
+    /// Returns the next page that has keys, or the last page.
     async fn next_page(&mut self) -> Result<Option<v1::ListKeysResponse>, Error> {
         loop {
-            match self.next_word().await? {
-                // A node that looks for long says that it goes on.
+            match self.next_message().await? {
+                // During a long scan, a node sends empty pages as heartbeats.
                 Some(page) if page.keys.is_empty() && !self.finished => {}
                 page => return Ok(page),
             }
         }
     }
 
-    /// The next page, with keys or without, within one deadline.
-    async fn next_word(&mut self) -> Result<Option<v1::ListKeysResponse>, Error> {
+    /// Returns the next page, which may be empty, within one deadline.
+    async fn next_message(&mut self) -> Result<Option<v1::ListKeysResponse>, Error> {
         if self.finished {
             return Ok(None);
         }
         let shared = Arc::clone(&self.client.shared);
         let until = Instant::now() + shared.settings.deadline;
-        // A page needs the answers of several nodes for up to a thousand keys.
+        // A page needs responses from several nodes for up to a thousand keys.
         let usual = (shared.settings.deadline / 2).max(shared.settings.attempt_timeout);
         let mut attempts = Attempts::new(false);
         loop {
@@ -158,7 +160,7 @@ impl Listing {
             }
             let open = match self.open.take() {
                 Some(open) => {
-                    // Should it fail, another node is asked next.
+                    // Count this node, so that a retry goes to another one.
                     attempts.begin(open.node.id);
                     Ok(open)
                 }
@@ -178,7 +180,7 @@ impl Listing {
         }
     }
 
-    /// Begins, or goes on at another node after the last page.
+    /// Opens a stream at the best node, resuming after the last page.
     async fn begin(
         &self,
         attempts: &mut Attempts,
@@ -213,7 +215,7 @@ impl Listing {
         let request = async {
             let page = open.pages.message().await?;
             if page.as_ref().is_some_and(is_complete_without_keys) {
-                // Nodes of the first release sent such a page also before they told a failure.
+                // Nodes of the first release also sent such a page before an error.
                 open.pages.message().await?;
             }
             Ok(page)
@@ -226,7 +228,7 @@ impl Listing {
         {
             Ok(Some(page)) => page,
             Ok(None) => {
-                let message = "the node's answer ends before the listing does".to_owned();
+                let message = "the node ended the stream before the listing was complete".to_owned();
                 let failed = Failed::local(Origin::Transport, Code::Unavailable, message);
                 return Err((failed, open.node));
             }

@@ -64,8 +64,8 @@ impl Client {
     /// deadline. [`Client::batch_put`] takes contexts and returns a result per key.
     ///
     /// # Errors
-    /// Stops at the first key that fails; the whole call is safe to repeat. Keys and the TTL are validated before
-    /// anything is sent.
+    /// Stops at the first key that fails; the whole call is safe to repeat. Keys and the TTL are validated
+    /// before anything is sent.
     pub async fn put_many<K: AsRef<[u8]>, V: Into<Bytes>>(
         &self,
         items: impl IntoIterator<Item = (K, V)>,
@@ -134,8 +134,8 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes all versions of many keys, like [`Client::delete_with`] without a context. An absent key is not an
-    /// error.
+    /// Deletes all versions of many keys, like [`Client::delete_with`] without a context. An absent key is
+    /// not an error.
     ///
     /// The call is not atomic. It deletes 100 keys at a time, and each such chunk has the client's deadline.
     ///

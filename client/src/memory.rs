@@ -1,5 +1,5 @@
-//! What a client remembers of earlier requests, within bounds: who answered a key's last read first, what holds for the
-//! reads of a bucket, how new its policy is, and how often things happened.
+//! Bounded caches of metadata from earlier responses: each key's fastest replica, and each bucket's read
+//! rules and policy version. Also holds the request counters.
 
 use std::{
     collections::HashMap,
@@ -10,39 +10,40 @@ use dynamo_core::types::{KeyHash, MemberId};
 use dynamo_proto::v1;
 use parking_lot::Mutex;
 
-/// Keys whose fastest replica is remembered: at least so many of those read last, at most twice as many.
+/// The fastest replica is cached for at least this many recently read keys, and at most twice as many.
 const KEYS_MAX: usize = 8192;
-/// Buckets whose rules and versions are remembered. More are learnt again and again.
+/// The maximum number of buckets with cached rules and versions. A full cache is cleared.
 const BUCKETS_MAX: usize = 1000;
-/// One of so many reads that this client coordinates asks all primaries.
+/// One in this many client-coordinated reads goes to all primaries.
 const SAMPLE: u64 = 32;
 
-/// See the module.
+/// The caches and counters of a client.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     fastest: Mutex<Fastest>,
     rules: Mutex<HashMap<String, v1::ReadRules>>,
-    /// The newest version of each bucket's policy that a reply has told of.
+    /// The latest version of each bucket's policy that a response has reported.
     policies: Mutex<HashMap<String, u64>>,
     counts: Counts,
 }
 
-/// What a client has done since it was made.
+/// A client's request counters since its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
-    /// Reads and writes of single keys that a node coordinated.
+    /// Single-key reads and writes that a node coordinated.
     pub served: u64,
-    /// Of these, forwarded by the node that was asked to another one: 0 as long as the ring is current.
+    /// How many of them the receiving node forwarded to another node. 0 while the client's ring is current.
     pub forwarded: u64,
     /// Reads that this client coordinated itself.
     pub coordinated: u64,
-    /// Reads that it was to coordinate and handed over to a node.
+    /// Reads that this client was configured to coordinate, but handed over to a node.
     pub handed_over: u64,
-    /// Reads for which a second node was asked because the first took longer than it usually does.
+    /// Reads that were also sent to a second node because the first was unusually slow.
     pub hedged: u64,
     /// Writes of keys whose fastest replica was known from a read.
     pub writes_after_read: u64,
-    /// Of these, coordinated by that replica: it has surely seen what was read (paper: §5, read-your-writes).
+    /// How many of them that replica coordinated. It is known to have the versions that were read (paper: §5,
+    /// read-your-writes).
     pub writes_at_fastest: u64,
 }
 
@@ -57,7 +58,7 @@ struct Counts {
     writes_at_fastest: AtomicU64,
 }
 
-/// Two generations: when the younger one is full, the older one is forgotten.
+/// A cache of two generations. When the young generation is full, it replaces the old one.
 #[derive(Debug, Default)]
 struct Fastest {
     young: HashMap<KeyHash, MemberId>,
@@ -65,8 +66,8 @@ struct Fastest {
 }
 
 impl Memory {
-    /// A read of the key was answered first by this primary.
-    pub(crate) fn answered_first(&self, key: KeyHash, member: MemberId) {
+    /// Records the primary that responded first to a read of the key.
+    pub(crate) fn set_fastest(&self, key: KeyHash, member: MemberId) {
         let mut fastest = self.fastest.lock();
         if fastest.young.len() >= KEYS_MAX && !fastest.young.contains_key(&key) {
             fastest.old = std::mem::take(&mut fastest.young);
@@ -74,37 +75,37 @@ impl Memory {
         fastest.young.insert(key, member);
     }
 
-    /// Who answered the key's last read first, if that is remembered.
+    /// Returns the primary that responded first to the key's last read, if it is cached.
     pub(crate) fn fastest(&self, key: KeyHash) -> Option<MemberId> {
         let fastest = self.fastest.lock();
         fastest.young.get(&key).or_else(|| fastest.old.get(&key)).cloned()
     }
 
-    /// What holds for a bucket's reads, if that is known.
+    /// Returns a bucket's cached read rules.
     pub(crate) fn rules(&self, bucket: &str) -> Option<v1::ReadRules> {
         self.rules.lock().get(bucket).copied()
     }
 
-    /// Takes what a node says of a bucket, unless something newer is known.
-    pub(crate) fn learn(&self, bucket: &str, told: &v1::ReadRules) {
+    /// Caches a bucket's read rules, unless a newer version is cached.
+    pub(crate) fn learn(&self, bucket: &str, reported: &v1::ReadRules) {
         let mut rules = self.rules.lock();
         let known = rules.get(bucket);
-        // The same version may tell otherwise after a change of the nodes' configuration.
-        if known.is_none_or(|known| told.version >= known.version && told != known) {
+        // A change of the nodes' configuration can change the rules without a new version.
+        if known.is_none_or(|known| reported.version >= known.version && reported != known) {
             if rules.len() >= BUCKETS_MAX && known.is_none() {
                 rules.clear();
             }
-            rules.insert(bucket.to_owned(), *told);
+            rules.insert(bucket.to_owned(), *reported);
         }
     }
 
-    /// What requests of a bucket name, so that no node serves them by an older policy than one before.
+    /// Returns the policy version to send with requests, so that no node applies an older policy.
     pub(crate) fn bucket_version(&self, bucket: &str) -> u64 {
         self.policies.lock().get(bucket).copied().unwrap_or_default()
     }
 
-    /// A request was served by that version of the bucket's policy.
-    pub(crate) fn hears_of(&self, bucket: &str, version: u64) {
+    /// Records the policy version that a response reported.
+    pub(crate) fn observe_policy_version(&self, bucket: &str, version: u64) {
         let mut policies = self.policies.lock();
         match policies.get_mut(bucket) {
             Some(known) => *known = version.max(*known),
@@ -118,21 +119,21 @@ impl Memory {
         }
     }
 
-    /// Forgets of which buckets only nodes may coordinate reads, so that it is asked again.
-    pub(crate) fn forget_refusals(&self) {
+    /// Drops the cached rules that forbid client coordination, so that they are fetched again.
+    pub(crate) fn forget_nodes_only_rules(&self) {
         self.rules.lock().retain(|_, rules| !rules.nodes_only);
     }
 
-    /// A node served a read or write of one key of a bucket.
+    /// Records that a node served a single-key request.
     pub(crate) fn served(&self, bucket: &str, info: Option<&v1::ResponseInfo>) {
         add(&self.counts.served);
-        self.hears_of(bucket, info.map_or(0, |info| info.bucket_version));
+        self.observe_policy_version(bucket, info.map_or(0, |info| info.bucket_version));
         if info.is_some_and(|info| info.hops > 0) {
             add(&self.counts.forwarded);
         }
     }
 
-    /// This client coordinated a read, or began to and handed it over.
+    /// Records a read that this client coordinated (`itself`) or handed over to a node.
     pub(crate) fn coordinated(&self, itself: bool) {
         add(if itself {
             &self.counts.coordinated
@@ -141,7 +142,8 @@ impl Memory {
         });
     }
 
-    /// Whether the next read asks all primaries, so that it is known how fast those are that are mostly left out.
+    /// Returns true if the next read should go to all primaries, to sample the latency of those that are
+    /// usually skipped.
     pub(crate) fn is_sample(&self) -> bool {
         self.counts
             .coordinated
@@ -149,12 +151,12 @@ impl Memory {
             .is_multiple_of(SAMPLE)
     }
 
-    /// A second node is asked for a read.
+    /// Records a hedged read.
     pub(crate) fn hedged(&self) {
         add(&self.counts.hedged);
     }
 
-    /// A write of a key whose last read `fastest` had answered first.
+    /// Records a write of a key whose fastest replica is known, and whether that replica coordinated it.
     pub(crate) fn wrote_after_read(&self, at_fastest: bool) {
         add(&self.counts.writes_after_read);
         if at_fastest {
@@ -162,7 +164,7 @@ impl Memory {
         }
     }
 
-    /// The counts so far.
+    /// Returns the current counters.
     pub(crate) fn stats(&self) -> Stats {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let counts = &self.counts;
@@ -191,14 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn d11_the_fastest_replicas_of_the_last_keys_are_kept_and_memory_is_bounded() {
+    fn d11_fastest_replica_cache_keeps_recent_keys_and_is_bounded() {
         let memory = Memory::default();
-        memory.answered_first(KeyHash(0), member("n1"));
-        memory.answered_first(KeyHash(0), member("n2"));
+        memory.set_fastest(KeyHash(0), member("n1"));
+        memory.set_fastest(KeyHash(0), member("n2"));
         assert_eq!(memory.fastest(KeyHash(0)), Some(member("n2")));
         let last = 3 * KEYS_MAX as u64;
         for key in 1..=last {
-            memory.answered_first(KeyHash(key), member("n1"));
+            memory.set_fastest(KeyHash(key), member("n1"));
         }
         assert_eq!(memory.fastest(KeyHash(0)), None);
         let kept = (last - KEYS_MAX as u64 + 1)..=last;
@@ -224,22 +226,22 @@ mod tests {
         assert_eq!(memory.rules("b"), Some(rules(3, false)));
         for bucket in 0..2 * BUCKETS_MAX {
             memory.learn(&bucket.to_string(), &rules(1, false));
-            memory.hears_of(&bucket.to_string(), 1);
+            memory.observe_policy_version(&bucket.to_string(), 1);
         }
         assert!(memory.rules.lock().len() <= BUCKETS_MAX);
         assert!(memory.policies.lock().len() <= BUCKETS_MAX);
     }
 
     #[test]
-    fn requests_name_the_newest_policy_that_a_reply_told_of() {
+    fn requests_carry_the_latest_reported_policy_version() {
         let memory = Memory::default();
         let info = |bucket_version| v1::ResponseInfo {
             bucket_version,
             ..Default::default()
         };
         assert_eq!(memory.bucket_version("b"), 0);
-        for (told, known) in [(0, 0), (3, 3), (2, 3), (4, 4)] {
-            memory.served("b", Some(&info(told)));
+        for (reported, known) in [(0, 0), (3, 3), (2, 3), (4, 4)] {
+            memory.served("b", Some(&info(reported)));
             assert_eq!(
                 (memory.bucket_version("b"), memory.bucket_version("c")),
                 (known, 0)

@@ -1,7 +1,7 @@
-//! One channel and one local opinion per node address.
+//! One channel and one health state per node address.
 //!
-//! Failure detection is purely local (paper: §4.8.3): a node that failed is put aside, and the background asks it every
-//! second whether it answers again, so that requests do not pay for it twice.
+//! Failure detection is local (paper: §4.8.3). A node that fails is marked down, and a background task probes
+//! it every second, so that later requests do not wait for it.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ use std::{
 
 use dynamo_core::types::ClusterId;
 use dynamo_proto::v1::key_value_client::KeyValueClient;
-use dynamo_tls::Credentials as Known;
+use dynamo_tls::Credentials as Identity;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
@@ -24,15 +24,16 @@ use crate::{
     credentials::Credentials,
     error::Error,
     hedge::Latencies,
-    stub::{Calls, Link, NamesCluster, Says, Stub},
+    stub::{Calls, ClusterHeader, Link, RequestMetadata, Stub},
 };
 
-/// A node that has never answered is asked less and less often, down to this: it may not be reachable from here at all.
-const PROBE_INTERVAL_STRANGER_MAX: Duration = Duration::from_secs(10);
+/// The maximum probe interval for a node that has never responded. Such a node may be unreachable from this
+/// network, so its probes back off.
+const PROBE_INTERVAL_UNSEEN_MAX: Duration = Duration::from_secs(10);
 
-/// Watches on one connection. A node takes 1,024 streams on each.
+/// The maximum number of watches per connection. A node accepts 1,024 streams on each.
 const WATCHES_MAX: u32 = 500;
-/// What a node may send ahead to a watch whose caller takes nothing.
+/// The flow-control window of a watch: how much a node may send while the caller is not reading.
 const WATCH_WINDOW_BYTES: u32 = 1 << 20;
 
 /// All nodes that are known by address.
@@ -40,10 +41,10 @@ const WATCH_WINDOW_BYTES: u32 = 1 << 20;
 pub(crate) struct Nodes {
     settings: Settings,
     by_address: RwLock<BTreeMap<String, Arc<Node>>>,
-    /// Numbers nodes, and counts uses to find the channel that was used longest ago.
+    /// A counter that assigns node ids and orders channel uses for LRU eviction.
     ticks: AtomicU64,
     open: AtomicU64,
-    cluster: NamesCluster,
+    cluster: ClusterHeader,
 }
 
 /// One node.
@@ -54,9 +55,9 @@ pub(crate) struct Node {
     /// host:port.
     pub(crate) address: String,
     endpoint: Endpoint,
-    aside: AtomicBool,
+    down: AtomicBool,
     used: AtomicU64,
-    /// Of its reads.
+    /// The latencies of the node's reads.
     pub(crate) latencies: Latencies,
     state: Mutex<State>,
 }
@@ -66,7 +67,7 @@ struct State {
     link: Option<Arc<Link>>,
     /// The connection that the next watch may share.
     watches: Weak<Calls>,
-    last_heard: Option<Instant>,
+    last_response: Option<Instant>,
     probe_due: Option<Instant>,
     probe_failures: u32,
 }
@@ -78,16 +79,16 @@ impl Nodes {
             by_address: RwLock::new(BTreeMap::new()),
             ticks: AtomicU64::new(0),
             open: AtomicU64::new(0),
-            cluster: NamesCluster::default(),
+            cluster: ClusterHeader::default(),
         }
     }
 
-    /// The cluster that all further requests are for; the first one that is told stays.
-    pub(crate) fn name_cluster(&self, cluster: ClusterId) {
-        self.cluster.is(cluster);
+    /// Sets the cluster id that all further requests carry. Only the first call has an effect.
+    pub(crate) fn set_cluster(&self, cluster: ClusterId) {
+        self.cluster.set(cluster);
     }
 
-    /// The node at an address, the same one every time.
+    /// Returns the node for an address, and creates it on first use.
     pub(crate) fn at(&self, address: &str) -> Result<Arc<Node>, Error> {
         let address = check_address(address)?;
         if let Some(node) = self.by_address.read().get(address) {
@@ -100,7 +101,7 @@ impl Nodes {
                 id: self.ticks.fetch_add(1, Ordering::Relaxed) as usize,
                 address: address.to_owned(),
                 endpoint,
-                aside: AtomicBool::new(false),
+                down: AtomicBool::new(false),
                 used: AtomicU64::new(0),
                 latencies: Latencies::default(),
                 state: Mutex::new(State::default()),
@@ -121,7 +122,7 @@ impl Nodes {
         });
     }
 
-    /// A stub for the node, over its one channel, which is opened now if it was not.
+    /// Returns a stub for the node, and opens its channel if necessary.
     pub(crate) fn stub(&self, node: &Node) -> Stub {
         node.used
             .store(self.ticks.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
@@ -129,8 +130,8 @@ impl Nodes {
             let mut state = node.state.lock();
             let opened = state.link.is_none();
             let connect = || {
-                let who = self.settings.credentials.as_ref().map(Credentials::now);
-                let calls = self.connect(&node.endpoint, who.as_deref());
+                let identity = self.settings.credentials.as_ref().map(Credentials::now);
+                let calls = self.connect(&node.endpoint, identity.as_deref());
                 Arc::new(Link::new(calls, self.settings.traces.clone()))
             };
             let link = state.link.get_or_insert_with(connect);
@@ -145,8 +146,8 @@ impl Nodes {
         Stub::new(link)
     }
 
-    /// A connection for one more watch, which lasts as long as its watches keep it. Requests have another one: watches would use up
-    /// its streams, and those with slow callers its window.
+    /// Returns a connection for a new watch, which stays open while watches hold it. Requests use a separate
+    /// connection, because watches would exhaust its streams, and slow consumers its flow-control window.
     pub(crate) fn for_watch(&self, node: &Node) -> Arc<Calls> {
         let mut state = node.state.lock();
         if state.watches.strong_count() < WATCHES_MAX as usize
@@ -159,71 +160,76 @@ impl Nodes {
             .clone()
             .initial_stream_window_size(WATCH_WINDOW_BYTES)
             .initial_connection_window_size(WATCHES_MAX * WATCH_WINDOW_BYTES);
-        let who = self.settings.credentials.as_ref().map(Credentials::now);
-        let calls = Arc::new(self.connect(&endpoint, who.as_deref()));
+        let identity = self.settings.credentials.as_ref().map(Credentials::now);
+        let calls = Arc::new(self.connect(&endpoint, identity.as_deref()));
         state.watches = Arc::downgrade(&calls);
         calls
     }
 
-    /// The node takes no more requests on this connection, and is well: what is under way ends there.
-    pub(crate) fn connect_again(&self, node: &Node) {
+    /// Replaces the connection of a healthy node that accepts no more requests on it. Requests in flight
+    /// finish on the old connection.
+    pub(crate) fn reconnect(&self, node: &Node) {
         self.close(node);
     }
 
-    /// Uses new connections from now on; what is under way ends on the old ones.
-    pub(crate) fn connect_anew(&self) {
+    /// Replaces all connections. Requests in flight finish on the old ones.
+    pub(crate) fn reconnect_all(&self) {
         for node in self.by_address.read().values() {
             self.close(node);
         }
     }
 
-    /// Those that are in use, each with a connection of its own for new credentials.
-    pub(crate) fn in_use_as(&self, who: &Known) -> Vec<Calls> {
+    /// Returns a separate connection with the given credentials to each node that is in use.
+    pub(crate) fn connections_with(&self, identity: &Identity) -> Vec<Calls> {
         let nodes = self.by_address.read();
         let in_use = nodes.values().filter(|node| node.state.lock().link.is_some());
         in_use
-            .map(|node| self.connect(&node.endpoint, Some(who)))
+            .map(|node| self.connect(&node.endpoint, Some(identity)))
             .collect()
     }
 
-    fn connect(&self, endpoint: &Endpoint, who: Option<&Known>) -> Calls {
-        let channel = endpoint.connect_with_connector_lazy(self.settings.dial(who));
-        let authorization = who.and_then(Known::authorization);
-        let says = Says {
+    fn connect(&self, endpoint: &Endpoint, identity: Option<&Identity>) -> Calls {
+        let channel = endpoint.connect_with_connector_lazy(self.settings.dial(identity));
+        let authorization = identity.and_then(Identity::authorization);
+        let metadata = RequestMetadata {
             cluster: self.cluster.clone(),
-            // It was checked when it was read.
-            authorization: authorization.and_then(|said| said.try_into().ok()),
+            // The value was validated when it was loaded.
+            authorization: authorization.and_then(|token| token.try_into().ok()),
             traces: self.settings.traces.clone(),
         };
-        KeyValueClient::with_interceptor(channel, says)
+        KeyValueClient::with_interceptor(channel, metadata)
             .max_encoding_message_size(self.settings.send_bytes_max)
             .max_decoding_message_size(self.settings.receive_bytes_max)
     }
 
-    /// The node did not answer a request that was begun at `started`, or said that it is not ready. Something heard
-    /// from it since then is the fresher evidence.
+    /// Marks a node down after a request that began at `started` failed or found the node not ready, unless
+    /// the node has responded since then.
     ///
-    /// The channel is dropped too: over a healed split, a new connection is quicker than an old one's retransmission.
-    pub(crate) fn failed(&self, node: &Node, started: Instant, why: &str) {
+    /// Also drops the channel: after a network partition heals, a new connection is faster than the old one's
+    /// retransmission.
+    pub(crate) fn mark_down(&self, node: &Node, started: Instant, why: &str) {
         let now = Instant::now();
         let mut state = node.state.lock();
-        if state.last_heard.is_some_and(|heard| heard > started) {
+        if state
+            .last_response
+            .is_some_and(|responded_at| responded_at > started)
+        {
             return;
         }
-        if !node.aside.swap(true, Ordering::Relaxed) {
-            tracing::warn!(node = node.address, why, "node is put aside");
+        if !node.down.swap(true, Ordering::Relaxed) {
+            tracing::warn!(node = node.address, why, "node is marked down");
             state.probe_due = Some(now + self.settings.probe_interval);
         }
         drop(state);
         self.close(node);
     }
 
-    /// Nodes to probe now; each is due again after its interval.
+    /// Returns the nodes to probe now, and schedules their next probes.
     pub(crate) fn probes_due(&self) -> Vec<Arc<Node>> {
         let now = Instant::now();
         let nodes = self.by_address.read();
         let due = nodes.values().filter(|node| {
-            if !node.is_aside() {
+            if !node.is_down() {
                 return false;
             }
             let mut state = node.state.lock();
@@ -231,12 +237,12 @@ impl Nodes {
                 return false;
             }
             let interval = self.settings.probe_interval;
-            let interval = if state.last_heard.is_some() {
+            let interval = if state.last_response.is_some() {
                 interval
             } else {
                 interval
                     .saturating_mul(1 << state.probe_failures.min(4))
-                    .min(PROBE_INTERVAL_STRANGER_MAX.max(interval))
+                    .min(PROBE_INTERVAL_UNSEEN_MAX.max(interval))
             };
             state.probe_failures = state.probe_failures.saturating_add(1);
             state.probe_due = Some(now + interval);
@@ -245,9 +251,9 @@ impl Nodes {
         due.cloned().collect()
     }
 
-    /// Whether any node is put aside.
-    pub(crate) fn any_aside(&self) -> bool {
-        self.by_address.read().values().any(|node| node.is_aside())
+    /// Returns true if any node is marked down.
+    pub(crate) fn has_down_node(&self) -> bool {
+        self.by_address.read().values().any(|node| node.is_down())
     }
 
     fn close(&self, node: &Node) {
@@ -270,18 +276,18 @@ impl Nodes {
 }
 
 impl Node {
-    /// Put aside: asked only if nobody else is left.
-    pub(crate) fn is_aside(&self) -> bool {
-        self.aside.load(Ordering::Relaxed)
+    /// Returns true if the node is marked down. Such a node is used only as a last resort.
+    pub(crate) fn is_down(&self) -> bool {
+        self.down.load(Ordering::Relaxed)
     }
 
-    /// The node answered, whatever it said.
-    pub(crate) fn heard(&self) {
+    /// Records a response of any kind, which marks the node up.
+    pub(crate) fn on_response(&self) {
         let mut state = self.state.lock();
-        state.last_heard = Some(Instant::now());
+        state.last_response = Some(Instant::now());
         state.probe_failures = 0;
-        if self.aside.swap(false, Ordering::Relaxed) {
-            tracing::info!(node = self.address, "node answers again");
+        if self.down.swap(false, Ordering::Relaxed) {
+            tracing::info!(node = self.address, "node is up again");
         }
     }
 }
@@ -296,32 +302,32 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_is_put_aside_by_fresh_evidence_only_and_probed_each_second() {
+    async fn node_is_marked_down_only_by_a_recent_failure_and_probed_each_second() {
         let nodes = nodes(8);
         let node = nodes.at("127.0.0.1:1").unwrap();
         let started = Instant::now();
         tokio::time::advance(Duration::from_millis(10)).await;
-        node.heard();
-        nodes.failed(&node, started, "slow request");
-        assert!(!node.is_aside(), "an answer was heard after the request began");
+        node.on_response();
+        nodes.mark_down(&node, started, "slow request");
+        assert!(!node.is_down(), "a response arrived after the request began");
         tokio::time::advance(Duration::from_millis(10)).await;
-        nodes.failed(&node, Instant::now(), "timed out");
-        assert!(node.is_aside());
+        nodes.mark_down(&node, Instant::now(), "timed out");
+        assert!(node.is_down());
         assert!(nodes.probes_due().is_empty());
         for _ in 0..20 {
             tokio::time::advance(Duration::from_secs(1)).await;
             assert_eq!(nodes.probes_due().len(), 1);
             assert!(nodes.probes_due().is_empty());
         }
-        node.heard();
-        assert!(!node.is_aside() && !nodes.any_aside());
+        node.on_response();
+        assert!(!node.is_down() && !nodes.has_down_node());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_never_heard_of_is_probed_less_and_less() {
+    async fn probes_of_a_node_that_never_responded_back_off() {
         let nodes = nodes(8);
         let node = nodes.at("127.0.0.1:1").unwrap();
-        nodes.failed(&node, Instant::now(), "refused");
+        nodes.mark_down(&node, Instant::now(), "refused");
         let mut probes = 0;
         for _ in 0..60 {
             tokio::time::advance(Duration::from_secs(1)).await;

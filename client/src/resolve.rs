@@ -1,4 +1,4 @@
-//! Read, resolve, write back, until nothing is left to resolve. Paper: §4.4, semantic reconciliation.
+//! Read-modify-write calls. Paper: §4.4, semantic reconciliation.
 
 use std::time::Duration;
 
@@ -12,9 +12,10 @@ use crate::{
     types::{Context, Found, ReadOptions, WriteOptions, Written},
 };
 
-/// Rounds of one call; what is still unresolved then is left to the next one.
+/// The maximum number of rounds per call. Remaining siblings are left to the next call.
 const ROUNDS_MAX: u32 = 8;
-/// The longest pause before the second round; it doubles with each one, so that two who resolve one key part company.
+/// The maximum pause before the second round. It doubles with each round, so that concurrent resolvers of a
+/// key stop colliding.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds.
 const SWAP_ROUNDS_MAX: u32 = 32;
@@ -27,28 +28,28 @@ type Resolved = (Written, Result<Found, Error>);
 pub struct ResolveOptions {
     /// A TTL that restarts with this write.
     pub ttl: Option<Duration>,
-    /// A TTL that applies only if the key is absent. An existing value keeps its expiry, even in a bucket with a
-    /// TTL.
+    /// A TTL that applies only if the key is absent. An existing value keeps its expiry, even in a bucket
+    /// with a TTL.
     pub initial_ttl: Option<Duration>,
 }
 
 impl Client {
-    /// Reads a key, lets `merge` make one value of all its siblings (none if the key is absent), and writes that back
-    /// with the context of what was read. Paper: §4.4, semantic reconciliation.
+    /// Reads a key, calls `merge` with its siblings (none if the key is absent), and writes the result with
+    /// the context of the read. Paper: §4.4, semantic reconciliation.
     ///
-    /// A put never fails because of a concurrent one (paper: §4.4, "always writeable"): it becomes a sibling of it. So
-    /// the key is read again, and if a concurrent writer has left siblings, `merge` is called again with what is there
-    /// then, its own earlier result included; at most 8 times in all. Repeating `merge` must do no harm: a union is
-    /// right, an increment is not (a bucket of counters is for that, see [`Client::update`]).
+    /// A concurrent put does not make the write fail, but becomes its sibling (paper: §4.4, "always
+    /// writeable"). So the key is read again, and if it has siblings, `merge` is called with them, including
+    /// its own earlier result, up to 8 times in total. `merge` must therefore be idempotent: a union is, an
+    /// increment is not (use [`Client::counter`]).
     ///
-    /// An `lww` bucket keeps no siblings, so there the write is conditional, with the limits of [`Client::put_if`], and fails with
-    /// [`Error::Conflict`] after losing 32 rounds to other writers. The bucket's TTL restarts; if the bucket has none, the value
-    /// keeps its expiry.
+    /// An `lww` bucket keeps no siblings, so there the write is conditional, with the limits of
+    /// [`Client::put_if`], and fails with [`Error::Conflict`] after losing 32 rounds to other writers.
+    ///
+    /// The bucket's TTL restarts. In a bucket without a TTL, the value keeps its expiry.
     ///
     /// # Errors
-    /// As [`Client::get`], except that an absent key is none, and [`Client::put`]; [`Error::InvalidArgument`] if the key holds a
-    /// value of a data type. If the key cannot be read again after
-    /// a put, the put's result is returned all the same.
+    /// See [`Client::find`] and [`Client::put`]. [`Error::InvalidArgument`] if the key holds a CRDT. If only
+    /// the read after a put fails, the put's result is returned.
     pub async fn resolve<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -60,10 +61,12 @@ impl Client {
             .0)
     }
 
-    /// As [`Client::resolve`], but returns what the last read has found: the merged value, unless somebody has written since.
+    /// Like [`Client::resolve`], but returns the result of the last read: the merged value, unless another
+    /// client has written since.
     ///
     /// # Errors
-    /// As there; and if the last read fails, with [`Outcome::Unknown`](crate::Outcome::Unknown).
+    /// See [`Client::resolve`]. A failure of the last read is returned with
+    /// [`Outcome::Unknown`](crate::Outcome::Unknown).
     pub async fn resolve_and_find<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -86,11 +89,11 @@ impl Client {
         last.map_err(Error::after_write)
     }
 
-    /// Replaces whatever is there, as the put of other stores does. That takes a read for the context first. A value that
-    /// somebody else writes at the same time stays, as a sibling.
+    /// Replaces the key's current values, like the put of other stores. Reads the context first. A concurrent
+    /// write survives as a sibling.
     ///
     /// # Errors
-    /// As [`Client::find`] and [`Client::put`].
+    /// See [`Client::find`] and [`Client::put`].
     pub async fn overwrite(
         &self,
         key: impl AsRef<[u8]>,
@@ -112,7 +115,7 @@ impl Client {
             if !read.left_out || round == ROUNDS_MAX {
                 return Ok(written);
             }
-            // The next put is another write, and no repetition of this one.
+            // The next put is a new write, not a retry.
             options.op_id = None;
             round += 1;
         }
@@ -190,7 +193,11 @@ impl Client {
             let read = self.read(key, &ReadOptions::default(), true).await;
             found = match (written, read) {
                 (Some(written), Ok(read)) if has_siblings(&read) && round < ROUNDS_MAX => {
-                    tracing::debug!(coordinator = written.info.coordinator, round, "siblings again");
+                    tracing::debug!(
+                        coordinator = written.info.coordinator,
+                        round,
+                        "concurrent writes left siblings; merging again"
+                    );
                     wrote = true;
                     read.found
                 }

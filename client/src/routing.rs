@@ -1,4 +1,4 @@
-//! Where to send a request: to a replica of its key if the ring is known. Paper: §6.4.
+//! Request routing: a request goes to a replica of its key if the ring is known. Paper: §6.4.
 
 use std::sync::{
     Arc,
@@ -19,7 +19,7 @@ use crate::{
     nodes::{Node, Nodes},
 };
 
-/// Endpoints, ring and nodes together.
+/// Selects nodes from the endpoints and the ring.
 #[derive(Debug)]
 pub(crate) struct Router {
     pub(crate) nodes: Nodes,
@@ -33,18 +33,18 @@ pub(crate) struct Router {
 #[derive(Debug)]
 pub(crate) struct Routes {
     pub(crate) placement: Placement,
-    /// By the ring's index; none while the address is unknown or cannot be used.
+    /// Indexed like the ring's members. `None` if the address is unknown or invalid.
     pub(crate) members: Vec<Option<Arc<Node>>>,
-    /// By the ring's index.
+    /// Indexed like the ring's members.
     pub(crate) in_own_zone: Vec<bool>,
 }
 
-/// Why a ring from a node is not taken.
+/// The reason why a ring from a node is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RingRefused {
     #[error("the ring cannot be read: {0}")]
     Invalid(String),
-    #[error("the ring belongs to cluster {0}, this client speaks with another one")]
+    #[error("the ring belongs to cluster {0}, but this client is bound to another cluster")]
     Foreign(ClusterId),
 }
 
@@ -60,22 +60,22 @@ impl Router {
             endpoints,
             zone,
             routes: ArcSwapOption::empty(),
-            // So that programs that start together do not all begin with one node.
+            // Start at random, so that applications that start together do not all use the same node first.
             turns: AtomicUsize::new(rand::random::<u16>().into()),
         })
     }
 
-    /// For [`Router::pick`]: nodes that are equally good take turns.
+    /// Returns the next round-robin position for [`Router::pick`].
     pub(crate) fn turn(&self) -> usize {
         self.turns.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The epoch of the ring in use; 0 without one.
+    /// Returns the epoch of the ring in use, or 0 without a ring.
     pub(crate) fn epoch(&self) -> u64 {
         self.ring().map_or(0, |ring| ring.epoch())
     }
 
-    /// The ring in use.
+    /// Returns the ring in use.
     pub(crate) fn ring(&self) -> Option<Arc<Ring>> {
         self.routes
             .load()
@@ -83,23 +83,24 @@ impl Router {
             .map(|routes| Arc::clone(routes.placement.ring()))
     }
 
-    /// The ring in use with its members' nodes.
+    /// Returns the ring in use, with its members' nodes.
     pub(crate) fn routes(&self) -> Option<Arc<Routes>> {
         self.routes.load_full()
     }
 
-    /// The epoch to name in `GetRing`, so that the reply may leave the ring out. 0 while something about the members'
-    /// addresses is unknown or doubtful: these change without a new epoch.
+    /// Returns the epoch to send in `GetRing`, so that the response can omit an unchanged ring. Returns 0
+    /// while an address is unknown or a node is down, because addresses change without a new epoch.
     pub(crate) fn known_epoch(&self) -> u64 {
         match &*self.routes.load() {
-            Some(routes) if routes.members.iter().all(Option::is_some) && !self.nodes.any_aside() => {
+            Some(routes) if routes.members.iter().all(Option::is_some) && !self.nodes.has_down_node() => {
                 routes.placement.ring().epoch()
             }
             _ => 0,
         }
     }
 
-    /// Takes a ring if it is of the same cluster and not older; the same one may bring new addresses.
+    /// Adopts a ring if it belongs to the same cluster and is not older. The same version may have new
+    /// addresses.
     pub(crate) fn adopt(&self, ring: v1::Ring) -> Result<(), RingRefused> {
         let addresses: Vec<String> = ring
             .members
@@ -115,7 +116,7 @@ impl Router {
                 return Ok(());
             }
         }
-        self.nodes.name_cluster(ring.cluster_id());
+        self.nodes.set_cluster(ring.cluster_id());
         let members = addresses
             .iter()
             .map(|address| self.nodes.at(address).ok())
@@ -141,7 +142,7 @@ impl Router {
         Ok(())
     }
 
-    /// The member that decides about conditional writes of a key, as long as it can be reached.
+    /// Returns the member that coordinates a key's conditional writes while it is reachable.
     pub(crate) fn first_primary(&self, hash: KeyHash) -> Option<MemberId> {
         let routes = self.routes.load();
         let placement = &routes.as_ref()?.placement;
@@ -149,12 +150,13 @@ impl Router {
         Some(placement.ring().members()[usize::from(*first)].id.clone())
     }
 
-    /// The best node to ask next.
+    /// Returns the best node for the next attempt.
     ///
-    /// Nodes put aside come last. Then those asked least often in this operation; among these the key's primaries: the
-    /// preferred one, then those in the own zone, else in the list's order: one key has one usual coordinator, which
-    /// keeps its versions' contexts small. Then the key's fallbacks in the order in which they stand in, or other members
-    /// in turn if it is about no key; then the endpoints, in turn.
+    /// Nodes that are marked down come last. Among the others, those with the fewest attempts in this
+    /// operation come first. Ties go to the key's primaries: the preferred one, then those in the client's
+    /// zone, then preference list order. This gives each key one usual coordinator, which keeps its contexts
+    /// small. Next are the key's fallback nodes in order, or for a request without a key all members in
+    /// rotation, and finally the endpoints in rotation.
     pub(crate) fn pick(
         &self,
         hash: Option<KeyHash>,
@@ -184,8 +186,8 @@ impl Router {
             }
         }
         if let Some((rank, node)) = best.found
-            && !rank.aside
-            && rank.asked == 0
+            && !rank.down
+            && rank.attempts == 0
         {
             return Arc::clone(node);
         }
@@ -194,7 +196,7 @@ impl Router {
         }
         for (index, node) in self.endpoints.iter().enumerate() {
             if !routes.as_ref().is_some_and(|routes| routes.has(node)) {
-                best.consider(node, 5, place(index, self.endpoints.len(), turn));
+                best.consider(node, 5, rotation_position(index, self.endpoints.len(), turn));
             }
         }
         // There is at least one endpoint, which is a candidate here or above.
@@ -204,14 +206,14 @@ impl Router {
 }
 
 impl Routes {
-    /// A member's node, if its address is known.
+    /// Returns a member's node, if its address is known.
     pub(crate) fn node_of(&self, member: &MemberId) -> Option<&Arc<Node>> {
         let members = self.placement.ring().members();
         let index = members.iter().position(|other| other.id == *member)?;
         self.members[index].as_ref()
     }
 
-    /// Members that are no primaries of the key.
+    /// Considers the members that are not primaries of the key.
     fn consider_others<'a>(&'a self, hash: Option<KeyHash>, best: &mut Best<'a>, turn: usize) {
         if let Some(hash) = hash {
             let ring = self.placement.ring();
@@ -226,7 +228,7 @@ impl Routes {
         for (index, node) in self.members.iter().enumerate() {
             if let Some(node) = node {
                 let class = 3 + u8::from(!self.in_own_zone[index]);
-                best.consider(node, class, place(index, self.members.len(), turn));
+                best.consider(node, class, rotation_position(index, self.members.len(), turn));
             }
         }
     }
@@ -245,8 +247,8 @@ struct Best<'a> {
 impl<'a> Best<'a> {
     fn consider(&mut self, node: &'a Arc<Node>, class: u8, order: u64) {
         let rank = Rank {
-            aside: node.is_aside(),
-            asked: self.attempts.asked(node.id),
+            down: node.is_down(),
+            attempts: self.attempts.count_at(node.id),
             class,
             order,
         };
@@ -259,14 +261,14 @@ impl<'a> Best<'a> {
 /// Smaller is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    aside: bool,
-    asked: u32,
+    down: bool,
+    attempts: u32,
     class: u8,
     order: u64,
 }
 
-/// Of one of `count` nodes, in an order that begins with another one at each turn.
-fn place(index: usize, count: usize, turn: usize) -> u64 {
+/// Returns the position of `index` in a rotation of `count` nodes that advances with `turn`.
+fn rotation_position(index: usize, count: usize, turn: usize) -> u64 {
     ((index + turn % count) % count) as u64
 }
 

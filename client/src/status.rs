@@ -1,4 +1,4 @@
-//! Reads a gRPC status and its details; forgiving where details are missing.
+//! Parses a gRPC status and its details, and tolerates missing details.
 
 use std::error::Error as _;
 
@@ -13,40 +13,41 @@ use crate::error::Outcome;
 /// One failed attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Failed {
-    /// Who says so.
+    /// The source of the failure.
     pub(crate) origin: Origin,
     /// The gRPC code.
     pub(crate) code: Code,
     /// From ErrorInfo or the trailer `dynamo-reason`; empty if missing.
     pub(crate) reason: String,
-    /// For people.
+    /// The human-readable description.
     pub(crate) message: String,
-    /// What is there: the context alone from the detail of NOT_FOUND, or what a conditional write was refused for.
+    /// The key's state: the context from a NOT_FOUND detail, or the values that made a conditional write
+    /// fail.
     pub(crate) there: Option<Box<v1::GetResponse>>,
-    /// Detail of a failed write.
+    /// The outcome detail of a failed write.
     pub(crate) outcome: Option<v1::WriteOutcome>,
 }
 
-/// Where a failure comes from.
+/// The source of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The node answered so.
+    /// The node responded with this error.
     Node,
-    /// No connection could be made, or one end refuses the other's certificate: nothing was done.
+    /// The connection failed, or one side rejected the other's certificate. The request had no effect.
     Connect,
-    /// The connection has ended in the meantime, as nodes end them after a while: the request was not sent.
+    /// The connection had been closed, as nodes do periodically. The request was not sent.
     Unsent,
-    /// The connection broke, or the answer could not be read.
+    /// The connection broke, or the response could not be decoded.
     Transport,
-    /// No answer in time.
+    /// The attempt timed out.
     TimedOut,
 }
 
 impl Failed {
-    /// Reads what a call returned.
+    /// Parses the status of a failed call.
     pub(crate) fn from_status(status: &Status) -> Self {
         let origin = origin(status);
-        // An error of TLS on a connection that was made does not say that a request was not carried out.
+        // A TLS error on an established connection does not prove that the request had no effect.
         if origin == Origin::Connect
             && let Some(refusal) = dynamo_tls::refusal(status)
         {
@@ -72,7 +73,8 @@ impl Failed {
         }
         failed.read_trailers(status.metadata());
         failed.read_details(status.details());
-        // Nodes name a reason. Without one, something on the way speaks, such as a proxy whose node is gone.
+        // Nodes always send a reason. A status without one comes from an intermediary, such as a proxy whose
+        // node is gone.
         if failed.origin == Origin::Node && failed.reason.is_empty() {
             failed.origin = match failed.code {
                 Code::DeadlineExceeded => Origin::TimedOut,
@@ -85,9 +87,9 @@ impl Failed {
         failed
     }
 
-    /// A node has refused a conditional write because this is there.
+    /// Returns the failure of a conditional write that found the state `there`.
     pub(crate) fn conflict(there: v1::GetResponse) -> Self {
-        let message = "the key holds something else".to_owned();
+        let message = "the key has changed or already exists".to_owned();
         Self {
             reason: "CONFLICT".to_owned(),
             there: Some(Box::new(there)),
@@ -95,7 +97,7 @@ impl Failed {
         }
     }
 
-    /// Reads an error inside a batch's answer, or on a stream.
+    /// Parses an error inside a batch response or on a stream.
     pub(crate) fn from_error(error: v1::Error) -> Self {
         Self {
             origin: Origin::Node,
@@ -107,12 +109,12 @@ impl Failed {
         }
     }
 
-    /// No answer within the attempt's time.
+    /// Returns the failure of an attempt that timed out.
     pub(crate) fn timed_out(message: String) -> Self {
         Self::local(Origin::TimedOut, Code::DeadlineExceeded, message)
     }
 
-    /// A failure that the client itself found.
+    /// Returns a failure that the client detected itself.
     pub(crate) fn local(origin: Origin, code: Code, message: String) -> Self {
         Self {
             origin,
@@ -124,8 +126,9 @@ impl Failed {
         }
     }
 
-    /// Who answered does not serve as the member that was meant: it joins, stops, or another one has its address now.
-    pub(crate) fn is_no_member(&self) -> bool {
+    /// Returns true if the responder is not serving as the intended member: it is joining or stopping, or
+    /// another node has taken over the address.
+    pub(crate) fn is_wrong_node(&self) -> bool {
         self.origin == Origin::Node
             && ["NOT_READY", "FOREIGN_CLUSTER", "WRONG_RECIPIENT"].contains(&self.reason.as_str())
     }
@@ -134,12 +137,12 @@ impl Failed {
         self.reason == "OVERLOADED"
     }
 
-    /// One end refuses the other's certificate.
-    pub(crate) fn is_refusal(&self) -> bool {
+    /// Returns true if one side rejected the other's certificate.
+    pub(crate) fn is_certificate_rejection(&self) -> bool {
         self.origin == Origin::Connect && self.code == Code::Unauthenticated
     }
 
-    /// What became of a write in this attempt.
+    /// Returns the outcome of a write in this attempt.
     pub(crate) fn write_outcome(&self) -> Outcome {
         if let Some(outcome) = &self.outcome {
             return match outcome.state() {
@@ -155,7 +158,7 @@ impl Failed {
         let untouched = match self.origin {
             Origin::Connect | Origin::Unsent => true,
             Origin::Transport | Origin::TimedOut => false,
-            Origin::Node => self.is_no_member() || decided_at_once(self.code),
+            Origin::Node => self.is_wrong_node() || is_rejected_before_write(self.code),
         };
         if untouched {
             Outcome::NotApplied
@@ -164,7 +167,7 @@ impl Failed {
         }
     }
 
-    /// They say less than the details, which a proxy may have dropped.
+    /// Reads the trailers, a less detailed fallback for status details that a proxy may have dropped.
     fn read_trailers(&mut self, trailers: &MetadataMap) {
         use v1::write_outcome::State;
         let text = |name| trailers.get(name).and_then(|value| value.to_str().ok());
@@ -212,8 +215,8 @@ fn absent(found: v1::NotFound) -> Box<v1::GetResponse> {
     })
 }
 
-/// Refusals that a node gives before it sends or stores anything.
-fn decided_at_once(code: Code) -> bool {
+/// Returns true for the codes that a node returns before it sends or stores anything.
+fn is_rejected_before_write(code: Code) -> bool {
     matches!(
         code,
         Code::InvalidArgument
@@ -228,11 +231,12 @@ fn decided_at_once(code: Code) -> bool {
     )
 }
 
-/// A status that tonic made up from an error of the transport has a source; one that a node sent has none.
+/// Classifies a status. A status that tonic derived from a transport error has a source; a status from a node
+/// has none.
 fn origin(status: &Status) -> Origin {
     let mut source = status.source();
     if source.is_none() {
-        // The stream ended without trailers: also not an answer of the node.
+        // A stream that ended without trailers is also a transport failure.
         let torn = status.code() == Code::Unknown && status.message().starts_with("protocol error");
         return if torn { Origin::Transport } else { Origin::Node };
     }
@@ -240,7 +244,8 @@ fn origin(status: &Status) -> Origin {
         if error.is::<tonic::ConnectError>() {
             return Origin::Connect;
         }
-        // Of a client of HTTP/2, hyper says so only of what it has never begun (`new_canceled` in its `client/dispatch.rs`).
+        // For an HTTP/2 client, hyper reports cancellation only for requests that it never started
+        // (`new_canceled` in its `client/dispatch.rs`).
         if error
             .downcast_ref::<hyper::Error>()
             .is_some_and(hyper::Error::is_canceled)
@@ -255,7 +260,7 @@ fn origin(status: &Status) -> Origin {
     Origin::Transport
 }
 
-/// The deepest cause, such as "Connection refused", which tonic hides behind "transport error".
+/// Returns the root cause, such as "Connection refused", which tonic hides behind "transport error".
 fn innermost(status: &Status) -> String {
     let mut message = status.message().to_owned();
     let mut source = status.source();
@@ -328,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_damaged_details_are_forgiven_and_an_outcome_is_never_invented() {
+    fn missing_or_corrupt_details_are_tolerated_without_guessing_an_outcome() {
         for details in [Bytes::new(), Bytes::from_static(&[0xff, 0xff, 0x01])] {
             let failed = Failed::from_status(&Status::with_details(Code::Unavailable, "m", details));
             assert_eq!((failed.reason.as_str(), failed.outcome), ("", None));
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_tls_says_that_nothing_was_done_only_while_it_connects() {
+    fn tls_error_means_not_applied_only_during_the_handshake() {
         use dynamo_tls::rustls::{Error, InvalidMessage};
         let garbled = || std::io::Error::other(Error::InvalidMessage(InvalidMessage::InvalidContentType));
         let later = Failed::from_status(&Status::from_error(Box::new(garbled())));

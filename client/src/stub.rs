@@ -1,5 +1,5 @@
-//! What calls one node: small requests of one key on the stream that all such requests to the node share, everything else, and
-//! everything at a node of a release without such streams, as calls.
+//! Sends requests to one node. Small single-key requests share one multiplexed stream per node. All other
+//! requests, and all requests to nodes of releases without streams, are unary calls.
 
 use std::{
     sync::{
@@ -13,7 +13,10 @@ use dynamo_core::types::ClusterId;
 use dynamo_lane::{Clients, Lane, Lost, REQUEST_BYTES_MAX};
 use dynamo_proto::{
     CLUSTER_METADATA,
-    v1::{self, key_value_client::KeyValueClient, request::Request as Asked, response::Response as Answer},
+    v1::{
+        self, key_value_client::KeyValueClient, request::Request as WireRequest,
+        response::Response as WireResponse,
+    },
 };
 use prost::Message as _;
 use tonic::{
@@ -28,39 +31,40 @@ use crate::{
     status::{Failed, Origin},
 };
 
-pub(crate) type Calls = KeyValueClient<InterceptedService<Channel, Says>>;
+pub(crate) type Calls = KeyValueClient<InterceptedService<Channel, RequestMetadata>>;
 
-/// The cluster that is meant, once it is known: another one may have got a member's address.
+/// The id of the intended cluster, once it is known. A node of another cluster may have taken over a member's
+/// address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NamesCluster(Arc<OnceLock<AsciiMetadataValue>>);
+pub(crate) struct ClusterHeader(Arc<OnceLock<AsciiMetadataValue>>);
 
-/// What every request says besides its message.
+/// An interceptor that adds metadata to every request.
 #[derive(Clone)]
-pub(crate) struct Says {
-    pub(crate) cluster: NamesCluster,
-    /// Whose it is.
+pub(crate) struct RequestMetadata {
+    pub(crate) cluster: ClusterHeader,
+    /// The client's bearer token.
     pub(crate) authorization: Option<AsciiMetadataValue>,
     pub(crate) traces: Traces,
 }
 
-impl Interceptor for Says {
+impl Interceptor for RequestMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let said = request.metadata_mut();
+        let metadata = request.metadata_mut();
         if let Some(cluster) = self.cluster.0.get() {
-            said.insert(CLUSTER_METADATA, cluster.clone());
+            metadata.insert(CLUSTER_METADATA, cluster.clone());
         }
         if let Some(authorization) = &self.authorization {
-            said.insert("authorization", authorization.clone());
+            metadata.insert("authorization", authorization.clone());
         }
         if let Some(Ok(parent)) = self.traces.parent().map(AsciiMetadataValue::try_from) {
-            said.insert("traceparent", parent);
+            metadata.insert("traceparent", parent);
         }
         Ok(request)
     }
 }
 
-/// Nothing secret.
-impl std::fmt::Debug for Says {
+/// Omits the token.
+impl std::fmt::Debug for RequestMetadata {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Says")
             .field("cluster", &self.cluster)
@@ -68,26 +72,26 @@ impl std::fmt::Debug for Says {
     }
 }
 
-impl NamesCluster {
-    /// The first one that is told stays.
-    pub(crate) fn is(&self, cluster: ClusterId) {
+impl ClusterHeader {
+    /// Sets the id. Only the first call has an effect.
+    pub(crate) fn set(&self, cluster: ClusterId) {
         if let Ok(cluster) = cluster.to_string().try_into() {
             let _ = self.0.set(cluster);
         }
     }
 }
 
-/// The way to one node.
+/// The channel and the multiplexed stream to one node.
 #[derive(Debug)]
 pub(crate) struct Link {
     calls: Calls,
     lane: Lane<Clients>,
-    /// The node knows no streams.
+    /// The node does not implement streams.
     by_calls: AtomicBool,
     traces: Traces,
 }
 
-/// Calls one node.
+/// A handle for calling one node.
 #[derive(Debug, Clone)]
 pub(crate) struct Stub {
     link: Arc<Link>,
@@ -116,9 +120,9 @@ impl Stub {
         request: v1::GetRequest,
         limit: Duration,
     ) -> Result<v1::GetResponse, Failed> {
-        match self.one(Asked::Get(request), limit).await? {
-            Answer::Get(response) => Ok(response),
-            _ => Err(unfitting()),
+        match self.one(WireRequest::Get(request), limit).await? {
+            WireResponse::Get(response) => Ok(response),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -127,9 +131,9 @@ impl Stub {
         request: v1::PutRequest,
         limit: Duration,
     ) -> Result<v1::PutResponse, Failed> {
-        match self.one(Asked::Put(request), limit).await? {
-            Answer::Put(response) => Ok(response),
-            _ => Err(unfitting()),
+        match self.one(WireRequest::Put(request), limit).await? {
+            WireResponse::Put(response) => Ok(response),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -138,9 +142,9 @@ impl Stub {
         request: v1::DeleteRequest,
         limit: Duration,
     ) -> Result<v1::DeleteResponse, Failed> {
-        match self.one(Asked::Delete(request), limit).await? {
-            Answer::Delete(response) => Ok(response),
-            _ => Err(unfitting()),
+        match self.one(WireRequest::Delete(request), limit).await? {
+            WireResponse::Delete(response) => Ok(response),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -149,9 +153,9 @@ impl Stub {
         request: v1::UpdateRequest,
         limit: Duration,
     ) -> Result<v1::UpdateResponse, Failed> {
-        match self.one(Asked::Update(request), limit).await? {
-            Answer::Update(response) => Ok(response),
-            _ => Err(unfitting()),
+        match self.one(WireRequest::Update(request), limit).await? {
+            WireResponse::Update(response) => Ok(response),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -160,15 +164,15 @@ impl Stub {
         request: v1::ReplicaGetRequest,
         limit: Duration,
     ) -> Result<v1::ReplicaGetResponse, Failed> {
-        match self.one(Asked::ReplicaGet(request), limit).await? {
-            Answer::ReplicaGet(response) => Ok(response),
-            _ => Err(unfitting()),
+        match self.one(WireRequest::ReplicaGet(request), limit).await? {
+            WireResponse::ReplicaGet(response) => Ok(response),
+            _ => Err(unexpected_response()),
         }
     }
 
-    async fn one(mut self, asked: Asked, limit: Duration) -> Result<Answer, Failed> {
-        if self.link.by_calls.load(Ordering::Relaxed) || encoded_len(&asked) > REQUEST_BYTES_MAX {
-            return self.call(asked, limit).await;
+    async fn one(mut self, message: WireRequest, limit: Duration) -> Result<WireResponse, Failed> {
+        if self.link.by_calls.load(Ordering::Relaxed) || encoded_len(&message) > REQUEST_BYTES_MAX {
+            return self.call(message, limit).await;
         }
         let parent = self.link.traces.parent().unwrap_or_default();
         let timeout_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1);
@@ -177,7 +181,7 @@ impl Stub {
         let lost = match self
             .link
             .lane
-            .request((), (timeout_ms, parent, asked.clone()), open)
+            .request((), (timeout_ms, parent, message.clone()), open)
             .await
         {
             Ok(response) => return answer(response.response),
@@ -187,69 +191,69 @@ impl Stub {
             && status.code() == Code::Unimplemented
         {
             self.link.by_calls.store(true, Ordering::Relaxed);
-            return self.call(asked, limit).await;
+            return self.call(message, limit).await;
         }
         Err(failed(&lost))
     }
 
-    async fn call(&mut self, asked: Asked, limit: Duration) -> Result<Answer, Failed> {
+    async fn call(&mut self, message: WireRequest, limit: Duration) -> Result<WireResponse, Failed> {
         let calls = &mut self.calls;
-        let answer = match asked {
-            Asked::Get(get) => calls
+        let answer = match message {
+            WireRequest::Get(get) => calls
                 .get(with_timeout(get, limit))
                 .await
-                .map(|answer| answer.map(Answer::Get)),
-            Asked::Put(put) => calls
+                .map(|answer| answer.map(WireResponse::Get)),
+            WireRequest::Put(put) => calls
                 .put(with_timeout(put, limit))
                 .await
-                .map(|answer| answer.map(Answer::Put)),
-            Asked::Delete(delete) => {
+                .map(|answer| answer.map(WireResponse::Put)),
+            WireRequest::Delete(delete) => {
                 let answer = calls.delete(with_timeout(delete, limit)).await;
-                answer.map(|answer| answer.map(Answer::Delete))
+                answer.map(|answer| answer.map(WireResponse::Delete))
             }
-            Asked::Update(update) => {
+            WireRequest::Update(update) => {
                 let answer = calls.update(with_timeout(update, limit)).await;
-                answer.map(|answer| answer.map(Answer::Update))
+                answer.map(|answer| answer.map(WireResponse::Update))
             }
-            Asked::ReplicaGet(get) => {
+            WireRequest::ReplicaGet(get) => {
                 let answer = calls.replica_get(with_timeout(get, limit)).await;
-                answer.map(|answer| answer.map(Answer::ReplicaGet))
+                answer.map(|answer| answer.map(WireResponse::ReplicaGet))
             }
         };
         Ok(answer?.into_inner())
     }
 }
 
-/// The node learns the time that the client waits, as `grpc-timeout`, and should answer a little before it ends.
+/// Sends the client's timeout as `grpc-timeout`, so that the node can respond shortly before it expires.
 pub(crate) fn with_timeout<T>(message: T, limit: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limit);
     request
 }
 
-fn encoded_len(asked: &Asked) -> usize {
-    match asked {
-        Asked::Get(get) => get.encoded_len(),
-        Asked::Put(put) => put.encoded_len(),
-        Asked::Delete(delete) => delete.encoded_len(),
-        Asked::Update(update) => update.encoded_len(),
-        Asked::ReplicaGet(get) => get.encoded_len(),
+fn encoded_len(message: &WireRequest) -> usize {
+    match message {
+        WireRequest::Get(get) => get.encoded_len(),
+        WireRequest::Put(put) => put.encoded_len(),
+        WireRequest::Delete(delete) => delete.encoded_len(),
+        WireRequest::Update(update) => update.encoded_len(),
+        WireRequest::ReplicaGet(get) => get.encoded_len(),
     }
 }
 
-fn answer(answer: Option<Answer>) -> Result<Answer, Failed> {
+fn answer(answer: Option<WireResponse>) -> Result<WireResponse, Failed> {
     match answer {
-        Some(Answer::Error(error)) => Err(Failed::from_error(error)),
+        Some(WireResponse::Error(error)) => Err(Failed::from_error(error)),
         Some(answer) => Ok(answer),
-        None => Err(unfitting()),
+        None => Err(unexpected_response()),
     }
 }
 
-/// The stream gave no answer.
+/// Classifies a request that got no response on the stream.
 fn failed(lost: &Lost) -> Failed {
     let (status, sent) = match lost {
         Lost::Full => {
-            let message = "too many requests wait to be sent to this node".to_owned();
+            let message = "too many requests are queued for this node".to_owned();
             let full = Failed::local(Origin::Node, Code::ResourceExhausted, message);
             return Failed {
                 reason: "OVERLOADED".to_owned(),
@@ -260,7 +264,7 @@ fn failed(lost: &Lost) -> Failed {
         Lost::Unsent(status) => (status, false),
     };
     let mut failed = Failed::from_status(status);
-    // Without a reason it is the end of the stream, and not the node's word on what was asked.
+    // A status without a reason is the end of the stream, not a response to this request.
     if failed.origin == Origin::Node && failed.reason.is_empty() {
         failed.origin = Origin::Transport;
     }
@@ -270,8 +274,8 @@ fn failed(lost: &Lost) -> Failed {
     failed
 }
 
-pub(crate) fn unfitting() -> Failed {
-    let message = "the node has answered another question".to_owned();
+pub(crate) fn unexpected_response() -> Failed {
+    let message = "the node's response does not match the request type".to_owned();
     Failed::local(Origin::Transport, Code::Internal, message)
 }
 
@@ -282,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_stream_is_no_answer_and_what_was_not_sent_was_not_done() {
+    fn stream_end_is_a_transport_failure_and_unsent_requests_are_not_applied() {
         let ended = Status::unavailable("the node has ended the stream");
         assert_eq!(failed(&Lost::Sent(ended.clone())).origin, Origin::Transport);
         assert_eq!(failed(&Lost::Unsent(ended)).origin, Origin::Connect);

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::{client::invalid, error::Error, types::Found};
 
-/// Converts a TTL to milliseconds, rounded up to at least 1. `None` becomes 0, which selects the bucket's TTL.
+/// Converts a TTL to milliseconds, rounded up to at least 1. `None` becomes 0, which selects the bucket's
+/// TTL.
 pub(crate) fn ttl_ms(ttl: Option<Duration>) -> Result<u64, Error> {
     match ttl {
         None => Ok(0),

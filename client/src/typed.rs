@@ -1,22 +1,22 @@
-//! Values of data types as a read returns them. Paper: §4.4, reconciliation by what the data means.
+//! CRDT values as a read returns them. Paper: §4.4, semantic reconciliation.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dynamo_proto::v1;
 
-/// The merged value of a key in a bucket of a data type.
+/// The merged value of a key in a CRDT bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Typed {
     /// The sum of all increments.
     Counter(i64),
-    /// Its members, ascending.
+    /// The members, in ascending order.
     Set(Vec<Bytes>),
-    /// Enabled or not.
+    /// Whether the flag is enabled.
     Flag(bool),
     /// The value written last.
     Register(Bytes),
-    /// Fields by name, ascending.
+    /// The fields, in ascending order of name.
     Map(Vec<(Bytes, Typed)>),
 }
 
@@ -35,7 +35,7 @@ pub struct MapValue {
 }
 
 impl Typed {
-    /// The number, if it is a counter.
+    /// Returns the sum, if this is a counter.
     pub fn counter(&self) -> Option<i64> {
         match self {
             Self::Counter(number) => Some(*number),
@@ -43,7 +43,7 @@ impl Typed {
         }
     }
 
-    /// The members, if it is a set.
+    /// Returns the members, if this is a set.
     pub fn set(&self) -> Option<&[Bytes]> {
         match self {
             Self::Set(members) => Some(members),
@@ -51,7 +51,7 @@ impl Typed {
         }
     }
 
-    /// Whether it is enabled, if it is a flag.
+    /// Returns whether it is enabled, if this is a flag.
     pub fn flag(&self) -> Option<bool> {
         match self {
             Self::Flag(enabled) => Some(*enabled),
@@ -59,7 +59,7 @@ impl Typed {
         }
     }
 
-    /// The value, if it is a register.
+    /// Returns the value, if this is a register.
     pub fn register(&self) -> Option<&Bytes> {
         match self {
             Self::Register(value) => Some(value),
@@ -67,7 +67,7 @@ impl Typed {
         }
     }
 
-    /// The fields, if it is a map.
+    /// Returns the fields, if this is a map.
     pub fn map(&self) -> Option<&[(Bytes, Self)]> {
         match self {
             Self::Map(fields) => Some(fields),
@@ -75,7 +75,8 @@ impl Typed {
         }
     }
 
-    /// The value of one field, if it is a map that has it.
+    /// Returns the first field with this name, if this is a map. Use [`Typed::map_value`] if one name has
+    /// fields of several types.
     pub fn field(&self, name: impl AsRef<[u8]>) -> Option<&Self> {
         let (_, value) = self.map()?.iter().find(|(field, _)| field == name.as_ref())?;
         Some(value)
@@ -108,7 +109,7 @@ impl Typed {
         }
     }
 
-    /// None for a type that this release does not know. A map's fields of such types are left out.
+    /// Returns `None` for a type that this release does not know, and omits map fields of such types.
     pub(crate) fn decode(value: v1::TypedValue) -> Option<Self> {
         use v1::typed_value::Value;
         Some(match value.value? {

@@ -1,4 +1,4 @@
-//! What goes in and what comes out: contexts, values, options.
+//! Argument and result types: contexts, values and options.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -8,38 +8,38 @@ use dynamo_proto::v1;
 
 use crate::typed::Typed;
 
-/// What a client repeats when it retries a write, so that the write counts once: 16 random bytes.
+/// An idempotency key of 16 random bytes. Retries of a write reuse it, so that nodes can deduplicate them.
 pub type OpId = types::OpId;
 
-/// What a read or write has seen of a key, to be passed to the put or delete that supersedes it. Paper: §4.4.
+/// The causal context of a read or write. Pass it to the put or delete that supersedes those versions. Paper:
+/// §4.4.
 ///
-/// Opaque, bound to its cluster and key: a foreign or damaged one is refused with [`Error::InvalidArgument`].
-///
-/// [`Error::InvalidArgument`]: crate::Error::InvalidArgument
+/// A context is opaque and bound to its cluster and key. A foreign or corrupt one is rejected with
+/// [`Error::InvalidArgument`](crate::Error::InvalidArgument).
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Context(Bytes);
 
 /// One of the values that a get returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// The bytes as they were put.
+    /// The stored bytes.
     pub value: Bytes,
-    /// When the coordinator accepted it, in milliseconds since 1970 by its clock; for people, orders nothing.
+    /// When the coordinator accepted the write, in Unix milliseconds by its clock. Informational only.
     pub written_at_ms: u64,
-    /// Milliseconds since 1970 from which it counts as deleted; none: never.
+    /// When the value expires, in Unix milliseconds. `None` means never.
     pub expires_at_ms: Option<u64>,
 }
 
-/// What a read found; several versions are siblings, to be resolved by the caller. A get finds at least one value;
-/// [`Client::find`](crate::Client::find) and watches may find none.
+/// The result of a read. Several versions are siblings, which the caller must resolve. A get returns at least
+/// one value; [`Client::find`](crate::Client::find) and watches may return none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// All causally unrelated plain values.
+    /// All concurrent plain values.
     pub versions: Vec<Value>,
-    /// The one value of a data type, merged. There are no versions beside it, unless the bucket's policy was changed and
-    /// the key holds values of both kinds.
+    /// The merged value, if the key holds a CRDT. `versions` is then empty, unless the bucket's policy has
+    /// changed and the key holds values of both kinds.
     pub typed: Option<Typed>,
-    /// Covers all that was read.
+    /// Covers all versions that were read.
     pub context: Context,
     /// A delete was concurrent with one of the values.
     pub deleted_concurrently: bool,
@@ -47,18 +47,18 @@ pub struct Found {
     pub info: Info,
 }
 
-/// A write that its quorum accepted.
+/// A write that its quorum acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The request's context and the new version: pass it to this client's next write of the key.
+    /// Covers the request's context and the new version. Pass it to this client's next write of the key.
     pub context: Context,
-    /// Nodes that accepted it.
+    /// The number of nodes that acknowledged the write.
     pub acks: u32,
-    /// Of these, primaries of the key.
+    /// How many of them are primaries of the key.
     pub primaries: u32,
-    /// Of these, nodes that have synced it to disk.
+    /// How many of them have synced the write to disk.
     pub durable: u32,
-    /// Distinct zones of the nodes that accepted it.
+    /// The number of distinct zones that they are in.
     pub zones: u32,
     /// How the request was served.
     pub info: Info,
@@ -69,24 +69,24 @@ pub struct Written {
 pub struct Info {
     /// Epoch of the ring that the coordinator used.
     pub ring_epoch: u64,
-    /// The member that coordinated; empty: this client did (see [`Coordination`](crate::Coordination)).
+    /// The coordinating member. Empty if this client coordinated (see [`Coordination`](crate::Coordination)).
     pub coordinator: String,
     /// Forwards between nodes: 0 or 1.
     pub hops: u32,
-    /// Nodes that answered in time to count.
+    /// The number of nodes that counted towards the quorum.
     pub acks: u32,
-    /// Of these, nodes that are not among the key's primaries.
+    /// How many of them are fallback nodes (sloppy quorum).
     pub fallbacks_counted: u32,
-    /// Of a get: the primary that answered first; empty if it is not known.
+    /// For a get, the primary that responded first. Empty if unknown.
     pub fastest: String,
     /// The quorum in effect: N, r, w, pr, pw, dw, zones.
     pub quorum: [u32; 7],
 }
 
-/// How many replicas must answer.
+/// A quorum size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replicas {
-    /// So many: 1..=N for r and w, 0..=N for pr, pw, dw and zones.
+    /// An exact number: 1..=N for r and w, 0..=N for pr, pw, dw and zones.
     Count(u32),
     /// One.
     One,
@@ -96,8 +96,8 @@ pub enum Replicas {
     All,
 }
 
-/// Default quorums of a client. [`ReadOptions`] and [`WriteOptions`] override them field by field; where neither
-/// is set, the bucket's setting applies. Listings and watches ignore them.
+/// Default quorums of a client. [`ReadOptions`] and [`WriteOptions`] override them field by field; where
+/// neither is set, the bucket's setting applies. Listings and watches ignore them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Quorums {
     /// The number of replicas that must respond to a read.
@@ -112,54 +112,57 @@ pub struct Quorums {
     pub dw: Option<Replicas>,
 }
 
-/// Choices for one read; what is left out, the cluster's configuration decides.
+/// The options of one read. Unset quorums default to the client's [`Quorums`], then to the bucket's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
-    /// Replicas that must answer.
+    /// The number of replicas that must respond.
     pub r: Option<Replicas>,
-    /// Of these, primaries.
+    /// How many of them must be primaries.
     pub pr: Option<Replicas>,
-    /// Instead of the client's own deadline.
+    /// Overrides the client's deadline.
     pub deadline: Option<Duration>,
 }
 
-/// Choices for one write; what is left out, the cluster's configuration decides.
+/// The options of one write. Unset quorums default to the client's [`Quorums`], then to the bucket's
+/// settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WriteOptions {
-    /// Replicas that must have accepted the write under the cluster's durability mode.
+    /// The number of replicas that must acknowledge the write, under the cluster's durability mode.
     pub w: Option<Replicas>,
-    /// Of these, primaries.
+    /// How many of them must be primaries.
     pub pw: Option<Replicas>,
-    /// Of these, replicas that have synced it to disk.
+    /// How many of them must have synced the write to disk.
     pub dw: Option<Replicas>,
-    /// Distinct zones in which replicas must have accepted it; `All` and `Quorum` are of N.
+    /// The number of distinct zones that must acknowledge the write. `All` and `Quorum` refer to N.
     pub zones: Option<Replicas>,
-    /// The value counts as deleted after so long, to the millisecond and at least one. None: as the bucket says, which
-    /// may be never. For puts of plain values only.
+    /// The time to live, in whole milliseconds and at least one; zero is rejected. `None` selects the
+    /// bucket's TTL, if it has one. Applies to plain values only; for CRDTs see
+    /// [`Update::ttl`](crate::Update::ttl).
     pub ttl: Option<Duration>,
-    /// Instead of the client's own deadline.
+    /// Overrides the client's deadline.
     pub deadline: Option<Duration>,
-    /// Instead of a random one: for a caller that repeats a write whose outcome was unknown.
+    /// The idempotency key; random if `None`. Set it to repeat a write whose outcome is unknown.
     pub op_id: Option<OpId>,
 }
 
 impl Context {
-    /// Of a write that has seen nothing: a blind put, which makes a sibling where versions exist.
+    /// Returns the empty context. A put with it is a blind write, which becomes a sibling of any existing
+    /// versions.
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// From bytes that [`Context::as_bytes`] gave.
+    /// Restores a context from the result of [`Context::as_bytes`].
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Self {
         Self(bytes.into())
     }
 
-    /// The opaque bytes, to be kept or handed on as they are.
+    /// Returns the opaque bytes, which can be stored or passed on unchanged.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Whether it covers nothing.
+    /// Returns true if the context covers nothing.
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
@@ -199,17 +202,17 @@ impl Found {
         )
     }
 
-    /// Whether the key has no value: it never had one, was deleted, or has expired.
+    /// Returns true if the key has no value: it never had one, was deleted, or has expired.
     pub fn is_absent(&self) -> bool {
         self.versions.is_empty() && self.typed.is_none()
     }
 
-    /// The values without their stamps.
+    /// Returns the plain values without their metadata.
     pub fn values(&self) -> impl Iterator<Item = &Bytes> {
         self.versions.iter().map(|version| &version.value)
     }
 
-    /// The value, if there is exactly one.
+    /// Returns the plain value, if there is exactly one.
     pub fn single(&self) -> Option<&Bytes> {
         match self.versions.as_slice() {
             [only] => Some(&only.value),

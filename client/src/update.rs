@@ -1,5 +1,5 @@
-//! Operations on values of data types: increments, additions and removals that commute, so that none is ever lost and
-//! nobody has to resolve siblings. Paper: §4.4.
+//! CRDT updates. Increments, additions and removals commute, so concurrent updates merge without siblings.
+//! Paper: §4.4.
 
 use std::{marker::PhantomData, time::Duration};
 
@@ -16,10 +16,11 @@ use crate::{
     types::{Context, Found, Replicas, WriteOptions, Written},
 };
 
-/// An update of one key, begun by [`Client::update`]: choices first, then one operation, which sends it.
+/// A builder for an update of one key, created by [`Client::update`]. Set options first, then call one
+/// operation, which sends the update.
 ///
-/// Retries repeat the update's op id, and are deduplicated within the coordinator's last 256 updates of the key.
-/// To retry an update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again.
+/// Retries reuse the update's op id, and are deduplicated within the coordinator's last 256 updates of the
+/// key. To retry an update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent before an operation such as `increment` is awaited"]
 pub struct Update<Answer = Written> {
@@ -35,21 +36,21 @@ pub struct Update<Answer = Written> {
     answer: PhantomData<fn() -> Answer>,
 }
 
-/// What an update is answered with if it is [`Update::returning`].
+/// The result of an update with [`Update::returning`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Updated {
-    /// As of every write.
+    /// The result of the write.
     pub written: Written,
-    /// The value after the update, as the node that carried it out saw it. After a node of an older release the client
-    /// reads it; then it is None if it was deleted meanwhile.
+    /// The coordinator's value after the update. If the node's release does not return it, the client reads
+    /// the key; the value is then `None` if the key was deleted concurrently.
     pub value: Option<Typed>,
 }
 
 mod sealed {
     use super::{Typed, Updated, Written};
 
-    /// What an update can be answered with.
+    /// A result type of an update.
     pub trait Answer: Sized {
         const WITH_VALUE: bool;
 
@@ -73,14 +74,14 @@ mod sealed {
     }
 }
 
-/// Operations on several fields of a map; together they are one update.
+/// Operations on several fields of a map, which are applied atomically.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct MapUpdate {
     fields: Vec<v1::FieldUpdate>,
 }
 
 impl Client {
-    /// Begins an update of a key in a bucket of a data type.
+    /// Starts an update of a key in a CRDT bucket.
     ///
     /// ```no_run
     /// # async fn demo(client: dynamo_client::Client) -> Result<(), dynamo_client::Error> {
@@ -107,7 +108,7 @@ impl Client {
 }
 
 impl Update {
-    /// The answer brings the value after the update, so that no get is needed:
+    /// Makes the operation return the value after the update, which saves a get:
     ///
     /// ```no_run
     /// # async fn demo(client: dynamo_client::Client) -> Result<(), dynamo_client::Error> {
@@ -132,33 +133,35 @@ impl Update {
 }
 
 impl<Answer: sealed::Answer> Update<Answer> {
-    /// From a get or update of the key: removals take away what it covers, and need it.
+    /// Sets the context from a get or update of the key. Removals require it, and affect only the writes that
+    /// it covers.
     pub fn context(mut self, context: &Context) -> Self {
         self.context = context.clone();
         self
     }
 
-    /// Quorum, deadline and op id; the time to live is the bucket's.
+    /// Sets the quorums, deadline and op id. [`WriteOptions::ttl`] is ignored; use [`Update::ttl`].
     pub fn options(mut self, options: WriteOptions) -> Self {
         self.options = options;
         self
     }
 
-    /// The whole value counts as deleted from then on, in milliseconds since 1970, instead of as the bucket says.
+    /// Sets an absolute expiry for the whole value, in Unix milliseconds, instead of the bucket's TTL.
     pub fn until(mut self, expires_at_ms: u64) -> Self {
         self.expires_at_ms = expires_at_ms;
         self
     }
 
-    /// Restarts the whole value's TTL. Set at most one of `ttl`, [`Update::initial_ttl`] and [`Update::until`]. With
-    /// none of them, the bucket's TTL restarts; in a bucket without a TTL, the value keeps its expiry.
+    /// Restarts the whole value's TTL. Set at most one of `ttl`, [`Update::initial_ttl`] and
+    /// [`Update::until`]. With none of them, the bucket's TTL restarts; in a bucket without a TTL, the value
+    /// keeps its expiry.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Sets a TTL only if this update creates the value. An existing value keeps its expiry, even in a bucket with a
-    /// TTL.
+    /// Sets a TTL only if this update creates the value. An existing value keeps its expiry, even in a bucket
+    /// with a TTL.
     pub fn initial_ttl(mut self, ttl: Duration) -> Self {
         self.initial_ttl = Some(ttl);
         self
@@ -170,8 +173,8 @@ impl<Answer: sealed::Answer> Update<Answer> {
         self
     }
 
-    /// Succeeds only if nothing else is there: without a context only if the key has no value, else only if it has just what the
-    /// context covers. As [`Client::put_if`].
+    /// Makes the update conditional, like [`Client::put_if`]. Without a context it succeeds only if the key
+    /// has no value, otherwise only if the key has exactly the versions that the context covers.
     pub fn only_if_unchanged(mut self) -> Self {
         self.only_if = true;
         self
@@ -180,7 +183,8 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// Counter: adds `by`, which may be negative.
     ///
     /// # Errors
-    /// As [`Client::put`], for this and the other operations; [`Error::InvalidArgument`] if the bucket has another type.
+    /// See [`Client::put`]. [`Error::InvalidArgument`] if the bucket has another type, a TTL is zero, or
+    /// several expiry options are set.
     pub async fn increment(self, by: i64) -> Result<Answer, Error> {
         self.send(Wire::Increment(by)).await
     }
@@ -188,7 +192,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// Set: adds members.
     ///
     /// # Errors
-    /// As [`Update::increment`].
+    /// See [`Update::increment`].
     pub async fn add<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Answer, Error> {
         let none: [&[u8]; 0] = [];
         self.set(members, none).await
@@ -197,7 +201,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// Set: removes members, as far as the context covers them.
     ///
     /// # Errors
-    /// As [`Update::increment`]; [`Error::InvalidArgument`] without a context.
+    /// See [`Update::increment`]; [`Error::InvalidArgument`] without a context.
     pub async fn remove<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Answer, Error> {
         let none: [&[u8]; 0] = [];
         self.set(none, members).await
@@ -206,7 +210,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// Set: adds and removes in one update.
     ///
     /// # Errors
-    /// As [`Update::remove`].
+    /// See [`Update::remove`].
     pub async fn set<A: AsRef<[u8]>, R: AsRef<[u8]>>(
         self,
         add: impl IntoIterator<Item = A>,
@@ -219,31 +223,31 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// Flag: enables it, which wins over a concurrent [`Update::disable`].
     ///
     /// # Errors
-    /// As [`Update::increment`].
+    /// See [`Update::increment`].
     pub async fn enable(self) -> Result<Answer, Error> {
         self.send(Wire::Flag(true)).await
     }
 
-    /// Flag: disables it, as far as the context covers what enabled it.
+    /// Flag: disables it, as far as the context covers the writes that enabled it.
     ///
     /// # Errors
-    /// As [`Update::remove`].
+    /// See [`Update::remove`].
     pub async fn disable(self) -> Result<Answer, Error> {
         self.send(Wire::Flag(false)).await
     }
 
-    /// Register: writes it. Of concurrent writes the last one by the coordinators' clocks stays.
+    /// Register: sets the value. Among concurrent writes, the last by the coordinators' clocks wins.
     ///
     /// # Errors
-    /// As [`Update::increment`].
+    /// See [`Update::increment`].
     pub async fn register(self, value: impl Into<Bytes>) -> Result<Answer, Error> {
         self.send(Wire::Register(value.into())).await
     }
 
-    /// Map: all these operations in one update.
+    /// Map: applies all field operations atomically.
     ///
     /// # Errors
-    /// As [`Update::increment`].
+    /// See [`Update::increment`].
     pub async fn map(self, update: MapUpdate) -> Result<Answer, Error> {
         self.send(Wire::Map(v1::MapUpdate {
             fields: update.fields,
@@ -314,7 +318,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
 }
 
 impl MapUpdate {
-    /// Nothing yet.
+    /// Returns an update without operations.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -369,7 +373,7 @@ impl MapUpdate {
         self.with(field, FieldOperation::Register(value.into()))
     }
 
-    /// Takes a field away, as far as the context covers it.
+    /// Removes all fields with this name, as far as the context covers their writes.
     #[must_use]
     pub fn remove(self, field: impl Into<Bytes>) -> Self {
         self.with(field, FieldOperation::Remove(true))

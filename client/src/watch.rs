@@ -1,4 +1,4 @@
-//! Watches: what is there, then each change, from one node after the other.
+//! Watches: an initial snapshot and then each change, with failover between nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use tonic::Code;
 
 use crate::{
     attempts::{Attempts, Verdict},
-    background::take_up_credentials,
+    background::reload_credentials,
     client::Client,
     error::Error,
     nodes::Node,
@@ -27,11 +27,12 @@ use crate::{
     types::{Context, Found},
 };
 
-/// Changes that wait for the caller; beyond that the node has to wait.
+/// The number of changes that are buffered for the caller. Beyond it, backpressure reaches the node.
 const WAITING_MAX: usize = 16;
 
-/// A stream of changes, begun by [`Client::watch`] or [`Client::watch_prefix`]. It goes on at another node when its node fails, and
-/// waits while none answers. It ends only with an error that no node can better, or when it is dropped.
+/// A stream of changes, created by [`Client::watch`] or [`Client::watch_prefix`]. It fails over when its node
+/// fails, and keeps retrying while no node responds. It ends only with a permanent error, or when it is
+/// dropped.
 #[derive(Debug)]
 #[must_use = "a watch ends when it is dropped"]
 pub struct Watch<T> {
@@ -40,35 +41,36 @@ pub struct Watch<T> {
     _task: AbortOnDropHandle<()>,
 }
 
-/// What a watch of a prefix tells.
+/// An event of a prefix watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::large_enum_variant, reason = "the small one comes once")]
 pub enum Change {
-    /// A key as it is now.
+    /// A key's current state.
     Key {
-        /// Its whole name.
+        /// The full key, including the prefix.
         key: Bytes,
-        /// Absent if it was deleted or has expired.
+        /// Absent if the key was deleted or has expired.
         found: Found,
     },
-    /// All keys that were there at the start have been told. It comes once.
+    /// Marks the end of the initial snapshot. Delivered once.
     Ready,
 }
 
-/// How well a watch hears. With fewer replicas than all, a change may be told late.
+/// The replica coverage of a watch. If it follows fewer than all replicas, a change may be delivered late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Heard {
-    /// Replicas whose changes arrive now; for a prefix, of the partition with the fewest. 0 while no node answers.
+    /// The number of replicas that the watch receives changes from; for a prefix, the minimum over all
+    /// partitions. 0 while no node responds.
     pub followed: u32,
-    /// N of the bucket; 0 until a node has said it.
+    /// N, the bucket's replication factor. 0 until a node has reported it.
     pub replicas: u32,
 }
 
 impl Client {
-    /// Follows a key: first what is there, also if that is nothing, then each change, deletion and expiry. Changes that last are
-    /// told, perhaps twice; of several in quick succession perhaps only the last.
+    /// Watches a key. Delivers its current state, even if it is absent, and then each change, deletion and
+    /// expiry. The latest value is delivered at least once; intermediate values may be skipped.
     ///
     /// ```no_run
     /// # async fn demo(client: dynamo_client::Client) -> Result<(), dynamo_client::Error> {
@@ -90,23 +92,24 @@ impl Client {
         })
     }
 
-    /// Follows all keys that begin with `prefix`, which may be empty: first each key that is there, then [`Change::Ready`], then
-    /// each change, as [`Client::watch`] does. Memory: the names of the keys.
+    /// Watches all keys that start with `prefix`, which may be empty. Delivers each existing key, then
+    /// [`Change::Ready`], then each change, like [`Client::watch`]. Keeps all matching keys, without their
+    /// values, in memory.
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Watch<Change> {
         Watch::start(self, What::Prefix(Bytes::copy_from_slice(prefix.as_ref())), Some)
     }
 }
 
 impl<T: Send + 'static> Watch<T> {
-    fn start(client: &Client, what: What, shown: impl FnMut(Change) -> Option<T> + Send + 'static) -> Self {
+    fn start(client: &Client, what: What, convert: impl FnMut(Change) -> Option<T> + Send + 'static) -> Self {
         let (caller, changes) = mpsc::channel(WAITING_MAX);
         let heard = Arc::default();
         let follower = Follower {
             client: client.clone(),
             what,
-            told: Told::default(),
+            delivered: Delivered::default(),
             heard: Arc::clone(&heard),
-            shown,
+            convert,
             caller,
         };
         Self {
@@ -116,12 +119,13 @@ impl<T: Send + 'static> Watch<T> {
         }
     }
 
-    /// Waits for the next change; None after an error. No change is lost if the waiting is cancelled.
+    /// Waits for the next change. Returns `None` after an error. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         self.changes.recv().await
     }
 
-    /// What the watch's node has said last. It stands still while many changes wait for the caller.
+    /// Returns the coverage from the node's last heartbeat. It is not updated while the buffer of changes is
+    /// full.
     pub fn heard(&self) -> Heard {
         *self.heard.lock()
     }
@@ -135,7 +139,8 @@ impl<T> Stream for Watch<T> {
     }
 }
 
-/// The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
+/// The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched
+/// keys.
 const TOO_LARGE_PAUSE_MIN: Duration = Duration::from_millis(250);
 const TOO_LARGE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -143,10 +148,10 @@ const TOO_LARGE_PAUSE_MAX: Duration = Duration::from_secs(30);
 struct Follower<T, F> {
     client: Client,
     what: What,
-    told: Told,
+    delivered: Delivered,
     heard: Arc<Mutex<Heard>>,
-    /// What the caller gets of a change.
-    shown: F,
+    /// Converts a change into the caller's item type, or drops it.
+    convert: F,
     caller: mpsc::Sender<Result<T, Error>>,
 }
 
@@ -163,22 +168,23 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
         let mut too_large_pause = TOO_LARGE_PAUSE_MIN;
         let mut node = shared.router.pick(hash, None, &attempts, shared.router.turn());
         let error = loop {
-            self.told.begin();
+            self.delivered.begin();
             let Err(failed) = self.follow(&node).await;
             self.heard.lock().followed = 0;
-            if self.told.is_current() {
+            if self.delivered.is_current() {
                 attempts = Attempts::endless();
                 older.clear();
                 too_large_pause = TOO_LARGE_PAUSE_MIN;
-                // A node ends a stream when its token does, and the next token may be only a moment old.
-                take_up_credentials(&shared).await;
+                // A node ends a stream when its token expires, and the new token may have appeared only just
+                // now.
+                reload_credentials(&shared).await;
             }
             let is_older = failed.code == Code::Unimplemented;
             older.extend(is_older.then_some(node.id));
             tracing::debug!(
                 node = node.address,
                 why = failed.message,
-                "a watch has lost its node"
+                "a watch lost its connection to a node"
             );
             attempts.begin(node.id);
             let verdict = attempts.failed(failed, &node.address, rand::random());
@@ -187,7 +193,9 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
                 Verdict::Retry(pause) => sleep(pause).await,
                 Verdict::Fail(_) if is_older && !older.contains(&node.id) => {}
                 // The watch has fitted before, so other clients' watches may be the cause.
-                Verdict::Fail(error) if error.reason() == "WATCH_TOO_LARGE" && self.told.ready.is_some() => {
+                Verdict::Fail(error)
+                    if error.reason() == "WATCH_TOO_LARGE" && self.delivered.ready.is_some() =>
+                {
                     tracing::warn!(%error, "a node is out of memory for watches; the watch keeps trying");
                     sleep(too_large_pause).await;
                     too_large_pause = (too_large_pause * 2).min(TOO_LARGE_PAUSE_MAX);
@@ -198,7 +206,8 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
         let _ = self.caller.send(Err(error)).await;
     }
 
-    /// One stream, until it fails. The time that the caller takes is no silence of the node.
+    /// Reads one stream until it fails. Time spent waiting for the caller does not count as silence of the
+    /// node.
     async fn follow(&mut self, node: &Node) -> Result<Infallible, Failed> {
         let shared = Arc::clone(&self.client.shared);
         let silence = shared.settings.watch_silence;
@@ -223,8 +232,8 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
                 }
                 Some(Event::Changed(changed)) => self.changed(changed).await?,
                 Some(Event::Ready(_)) => {
-                    for change in self.told.ready() {
-                        self.tell(change).await;
+                    for change in self.delivered.ready() {
+                        self.deliver(change).await;
                     }
                 }
                 None => {}
@@ -234,29 +243,33 @@ impl<T, F: FnMut(Change) -> Option<T>> Follower<T, F> {
 
     async fn changed(&mut self, changed: v1::Changed) -> Result<(), Failed> {
         let v1::Changed { key, found, digest } = changed;
-        if self.told.confirm(&key, digest) {
+        if self.delivered.confirm(&key, digest) {
             return Ok(());
         }
         let found: Found = match found.unwrap_or_default() {
             found if found.left_out == 0 => found.into(),
-            _ => self.client.find(&key).await.map_err(|error| unread(&error))?,
+            _ => self
+                .client
+                .find(&key)
+                .await
+                .map_err(|error| read_failure(&error))?,
         };
-        if self.told.note(&key, (!found.is_absent()).then_some(digest)) {
-            self.tell(Change::Key { key, found }).await;
+        if self.delivered.note(&key, (!found.is_absent()).then_some(digest)) {
+            self.deliver(Change::Key { key, found }).await;
         }
         Ok(())
     }
 
-    async fn tell(&mut self, change: Change) {
-        if let Some(shown) = (self.shown)(change) {
-            // A watch that is dropped ends this task.
-            let _ = self.caller.send(Ok(shown)).await;
+    async fn deliver(&mut self, change: Change) {
+        if let Some(item) = (self.convert)(change) {
+            // Dropping the watch aborts this task.
+            let _ = self.caller.send(Ok(item)).await;
         }
     }
 }
 
-/// A key of the stream could not be read. If that may pass, the next stream tells the key again.
-fn unread(error: &Error) -> Failed {
+/// Converts the failure to read a changed key. If it is retryable, the next stream sends the key again.
+fn read_failure(error: &Error) -> Failed {
     let code = match error {
         Error::Unavailable { .. } => Code::Unavailable,
         _ => error.detail().map_or(Code::Unavailable, |detail| detail.code),
@@ -267,27 +280,27 @@ fn unread(error: &Error) -> Failed {
     }
 }
 
-/// The keys that the caller believes to be there, so that a new stream tells only what differs.
+/// The keys that have been delivered as present, so that a new stream delivers only the differences.
 #[derive(Debug, Default)]
-struct Told {
-    /// The digest of each, and the stream that has named it last.
+struct Delivered {
+    /// Each key's digest, and the number of the last stream that sent it.
     keys: BTreeMap<Bytes, (u64, u64)>,
     stream: u64,
-    /// The last stream that has named all keys.
+    /// The number of the last stream that completed its snapshot.
     ready: Option<u64>,
 }
 
-impl Told {
+impl Delivered {
     fn begin(&mut self) {
         self.stream += 1;
     }
 
-    /// Whether this stream has come as far as `Ready`.
+    /// Returns true if the current stream has reached `Ready`.
     fn is_current(&self) -> bool {
         self.ready == Some(self.stream)
     }
 
-    /// Whether the caller has these versions of the key already.
+    /// Returns true if these versions of the key have already been delivered.
     fn confirm(&mut self, key: &[u8], digest: u64) -> bool {
         match self.keys.get_mut(key) {
             Some((known, stream)) if *known == digest => {
@@ -298,18 +311,18 @@ impl Told {
         }
     }
 
-    /// Takes a key's new digest, or that it is absent. Returns whether that is news.
+    /// Records a key's new digest, or `None` if it is absent. Returns true if the change must be delivered.
     fn note(&mut self, key: &[u8], digest: Option<u64>) -> bool {
         let Some(digest) = digest else {
             return self.keys.remove(key).is_some();
         };
-        // A copy, or the name would keep the whole message in memory.
+        // Copy the key, because a slice would keep the whole message in memory.
         self.keys
             .insert(Bytes::copy_from_slice(key), (digest, self.stream));
         true
     }
 
-    /// The stream has named all that is there: the other keys are gone.
+    /// Completes a stream's snapshot. Returns a deletion for each key that the stream did not send.
     fn ready(&mut self) -> impl Iterator<Item = Change> + use<> {
         let current = self.stream;
         let gone = self.keys.extract_if(.., |_, (_, stream)| *stream != current);

@@ -97,7 +97,7 @@ fn crates_depend_on_each_other_in_one_direction() {
                 &["dynamo-lane", "dynamo-local"],
             ),
         ),
-        ("clients/rust", (&["dynamo-client"], &[])),
+        ("clients/rust", (&["dynamo-client"], &["dynamo-local"])),
         (
             "node/sim",
             (

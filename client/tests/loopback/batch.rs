@@ -13,7 +13,7 @@ fn builder(cluster: &Cluster) -> Builder {
         .attempt_timeout(Duration::from_millis(200))
 }
 
-/// For tests in which no node is silent: a busy machine must not make one look so.
+/// For tests without unresponsive nodes: long timeouts keep a loaded machine from causing retries.
 fn patient(cluster: &Cluster) -> Builder {
     builder(cluster)
         .attempt_timeout(Duration::from_secs(20))
@@ -65,7 +65,7 @@ async fn d13_each_key_has_its_own_result_in_order_and_fails_alone() {
 }
 
 #[tokio::test]
-async fn what_fails_is_retried_elsewhere_and_counts_once() {
+async fn failed_entries_are_retried_elsewhere_and_applied_once() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster).connect().await.unwrap();
     cluster.nodes[0].script([Act::ServeThen(partial(1))]);
@@ -96,7 +96,7 @@ async fn a_batch_ends_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn an_answer_too_large_for_one_message_is_fetched_key_by_key() {
+async fn oversized_batch_response_is_fetched_key_by_key() {
     let cluster = Cluster::start(3).await;
     let client = patient(&cluster)
         .message_bytes_max(1 << 20, 64 << 10)
@@ -120,7 +120,7 @@ async fn an_answer_too_large_for_one_message_is_fetched_key_by_key() {
             .iter()
             .all(|result| result.as_ref().unwrap().single().unwrap().len() == 30 << 10)
     );
-    // One key that is too large alone is an error of its own.
+    // A key that is too large even alone fails separately.
     for _ in 0..3 {
         client
             .put("k0", vec![2; 30 << 10], &Context::none())
@@ -137,7 +137,7 @@ async fn an_answer_too_large_for_one_message_is_fetched_key_by_key() {
 }
 
 #[tokio::test]
-async fn d14_a_listing_goes_on_at_another_node_without_a_gap_or_a_repetition() {
+async fn d14_listing_resumes_at_another_node_without_gaps_or_duplicates() {
     let cluster = Cluster::start(3).await;
     let client = patient(&cluster).connect().await.unwrap();
     client.batch_put(entries(250), &WriteOptions::default()).await;
@@ -166,7 +166,7 @@ async fn d14_a_listing_goes_on_at_another_node_without_a_gap_or_a_repetition() {
         tokens.collect::<BTreeSet<_>>(),
         ["", "key-0099", "key-0199"].map(String::from).into()
     );
-    // A limit, and going on by token.
+    // A limit, and resuming from a token.
     let limited = ListOptions {
         limit: 150,
         ..options.clone()
@@ -184,7 +184,7 @@ async fn d14_a_listing_goes_on_at_another_node_without_a_gap_or_a_repetition() {
     let none: Vec<_> = client.list_keys("zzz").try_collect().await.unwrap();
     assert!(none.is_empty());
 
-    // The word that a listing goes on is no page.
+    // A heartbeat is not returned as a page.
     client.put("slow-1", "value", &Context::none()).await.unwrap();
     let slow = ListOptions {
         prefix: "slow".into(),
@@ -196,7 +196,7 @@ async fn d14_a_listing_goes_on_at_another_node_without_a_gap_or_a_repetition() {
 }
 
 #[tokio::test]
-async fn what_a_listing_found_is_deleted_and_what_came_later_stays() {
+async fn delete_with_a_listed_context_keeps_later_writes() {
     let cluster = Cluster::start(1).await;
     let client = patient(&cluster).connect().await.unwrap();
     for key in ["a", "b"] {
@@ -218,7 +218,7 @@ async fn a_listing_that_fails_before_its_first_key_is_not_an_empty_one() {
     let cluster = Cluster::start(1).await;
     let client = patient(&cluster).connect().await.unwrap();
     client.put("key", "value", &Context::none()).await.unwrap();
-    // Once: asked again, the node lists its key.
+    // The node fails once, and lists its key on the retry.
     cluster.nodes[0].script([Act::ServeThen(partial(0))]);
     let keys: Vec<_> = client.list_keys("").try_collect().await.unwrap();
     assert_eq!(keys, ["key"]);

@@ -1,4 +1,4 @@
-//! Writes that succeed only if nothing else is there.
+//! Conditional writes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn client(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn a_conditional_put_goes_to_the_first_primary_and_a_refusal_shows_what_is_there() {
+async fn conditional_put_goes_to_the_first_primary_and_a_conflict_has_the_current_value() {
     let cluster = Cluster::start(4).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(2);
@@ -41,7 +41,7 @@ async fn a_conditional_put_goes_to_the_first_primary_and_a_refusal_shows_what_is
 }
 
 #[tokio::test]
-async fn a_conditional_put_whose_answer_is_lost_is_repeated_under_its_name_and_succeeds() {
+async fn conditional_put_with_a_lost_response_is_retried_with_its_op_id() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for node in &cluster.nodes {
@@ -56,7 +56,7 @@ async fn a_conditional_put_whose_answer_is_lost_is_repeated_under_its_name_and_s
 }
 
 #[tokio::test]
-async fn a_touch_writes_the_same_value_and_only_if_nobody_has_changed_it() {
+async fn touch_rewrites_the_value_only_if_it_is_unchanged() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let absent = client.find("key").await.unwrap();

@@ -1,4 +1,4 @@
-//! Reads that the client coordinates itself, and where its writes go afterwards. Paper: §5, §6.4.
+//! Client-coordinated reads, and the routing of the writes that follow them. Paper: §5, §6.4.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn client(cluster: &Cluster) -> Client {
     client
 }
 
-/// One write by the node of this number, which has seen nothing.
+/// Returns the state after one blind write at the given node.
 fn write(node: u64, value: &str) -> KeyState {
     sibling(
         node,
@@ -80,19 +80,19 @@ fn values(found: &dynamo_client::Found) -> Vec<String> {
     values
 }
 
-/// How often nodes have seen this request, all together.
+/// Returns how often all nodes together have received this request.
 fn times_seen(cluster: &Cluster, request: &Request) -> usize {
     let all = cluster.nodes.iter().flat_map(support::FakeNode::seen);
     all.filter(|seen| seen == request).count()
 }
 
-/// Gets of this key that nodes were asked to coordinate.
+/// Returns the number of gets of this key that nodes coordinated.
 fn handed_over(cluster: &Cluster, key: &str) -> usize {
     times_seen(cluster, &Request::Get(key.to_owned()))
 }
 
 #[tokio::test]
-async fn d6_d8_replicas_are_merged_here_and_the_context_is_what_a_node_gives() {
+async fn d6_d8_client_merges_replicas_and_returns_the_same_context_as_a_node() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let (first, second) = (write(1, "potato"), write(2, "onion"));
@@ -156,7 +156,7 @@ async fn d11_the_next_write_goes_to_the_replica_that_answered_first() {
     let found = client.get(&key).await.unwrap();
     assert_eq!(found.info.fastest, format!("n{third}"));
     let written = client.put(&key, "w", &found.context).await;
-    // The fake node does not know contexts of the core; where it was sent is what matters.
+    // The mock node cannot parse real contexts; only the recipient matters here.
     assert!(written.is_err());
     assert!(
         cluster.nodes[third]
@@ -179,7 +179,7 @@ async fn d11_the_next_write_goes_to_the_replica_that_answered_first() {
 }
 
 #[tokio::test]
-async fn d11_a_coordinating_node_tells_who_answered_first() {
+async fn d11_coordinator_reports_the_fastest_replica() {
     let cluster = Cluster::start(6).await;
     let builder = builder(&cluster).coordination(Coordination::Server);
     let client = builder.connect().await.unwrap();
@@ -191,7 +191,7 @@ async fn d11_a_coordinating_node_tells_who_answered_first() {
     assert_eq!(found.info.coordinator, "n2");
     let written = client.put(&key, "w", &found.context).await.unwrap();
     assert_eq!(written.info.coordinator, format!("n{second}"));
-    // Somebody who is no primary (any more) is not preferred.
+    // A member that is no longer a primary is not preferred.
     let stranger = (0..6)
         .find(|node| !cluster.primaries(&key).contains(node))
         .unwrap();
@@ -217,7 +217,7 @@ async fn a_suspect_replica_is_merged_but_does_not_count() {
         "{values:?}"
     );
     assert_eq!(handed_over(&cluster, "k"), 0);
-    // With two of three suspect there is no quorum here; nor is there at the nodes, which say so.
+    // With two of three replicas suspect, neither the client nor a node reaches a quorum.
     cluster.nodes[2].suspect(true);
     let short = ReadOptions {
         deadline: Some(Duration::from_millis(300)),
@@ -253,7 +253,7 @@ async fn d32_a_fallback_is_read_for_a_primary_that_is_gone() {
     assert_eq!(handed_over(&cluster, &key), 0);
 }
 
-/// Knows how reads of the bucket are coordinated, and refreshes its ring only if it is told to.
+/// Returns a client that has cached the bucket's read rules and refreshes its ring only on demand.
 async fn stale_client(cluster: &Cluster) -> Client {
     let client = builder(cluster)
         .ring_refresh_interval(Duration::from_hours(1))
@@ -285,7 +285,7 @@ async fn d8_a_stale_client_still_succeeds_and_refreshes_its_ring() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_behind_does_not_speak_as_a_primary() {
+async fn node_with_an_older_ring_does_not_count_as_a_primary() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     hold_everywhere(&cluster, "k", &write(1, "v"));
@@ -293,20 +293,20 @@ async fn a_node_that_is_behind_does_not_speak_as_a_primary() {
     let found = client.get("k").await.unwrap();
     assert_eq!((found.info.acks, handed_over(&cluster, "k")), (2, 0));
     assert_ne!(found.info.fastest, "n0");
-    // All three are needed, and only two speak as primaries.
+    // All three replicas are needed, and only two respond as primaries.
     client.get_with("k", &ALL).await.ok();
     assert_eq!(handed_over(&cluster, "k"), 1);
 }
 
 #[tokio::test]
-async fn a_replica_that_refuses_the_clients_ring_has_it_refreshed() {
+async fn replica_that_rejects_the_clients_ring_triggers_a_refresh() {
     let cluster = Cluster::start(3).await;
     let client = stale_client(&cluster).await;
     let rings = || {
         let all = cluster.nodes.iter().flat_map(support::FakeNode::seen);
         all.filter(|seen| matches!(seen, Request::GetRing { .. })).count()
     };
-    // One by `connect`, one by the background when it begins.
+    // One from `connect`, and one when the background task starts.
     eventually("the first refreshes", || rings() == 2).await;
     let five = support::with_epoch(&Cluster::ring_of(3), 5);
     cluster.set_ring(&five, &cluster.addresses());
@@ -371,7 +371,8 @@ async fn d48_the_rules_of_a_bucket_are_followed_and_changes_noticed() {
     // A value that wins against a concurrent delete is flagged, as in a node's reply.
     hold_everywhere(&cluster, "back", &merged(&[&deleted, &write(4, "renewed")]));
     assert!(client.get("back").await.unwrap().deleted_concurrently);
-    // A newer version, by which only nodes may coordinate: this read is handed over, and those after it at once.
+    // A newer version allows only nodes to coordinate. This read is handed over, and later ones go directly
+    // to a node.
     *cluster.state.rules.lock().unwrap() = Some(v1::ReadRules {
         nodes_only: true,
         version: 2,
@@ -388,14 +389,14 @@ async fn d48_the_rules_of_a_bucket_are_followed_and_changes_noticed() {
     }
     client.get("other").await.ok();
     assert!(!asked("other"));
-    // After a refresh of the ring it is asked again.
+    // After a ring refresh, the rules are fetched again.
     *cluster.state.rules.lock().unwrap() = Some(v1::ReadRules { version: 3, ..lww });
     client.refresh_ring().await.unwrap();
     assert_eq!(values(&client.get("k").await.unwrap()), ["newer"]);
 }
 
 #[tokio::test]
-async fn nodes_that_do_not_tell_their_rules_coordinate_themselves() {
+async fn reads_are_handed_over_if_nodes_report_no_rules() {
     let cluster = Cluster::start(3).await;
     *cluster.state.rules.lock().unwrap() = None;
     let client = builder(&cluster).connect().await.unwrap();
@@ -442,20 +443,21 @@ async fn an_impossible_quorum_is_left_to_a_node_to_refuse() {
     assert!(matches!(error, Error::InvalidArgument { .. }), "{error:?}");
 }
 
-/// A read asks R replicas once it is known how long they take, and another one when it has waited longer than that, or one failed.
+/// Once latencies are known, a read goes to R replicas, and to another one only if a replica is late or
+/// fails.
 #[tokio::test]
-async fn d71_a_read_asks_no_more_replicas_than_it_needs_unless_one_is_late_or_fails() {
+async fn d71_read_contacts_only_r_replicas_unless_one_is_late_or_fails() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     hold_everywhere(&cluster, "cart", &write(1, "potato"));
     for _ in 0..200 {
         assert_eq!(values(&client.get("cart").await.unwrap()), ["potato"]);
     }
-    // The first reads ask all three, and on a busy machine some answers are late.
+    // The first reads go to all three replicas, and on a loaded machine some responses are late.
     let asked = times_seen(&cluster, &Request::ReplicaGet("cart".to_owned()));
     assert!((400..=580).contains(&asked), "{asked} reads of replicas");
 
-    // Neither one that hangs nor one that refuses keeps a read from its second answer.
+    // Neither a hanging nor a failing replica keeps the read from its quorum.
     let first = cluster.primaries("cart")[0];
     let refusal = status(Code::Internal, "STORAGE", Vec::new());
     for act in [Act::Hang, Act::Fail(refusal)] {
@@ -465,9 +467,9 @@ async fn d71_a_read_asks_no_more_replicas_than_it_needs_unless_one_is_late_or_fa
     assert_eq!(handed_over(&cluster, "cart"), 0);
 }
 
-/// A replica that keeps reads waiting is asked last before long, though none of these reads waited for its answer.
+/// A replica that delays reads is soon ranked last, although no read waited for its response.
 #[tokio::test]
-async fn d71_a_replica_that_is_given_up_again_and_again_is_asked_last() {
+async fn d71_repeatedly_slow_replica_is_ranked_last() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     hold_everywhere(&cluster, "cart", &write(1, "potato"));

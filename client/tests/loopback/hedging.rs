@@ -1,14 +1,15 @@
-//! What a client does about a node that is slow and not dead.
+//! Hedged reads, for a node that is slow but alive.
 
 use std::time::Duration;
 
 use crate::support::{Act, Cluster};
 use dynamo_client::{Client, Context};
 
-/// Reads by which a client knows how long a node usually takes.
+/// Enough reads for the client to learn a node's usual latency.
 const READS: usize = 32;
 
-/// A client that has read a key of n0 so often; only a second node can save it from one that is silent.
+/// Returns a client that has read a key of n0 `reads` times. Its timeouts are so long that only hedging gets
+/// past a stalled node.
 async fn client_after(reads: usize, cluster: &Cluster, hedge_percent: u32) -> (Client, String) {
     let client = Client::builder()
         .endpoints(cluster.addresses())
@@ -30,21 +31,21 @@ async fn client_that_knows_n0(cluster: &Cluster, hedge_percent: u32) -> (Client,
     client_after(READS, cluster, hedge_percent).await
 }
 
-/// A pause of a node's process, for instance: what has been saved up is enough for them all.
+/// Simulates a process pause. The accumulated hedge budget covers all reads.
 #[tokio::test]
-async fn d71_many_reads_of_a_node_that_stands_still_get_a_second_node_at_once() {
+async fn d71_concurrent_reads_of_a_stalled_node_are_all_hedged() {
     const TOGETHER: usize = 40;
     let cluster = Cluster::start(3).await;
     let (client, key) = client_after(400, &cluster, 25).await;
     cluster.nodes[0].script((0..TOGETHER).map(|_| Act::Hang));
     let reads = (0..TOGETHER).map(|_| client.get(&key));
-    // An attempt takes longer than that.
+    // This timeout is shorter than an attempt.
     let all = tokio::time::timeout(Duration::from_secs(10), futures::future::join_all(reads)).await;
     assert!(all.unwrap().into_iter().all(|read| read.is_ok()));
 }
 
 #[tokio::test]
-async fn d71_a_read_that_takes_unusually_long_gets_a_second_node_and_the_first_is_not_put_aside() {
+async fn d71_slow_read_is_hedged_and_its_node_is_not_marked_down() {
     let cluster = Cluster::start(3).await;
     let (client, key) = client_that_knows_n0(&cluster, 100).await;
     let second = cluster.primaries(&key)[1];
@@ -52,14 +53,14 @@ async fn d71_a_read_that_takes_unusually_long_gets_a_second_node_and_the_first_i
     let found = client.get(&key).await.unwrap();
     assert_eq!(found.info.coordinator, format!("n{second}"));
     assert!(client.stats().hedged >= 1);
-    // It is asked first again.
+    // The slow node is still tried first.
     let before = cluster.nodes[0].data_requests().len();
     client.get(&key).await.unwrap();
     assert_eq!(cluster.nodes[0].data_requests().len(), before + 1);
 }
 
 #[tokio::test]
-async fn without_a_budget_a_slow_node_is_waited_for() {
+async fn reads_are_not_hedged_without_a_budget() {
     let cluster = Cluster::start(3).await;
     let (client, key) = client_that_knows_n0(&cluster, 0).await;
     cluster.nodes[0].script([Act::Hang]);

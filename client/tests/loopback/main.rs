@@ -1,4 +1,4 @@
-//! The client against servers on loopback that do as a test tells them.
+//! Tests of the client against scripted mock nodes on loopback.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod support;
@@ -10,6 +10,8 @@ mod conditional;
 mod coordination;
 
 mod hedging;
+
+mod misuse;
 
 mod retry;
 

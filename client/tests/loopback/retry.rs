@@ -1,4 +1,4 @@
-//! What a client does when nodes fail, refuse or stay silent.
+//! Retries when nodes fail, reject requests or do not respond.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ fn builder(cluster: &Cluster) -> Builder {
         .attempt_timeout(ATTEMPT)
 }
 
-/// For tests in which no node is silent: a busy machine must not make one look so.
+/// For tests without unresponsive nodes: long timeouts keep a loaded machine from causing retries.
 async fn client(cluster: &Cluster) -> Client {
     let patient = builder(cluster)
         .attempt_timeout(Duration::from_secs(20))
@@ -27,7 +27,7 @@ fn versions(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test]
-async fn a_put_whose_answer_is_lost_is_retried_elsewhere_with_its_op_id_and_counts_once() {
+async fn put_with_a_lost_response_is_retried_elsewhere_with_its_op_id_and_applied_once() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster)
         .deadline(Duration::from_secs(10))
@@ -43,13 +43,13 @@ async fn a_put_whose_answer_is_lost_is_retried_elsewhere_with_its_op_id_and_coun
     assert_eq!(ids.len(), 2);
     assert_eq!((ids[0].len(), &ids[0]), (16, &ids[1]));
     assert_eq!(versions(&cluster), 1);
-    // Another put is another operation.
+    // A new put has a new op id.
     client.put(&key, "w", &written.context).await.unwrap();
     assert!(!cluster.nodes[second].op_ids()[1..].contains(&ids[0]));
 }
 
 #[tokio::test]
-async fn answers_that_no_node_can_better_are_not_retried() {
+async fn permanent_errors_are_not_retried() {
     let refusals = [
         (
             not_applied(Code::InvalidArgument, "INVALID_ARGUMENT"),
@@ -74,7 +74,7 @@ async fn answers_that_no_node_can_better_are_not_retried() {
 }
 
 #[tokio::test]
-async fn unavailable_overloaded_and_not_ready_nodes_are_left_for_another() {
+async fn unavailable_overloaded_and_unready_nodes_cause_failover() {
     let failures = [
         not_applied(Code::Unavailable, "NOT_READY"),
         not_applied(Code::ResourceExhausted, "OVERLOADED"),
@@ -91,6 +91,31 @@ async fn unavailable_overloaded_and_not_ready_nodes_are_left_for_another() {
         assert_eq!((cluster.data_requests(), versions(&cluster)), (2, 1));
         assert_eq!(cluster.nodes[0].data_requests().len(), 1);
     }
+}
+
+#[tokio::test]
+async fn burst_is_retried_beyond_the_retry_budget() {
+    const REJECTIONS: usize = 500;
+    let cluster = Cluster::start(1).await;
+    let patient = Duration::from_mins(1);
+    let builder = builder(&cluster).overload_retries(0).keepalive(patient, patient);
+    let client = builder
+        .attempt_timeout(patient)
+        .deadline(patient)
+        .connect()
+        .await
+        .unwrap();
+    cluster.nodes[0]
+        .script((0..REJECTIONS).map(|_| Act::Fail(not_applied(Code::ResourceExhausted, "OVERLOADED"))));
+    let context = Context::none();
+    let puts = (0..5000).map(|index| client.put(format!("key-{index}"), "v", &context));
+    for result in futures::future::join_all(puts).await {
+        result.unwrap();
+    }
+    assert_eq!(
+        (versions(&cluster), cluster.data_requests()),
+        (5000, 5000 + REJECTIONS)
+    );
 }
 
 #[tokio::test]
@@ -119,7 +144,7 @@ async fn the_deadline_holds_and_a_silent_write_is_unknown() {
         took >= Duration::from_millis(690) && took < Duration::from_millis(1500),
         "{took:?}"
     );
-    // A shorter one for one operation; a read changes nothing.
+    // A shorter deadline for one operation. A read is never applied.
     let begin = Instant::now();
     let options = WriteOptions {
         deadline: Some(Duration::from_millis(50)),
@@ -176,7 +201,7 @@ async fn a_partial_write_is_reported_as_such() {
         (Code::Unavailable, "QUORUM_NOT_MET")
     );
     assert!(detail.attempts > 3, "{detail:?}");
-    // Where every node says that it did nothing, nothing was done.
+    // If every node reports `not_applied`, so does the client.
     let error = client
         .put(cluster.key_at(1), "v", &Context::none())
         .await
@@ -194,7 +219,7 @@ async fn a_partial_write_is_reported_as_such() {
 }
 
 #[tokio::test]
-async fn nodes_that_cannot_be_reached_leave_a_write_undone() {
+async fn write_to_unreachable_nodes_is_not_applied() {
     let endpoints = [support::refused().await, support::refused().await];
     let client = Client::builder()
         .endpoints(endpoints.clone())
@@ -284,7 +309,7 @@ async fn d47_resolve_merges_siblings_and_begins_with_none() {
 }
 
 #[tokio::test]
-async fn d16_a_message_beyond_the_clients_limit_is_refused_here() {
+async fn d16_oversized_request_is_rejected_locally() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster)
         .message_bytes_max(1000, 1 << 20)

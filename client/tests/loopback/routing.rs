@@ -1,4 +1,4 @@
-//! Where requests go: to replicas, past silent nodes, and after the ring.
+//! Request routing: to replicas, around unresponsive nodes, and after ring changes.
 
 use std::{
     sync::Arc,
@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 const ATTEMPT: Duration = Duration::from_millis(400);
 
-/// For tests in which no node is silent: a busy machine must not make one look so, or slow.
+/// For tests without unresponsive nodes: a loaded machine must not cause retries or hedging.
 fn patient(cluster: &Cluster) -> Builder {
     builder(cluster)
         .hedge_percent(0)
@@ -105,7 +105,7 @@ async fn without_a_ring_only_endpoints_are_used() {
 }
 
 #[tokio::test]
-async fn d8_a_reply_from_a_newer_ring_brings_the_ring() {
+async fn d8_response_with_a_newer_epoch_triggers_a_ring_refresh() {
     let cluster = Cluster::start(4).await;
     let three = Cluster::ring_of(3);
     cluster.set_ring(&three, &cluster.addresses()[..3]);
@@ -122,7 +122,7 @@ async fn d8_a_reply_from_a_newer_ring_brings_the_ring() {
     let key = cluster.key_at(3);
     client.put(&key, "v", &Context::none()).await.unwrap();
     assert_eq!(cluster.nodes[3].data_requests().len(), 1);
-    // Afterwards the client names what it has, so that the ring is not sent again.
+    // The client then sends its epoch, so that the ring is not sent again.
     client.refresh_ring().await.unwrap();
     let asked = cluster.nodes.iter().flat_map(support::FakeNode::seen);
     assert!(
@@ -134,7 +134,7 @@ async fn d8_a_reply_from_a_newer_ring_brings_the_ring() {
 
 /// The same ring with another epoch.
 #[tokio::test]
-async fn older_and_foreign_rings_are_not_taken() {
+async fn older_and_foreign_rings_are_rejected() {
     let cluster = Cluster::start(3).await;
     let ring = Cluster::ring_of(3);
     cluster.set_ring(&with_epoch(&ring, 5), &cluster.addresses());
@@ -152,7 +152,7 @@ async fn older_and_foreign_rings_are_not_taken() {
     }
 }
 
-/// Another cluster has got the address of a member: it must not get its data.
+/// Another cluster has taken over a member's address, and must not receive its data.
 #[tokio::test]
 async fn a_node_of_another_cluster_gets_nothing() {
     let cluster = Cluster::start(3).await;
@@ -163,7 +163,7 @@ async fn a_node_of_another_cluster_gets_nothing() {
     assert_eq!(client.get(&key).await.unwrap().single().unwrap(), "v");
     assert_eq!(cluster.nodes[1].data_requests(), []);
     cluster.nodes[1].foreign(false);
-    // That a probe has come does not mean that its answer has arrived.
+    // The probe's response may not have reached the client yet.
     let begin = Instant::now();
     while cluster.nodes[1].data_requests().is_empty() {
         assert!(
@@ -176,7 +176,7 @@ async fn a_node_of_another_cluster_gets_nothing() {
 }
 
 #[tokio::test]
-async fn a_silent_node_costs_one_attempt_and_is_skipped_until_it_answers() {
+async fn unresponsive_node_costs_one_attempt_and_is_skipped_until_it_responds() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster).connect().await.unwrap();
     cluster.nodes[1].freeze(true);
@@ -187,7 +187,7 @@ async fn a_silent_node_costs_one_attempt_and_is_skipped_until_it_answers() {
             .unwrap();
     }
     assert_eq!(cluster.nodes[1].data_requests().len(), 1);
-    // The background asks it again and again, and the foreground returns when it answers.
+    // The background task keeps probing the node, and requests return to it once it responds.
     let probes = || cluster.nodes[1].seen().len() - cluster.nodes[1].data_requests().len();
     let before = probes();
     eventually("a probe", || probes() > before + 1).await;
@@ -257,7 +257,7 @@ async fn no_operation_fails_while_one_zone_of_three_is_a_black_hole() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_is_left_at_once() {
+async fn stopped_node_causes_immediate_failover() {
     let mut cluster = Cluster::start(3).await;
     let client = patient(&cluster).connect().await.unwrap();
     let key = cluster.key_at(2);
@@ -271,7 +271,7 @@ async fn a_node_that_stops_is_left_at_once() {
 }
 
 #[tokio::test]
-async fn endpoints_that_do_not_answer_are_passed_over() {
+async fn unresponsive_endpoints_are_skipped() {
     let cluster = Cluster::start(3).await;
     let client = Client::builder()
         .endpoint(support::refused().await)
@@ -285,7 +285,7 @@ async fn endpoints_that_do_not_answer_are_passed_over() {
 }
 
 #[tokio::test]
-async fn members_that_cannot_be_reached_leave_the_endpoint() {
+async fn endpoint_is_used_if_members_are_unreachable() {
     // As behind a port-forward: the ring names addresses of another network, or none yet.
     let cluster = Cluster::start(3).await;
     let addresses = [
@@ -311,7 +311,7 @@ async fn members_that_cannot_be_reached_leave_the_endpoint() {
 }
 
 #[tokio::test]
-async fn a_hung_request_does_not_condemn_a_node_that_answers_others() {
+async fn hung_request_is_retried_at_the_only_node() {
     let cluster = Cluster::start(1).await;
     let members = vec![Member {
         id: MemberId::new("n0").unwrap(),
@@ -322,7 +322,7 @@ async fn a_hung_request_does_not_condemn_a_node_that_answers_others() {
     cluster.set_ring(&ring, &cluster.addresses());
     let client = builder(&cluster).connect().await.unwrap();
     cluster.nodes[0].script([Act::Hang]);
-    // The only node: put aside or not, it is asked again, and the operation succeeds within its deadline.
+    // The only node is retried even if it is marked down, and the operation succeeds within its deadline.
     client.put("k", "v", &Context::none()).await.unwrap();
     assert_eq!(cluster.data_requests(), 2);
 }
@@ -332,7 +332,7 @@ async fn dropping_the_last_handle_ends_the_background_work() {
     let cluster = Cluster::start(3).await;
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let without_client = tasks();
-    // With a stream: it would end only after the answers that this node never gives.
+    // Avoid a stream, which would stay open for the responses that this node never sends.
     cluster.nodes[1].older();
     cluster.nodes[1].freeze(true);
     let client = builder(&cluster).connect().await.unwrap();

@@ -1,4 +1,4 @@
-//! Updates of data types, the choices of a put, and resolution under concurrency. Paper: §4.4.
+//! CRDT updates, put options, and sibling resolution under concurrency. Paper: §4.4.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn siblings(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test]
-async fn d53_an_increment_whose_answer_is_lost_is_retried_with_its_op_id_and_counts_once() {
+async fn d53_increment_with_a_lost_response_is_retried_with_its_op_id_and_applied_once() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for node in &cluster.nodes {
@@ -40,7 +40,7 @@ async fn d53_an_increment_whose_answer_is_lost_is_retried_with_its_op_id_and_cou
     );
     client.update("likes", "page").increment(-1).await.unwrap();
     assert_eq!(typed(&client, "likes", "page").await, Typed::Counter(1));
-    // A caller that repeats one by itself.
+    // The caller repeats an update with its own op id.
     let options = WriteOptions {
         op_id: Some([9; 16]),
         ..WriteOptions::default()
@@ -57,7 +57,7 @@ async fn d53_an_increment_whose_answer_is_lost_is_retried_with_its_op_id_and_cou
 }
 
 #[tokio::test]
-async fn an_update_brings_the_new_value_also_from_nodes_that_do_not_tell_it() {
+async fn update_reads_the_new_value_if_the_node_omits_it() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for likes in [2, 4] {
@@ -163,13 +163,13 @@ fn union(siblings: &[bytes::Bytes]) -> String {
 }
 
 #[tokio::test]
-async fn d47_a_writer_in_between_is_resolved_too() {
+async fn d47_concurrent_write_is_merged_in_the_next_round() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(0);
     client.put(&key, "potato", &Context::none()).await.unwrap();
     client.put(&key, "onion", &Context::none()).await.unwrap();
-    // Gets take a turn of the script as well: get, put, get, put.
+    // Gets also consume script entries: get, put, get, put.
     cluster.nodes[0].script([
         Act::PutFirst("not for a get".into()),
         Act::PutFirst("carrot".into()),
@@ -190,7 +190,7 @@ async fn d47_a_writer_in_between_is_resolved_too() {
 }
 
 #[tokio::test]
-async fn d47_many_who_resolve_one_key_lose_nothing_and_end() {
+async fn d47_concurrent_resolvers_terminate_and_lose_nothing() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let all = (0..6).map(|index| {
@@ -214,7 +214,7 @@ async fn d47_many_who_resolve_one_key_lose_nothing_and_end() {
 }
 
 #[tokio::test]
-async fn d52_a_full_key_is_read_again_and_resolved() {
+async fn d52_key_at_the_sibling_limit_is_read_again_and_resolved() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(1);

@@ -1,4 +1,5 @@
-//! Watches, where the vectors of all clients do not look: the ring, many failures, connections.
+//! Watch behaviour that the conformance vectors do not cover: ring routing, repeated failures and
+//! connections.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ async fn client(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn d15_a_key_is_watched_at_one_primary_after_the_other_until_the_watch_is_dropped() {
+async fn d15_watch_fails_over_between_primaries_until_it_is_dropped() {
     let cluster = Cluster::start(5).await;
     let key = cluster.key_at(3);
     let mut watch = client(&cluster).await.watch(&key);
@@ -39,7 +40,7 @@ async fn d15_a_key_is_watched_at_one_primary_after_the_other_until_the_watch_is_
 }
 
 #[tokio::test]
-async fn d15_a_watch_passes_over_older_nodes_and_ends_after_a_refusal() {
+async fn d15_watch_skips_older_nodes_and_ends_after_a_permanent_error() {
     let cluster = Cluster::start(3).await;
     let key = cluster.key_at(0);
     let primaries = cluster.primaries(&key);
@@ -56,7 +57,7 @@ async fn d15_a_watch_passes_over_older_nodes_and_ends_after_a_refusal() {
 }
 
 #[tokio::test]
-async fn d15_callers_that_take_nothing_hold_back_their_nodes_and_nobody_else() {
+async fn d15_slow_consumer_applies_backpressure_only_to_its_own_watch() {
     const CHANGES: u64 = 200;
     let cluster = Cluster::start(1).await;
     let client = client(&cluster).await;

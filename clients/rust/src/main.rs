@@ -1,4 +1,4 @@
-//! Carries out the calls that `clients/vectors/run.py` sends, as the README there says.
+//! The Rust client's test program for the conformance vectors. `clients/vectors/README.md` defines its protocol.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,8 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_client::{
-    Change, Client, Conflict, Context, Error, Found, Outcome, ReadOptions, Typed, Watch, WriteOptions,
-    Written,
+    Change, Client, Conflict, Context, Error, Found, KeyError, MapUpdate, MapValue, Outcome, Quorums,
+    ReadOptions, Replicas, ResolveOptions, Typed, Watch, WriteOptions, Written,
 };
 use futures::TryStreamExt as _;
 use serde::Deserialize;
@@ -25,21 +25,77 @@ struct Line {
     operation_ms: u64,
     attempt_ms: u64,
     silence_ms: u64,
+    quorum: BTreeMap<String, Value>,
     key: String,
     keys: Vec<String>,
+    items: BTreeMap<String, String>,
     prefix: String,
     value: String,
-    ttl_ms: Option<u64>,
+    ttl_ms: Option<i64>,
+    initial_ttl_ms: Option<i64>,
     seen: bool,
     item: String,
     by: i64,
     members: Vec<String>,
+    changes: Vec<FieldChange>,
     conflict: String,
     take: usize,
     pause_ms: u64,
 }
 
-/// The client under test, and what it has last found of each key.
+#[derive(Deserialize)]
+struct FieldChange {
+    field: String,
+    #[serde(flatten)]
+    operation: FieldOperation,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum FieldOperation {
+    Increment(i64),
+    Add(Vec<String>),
+    Discard(Vec<String>),
+    Flag(bool),
+    Register(String),
+    Remove(serde::de::IgnoredAny),
+}
+
+impl Line {
+    fn quorums(&self) -> Result<Quorums, Error> {
+        let replicas = |name: &str| {
+            let parse = |value: &Value| value.to_string().trim_matches('"').parse::<Replicas>();
+            self.quorum
+                .get(name)
+                .map(parse)
+                .transpose()
+                .map_err(Error::Configuration)
+        };
+        Ok(Quorums {
+            r: replicas("r")?,
+            pr: replicas("pr")?,
+            w: replicas("w")?,
+            pw: replicas("pw")?,
+            dw: replicas("dw")?,
+        })
+    }
+
+    fn map_update(&self) -> MapUpdate {
+        self.changes.iter().fold(MapUpdate::new(), |update, change| {
+            let field = change.field.clone();
+            match &change.operation {
+                FieldOperation::Increment(by) => update.increment(field, *by),
+                FieldOperation::Add(members) => update.add_members(field, members),
+                FieldOperation::Discard(members) => update.remove_members(field, members),
+                FieldOperation::Flag(is_enabled) => update.flag(field, *is_enabled),
+                FieldOperation::Register(value) => update.register(field, value.clone()),
+                FieldOperation::Remove(_) => update.remove(field),
+            }
+        })
+    }
+}
+
+/// The client under test, and the last result for each key.
 struct Program {
     client: Client,
     found: BTreeMap<String, Found>,
@@ -69,8 +125,9 @@ impl Program {
             .deadline(Duration::from_millis(line.operation_ms))
             .attempt_timeout(Duration::from_millis(line.attempt_ms))
             .watch_silence(Duration::from_millis(line.silence_ms))
+            .quorums(line.quorums()?)
             .ring_aware(false)
-            // The vectors' numbers. A probe is up to a quarter of its interval late, and they allow a second.
+            // The values that the vectors specify. They allow 1 s for a probe, which can be 25% late.
             .overload_retries(10)
             .probe_interval(Duration::from_millis(750));
         Ok(Self {
@@ -80,14 +137,16 @@ impl Program {
     }
 
     async fn answer(&mut self, line: &Line) -> Value {
-        let answer = Box::pin(self.carry_out(line)).await;
+        let answer = Box::pin(self.call(line)).await;
         answer.unwrap_or_else(|error| json!({ "error": self.error(line, &line.key, &error) }))
     }
 
-    async fn carry_out(&mut self, line: &Line) -> Result<Value, Error> {
-        let (client, key, value) = (&self.client, line.key.as_str(), line.value.clone());
+    async fn call(&mut self, line: &Line) -> Result<Value, Error> {
+        let client = &self.client.with_quorums(line.quorums()?);
+        let (key, value) = (line.key.as_str(), line.value.clone());
+        let (ttl, initial_ttl) = (line.ttl_ms.map(duration), line.initial_ttl_ms.map(duration));
         let options = WriteOptions {
-            ttl: line.ttl_ms.map(Duration::from_millis),
+            ttl,
             ..WriteOptions::default()
         };
         let last = self.found.get(key);
@@ -95,7 +154,6 @@ impl Program {
             Context::none(),
             last.map(|last| last.context.clone()).unwrap_or_default(),
         );
-        let update = || client.update(client.bucket(), key);
         let put = |written| as_found(line.value.clone().into(), written);
         let found = match line.call.as_str() {
             "get" => client.find(key).await?,
@@ -105,45 +163,37 @@ impl Program {
             "create" => put(client.put_if_until(key, value, &none, &options, None).await?),
             "replace" => put(client.put_if_until(key, value, &seen, &options, None).await?),
             "update" => {
+                let options = ResolveOptions { ttl, initial_ttl };
                 client
-                    .resolve_and_find(key, |values| merged(&values, &line.item))
+                    .resolve_with(key, &options, |values| merged(&values, &line.item))
                     .await?
             }
             "touch" => {
                 let last = last.ok_or_else(|| unknown(key))?;
-                let written = client.touch(key, last, options.ttl.unwrap_or_default()).await?;
-                as_found(last.single().cloned().unwrap_or_default(), written)
+                let written = client.touch_with(key, last, &options).await?;
+                as_found(last.values().next().cloned().unwrap_or_default(), written)
             }
-            "get_and_touch" => client.get_and_touch(key, options.ttl.unwrap_or_default()).await?,
-            "get_many" => return Ok(self.many(line).await),
+            "get_and_touch" => client.get_and_touch(key, ttl.unwrap_or_default()).await?,
+            "get_many" => return Ok(self.get_many(client, line).await),
+            "put_many" => return Ok(self.bulk_answer(line, client.put_many(line.items.clone(), ttl).await)),
+            "delete_many" => return Ok(self.bulk_answer(line, client.delete_many(&line.keys).await)),
+            "ping" => return client.ping().await.map(done),
             "keys" => {
                 let keys: Vec<Bytes> = client.list_keys(&line.prefix).try_collect().await?;
                 return Ok(json!({ "keys": texts(&keys) }));
             }
-            "counter_add" => {
-                return Ok(number(
-                    update().returning().increment(line.by).await?.value.as_ref(),
-                ));
-            }
-            "counter_get" => return Ok(number(client.find(key).await?.typed.as_ref())),
-            "set_members" => {
-                let members = match client.find(key).await?.typed {
-                    Some(Typed::Set(members)) => texts(&members),
-                    _ => Vec::new(),
-                };
-                return Ok(json!({ "members": members }));
-            }
             "watch" => {
-                return Ok(self
-                    .told(line, client.watch(key), |found| change(key.as_bytes(), &found))
-                    .await);
+                let to_json = |found| change(key.as_bytes(), &found);
+                return Ok(self.collect_events(line, client.watch(key), to_json).await);
             }
             "watch_prefix" => {
-                let shown = |told| match told {
+                let to_json = |event| match event {
                     Change::Key { key, found } => change(&key, &found),
                     _ => json!({ "ready": true }),
                 };
-                return Ok(self.told(line, client.watch_prefix(&line.prefix), shown).await);
+                return Ok(self
+                    .collect_events(line, client.watch_prefix(&line.prefix), to_json)
+                    .await);
             }
             "delete" => {
                 return match client
@@ -154,65 +204,60 @@ impl Program {
                     deleted => deleted.map(done),
                 };
             }
-            "set_add" => return update().add(&line.members).await.map(done),
-            "set_remove" => {
-                let found = client.find(key).await?;
-                if found.is_absent() {
-                    return Ok(done(()));
-                }
-                return update()
-                    .context(&found.context)
-                    .remove(&line.members)
-                    .await
-                    .map(done);
-            }
             "ensure_bucket" => {
                 return client
-                    .ensure_bucket(conflict(&line.conflict)?, options.ttl)
+                    .ensure_bucket(conflict(&line.conflict)?, ttl)
                     .await
                     .map(done);
             }
-            call => return Err(unknown(call)),
+            _ => return Box::pin(call_crdt(client, line)).await,
         };
-        let answer = json!({ "found": shown(&found) });
+        let answer = json!({ "found": found_json(&found) });
         self.found.insert(line.key.clone(), found);
         Ok(answer)
     }
 
-    async fn many(&self, line: &Line) -> Value {
-        let all = self.client.batch_find(&line.keys, &ReadOptions::default()).await;
+    fn bulk_answer(&self, line: &Line, result: Result<(), KeyError>) -> Value {
+        match result {
+            Ok(()) => done(()),
+            Err(KeyError { key, error, .. }) => json!({ "error": self.error(line, &text(&key), &error) }),
+        }
+    }
+
+    async fn get_many(&self, client: &Client, line: &Line) -> Value {
+        let all = client.batch_find(&line.keys, &ReadOptions::default()).await;
         let mut many = json!({});
         for (key, found) in line.keys.iter().zip(all) {
             match found {
-                Ok(found) => many[key] = shown(&found),
+                Ok(found) => many[key] = found_json(&found),
                 Err(error) => return json!({ "error": self.error(line, key, &error) }),
             }
         }
         json!({ "many": many })
     }
 
-    async fn told<T: Send + 'static>(
+    async fn collect_events<T: Send + 'static>(
         &self,
         line: &Line,
         mut watch: Watch<T>,
-        shown: impl Fn(T) -> Value,
+        to_json: impl Fn(T) -> Value,
     ) -> Value {
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         while let Some(next) = watch.next().await {
             match next {
-                Ok(next) => told.push(shown(next)),
-                Err(error) => return json!({ "told": told, "error": self.error(line, &line.key, &error) }),
+                Ok(next) => events.push(to_json(next)),
+                Err(error) => return json!({ "told": events, "error": self.error(line, &line.key, &error) }),
             }
-            if told.len() == line.take {
+            if events.len() == line.take {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(line.pause_ms)).await;
         }
         let heard = watch.heard();
-        json!({ "told": told, "followed": heard.followed, "replicas": heard.replicas })
+        json!({ "told": events, "followed": heard.followed, "replicas": heard.replicas })
     }
 
-    /// The errors of this client do not repeat what their caller knows: operation, bucket and key.
+    /// Adds the operation, bucket and key, which the client's errors leave to the caller.
     fn error(&self, line: &Line, key: &str, error: &Error) -> Value {
         let Some(detail) = error.detail() else {
             return json!({ "kind": error.to_string() });
@@ -241,9 +286,48 @@ impl Program {
                 Outcome::Unknown => "unknown",
                 Outcome::Partial { .. } => "partial",
             },
-            "there": if let Error::Conflict { found } = error { shown(found) } else { Value::Null },
+            "there": if let Error::Conflict { found } = error { found_json(found) } else { Value::Null },
         })
     }
+}
+
+async fn call_crdt(client: &Client, line: &Line) -> Result<Value, Error> {
+    macro_rules! handle {
+        ($kind:ident) => {{
+            let mut handle = client.$kind(&line.key);
+            if let Some(ms) = line.ttl_ms {
+                handle = handle.ttl(duration(ms));
+            }
+            if let Some(ms) = line.initial_ttl_ms {
+                handle = handle.initial_ttl(duration(ms));
+            }
+            handle
+        }};
+    }
+    let key = &line.key;
+    Ok(match line.call.as_str() {
+        "counter_get" => json!({ "number": client.counter(key).get().await? }),
+        "set_members" => json!({ "members": texts(&client.set(key).members().await?) }),
+        "flag_get" => json!({ "flag": client.flag(key).get().await? }),
+        "register_get" => json!({ "register": client.register(key).get().await?.as_ref().map(text) }),
+        "map_get" => json!({ "map": map_json(&client.map(key).get().await?) }),
+        "counter_add" => {
+            let sum = handle!(counter).add(line.by).await?;
+            json!({ "number": sum })
+        }
+        "set_add" => handle!(set).add(&line.members).await.map(done)?,
+        "set_remove" => client.set(key).remove(&line.members).await.map(done)?,
+        "flag_enable" => handle!(flag).enable().await.map(done)?,
+        "flag_disable" => client.flag(key).disable().await.map(done)?,
+        "register_set" => handle!(register).set(line.value.clone()).await.map(done)?,
+        "map_update" => handle!(map).update(line.map_update()).await.map(done)?,
+        call => return Err(unknown(call)),
+    })
+}
+
+/// A `Duration` cannot be negative, so a negative TTL becomes zero, which the client must also reject.
+fn duration(ms: i64) -> Duration {
+    Duration::from_millis(ms.try_into().unwrap_or(0))
 }
 
 fn done<T>(_: T) -> Value {
@@ -280,39 +364,66 @@ fn conflict(name: &str) -> Result<Conflict, Error> {
         "lww" => Conflict::LastWriteWins,
         "counter" => Conflict::Counter,
         "set" => Conflict::Set,
+        "map" => Conflict::Map,
+        "flag" => Conflict::Flag,
+        "register" => Conflict::Register,
         _ => return Err(unknown(name)),
     })
 }
 
 fn unknown(word: &str) -> Error {
-    Error::Configuration(format!("this program does not know {word:?}"))
+    Error::Configuration(format!("unknown call, key or conflict rule {word:?}"))
 }
 
-fn shown(found: &Found) -> Value {
+fn found_json(found: &Found) -> Value {
     let expiry = found
         .versions
         .iter()
         .filter_map(|version| version.expires_at_ms)
         .min();
-    json!({
+    let mut answer = json!({
         "values": texts(found.values()),
         "context": String::from_utf8_lossy(found.context.as_bytes()),
         "deleted": found.deleted_concurrently,
         "expires_at_ms": expiry.unwrap_or(0),
-    })
+    });
+    if let Some(typed) = &found.typed {
+        answer["data"] = match typed {
+            Typed::Counter(sum) => json!({ "counter": sum }),
+            Typed::Set(members) => json!({ "set": texts(members) }),
+            Typed::Flag(is_enabled) => json!({ "flag": is_enabled }),
+            Typed::Register(value) => json!({ "register": text(value) }),
+            Typed::Map(_) => json!({ "map": typed.map_value().as_ref().map(map_json) }),
+        };
+    }
+    answer
 }
 
 fn change(key: &[u8], found: &Found) -> Value {
-    let mut change = shown(found);
+    let mut change = found_json(found);
     change["key"] = String::from_utf8_lossy(key).into();
     change
 }
 
-fn number(typed: Option<&Typed>) -> Value {
-    json!({ "number": typed.and_then(Typed::counter).unwrap_or(0) })
+fn map_json(map: &MapValue) -> Value {
+    fn fields<T, U: Into<Value>>(fields: &BTreeMap<Bytes, T>, convert: impl Fn(&T) -> U) -> Value {
+        let fields = fields
+            .iter()
+            .map(|(name, value)| (text(name), convert(value).into()));
+        Value::Object(fields.collect())
+    }
+    json!({
+        "counters": fields(&map.counters, |sum| *sum),
+        "sets": fields(&map.sets, |members| texts(members.iter())),
+        "flags": fields(&map.flags, |is_enabled| *is_enabled),
+        "registers": fields(&map.registers, text),
+    })
+}
+
+fn text(bytes: &Bytes) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 fn texts<'a>(all: impl IntoIterator<Item = &'a Bytes>) -> Vec<String> {
-    let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     all.into_iter().map(text).collect()
 }

@@ -1,6 +1,7 @@
-//! A small cluster in memory that speaks `dynamo.v1.KeyValue` on loopback and does what a test tells it.
+//! An in-memory mock cluster that serves `dynamo.v1.KeyValue` on loopback and follows a test's script.
 //!
-//! Versions are plain numbers: a context lists those it has seen. No replication: all fake nodes share one table.
+//! Versions are plain numbers, and a context lists the versions that it covers. There is no replication: all
+//! mock nodes share one table.
 #![allow(
     dead_code,
     missing_docs,
@@ -43,24 +44,24 @@ use service::Service;
 pub use watcher::Watcher;
 
 const PARTITIONS: u32 = 32;
-/// What the nodes belong to.
+/// The id of the mock cluster.
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// What a node does with one request, instead of serving it.
+/// A scripted reaction to one request.
 pub enum Act {
-    /// Answers so, having done nothing.
+    /// Fails with this status, without applying the request.
     Fail(Status),
-    /// Serves it, and then answers so.
+    /// Applies the request, then fails with this status.
     ServeThen(Status),
-    /// Serves it and never answers.
+    /// Applies the request and never responds.
     ServeAndHang,
-    /// Never answers.
+    /// Never responds.
     Hang,
     /// Serves another client's blind put of this value just before it serves the put.
     PutFirst(Bytes),
 }
 
-/// One request as a node saw it.
+/// A request that a node has received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
     Get(String),
@@ -101,28 +102,28 @@ pub struct FakeNode {
     stop: Option<oneshot::Sender<()>>,
 }
 
-/// What all nodes share.
+/// The state that all nodes share.
 pub struct State {
     pub data: Mutex<BTreeMap<(String, Bytes), Vec<Stored>>>,
     applied: Mutex<BTreeMap<Vec<u8>, u64>>,
     next: AtomicU64,
     ring: Mutex<Option<(Placement, Vec<String>)>>,
-    /// The epoch that replies show, whatever the ring's is.
+    /// The epoch that responses report, regardless of the ring.
     pub shown_epoch: AtomicU64,
-    /// Values of data types.
+    /// The CRDT values.
     pub typed: Mutex<BTreeMap<(String, Bytes), Typed>>,
     updated: Mutex<BTreeSet<Vec<u8>>>,
-    /// What nodes say of every bucket's reads.
+    /// The read rules that nodes report for every bucket.
     pub rules: Mutex<Option<v1::ReadRules>>,
-    /// Who answered every get first, as the coordinators say.
+    /// The member that responses report as the fastest replica.
     pub fastest: Mutex<String>,
-    /// Every bucket's values expire, each write's a millisecond later than the last one's.
+    /// If set, all values expire, each write one millisecond later than the previous one.
     pub expiring: AtomicBool,
     /// Watches that have begun, and that the test has not taken yet.
     watchers: Mutex<VecDeque<Watcher>>,
 }
 
-/// A value of a data type, and its last update.
+/// A CRDT value and its last update.
 #[derive(Debug, Clone, Default)]
 pub struct Typed {
     value: v1::TypedValue,
@@ -130,7 +131,7 @@ pub struct Typed {
     expires_at_ms: u64,
 }
 
-/// When values of expiring buckets do, in milliseconds since 1970.
+/// The base expiry of values if `State::expiring` is set, in Unix milliseconds.
 pub const EXPIRY_MS: u64 = 4_000_000_000_000;
 
 #[derive(Debug, Clone)]
@@ -147,12 +148,12 @@ struct Inner {
     script: Mutex<VecDeque<Act>>,
     replica_script: Mutex<VecDeque<Act>>,
     frozen: AtomicBool,
-    /// Encoded key states by key, for `ReplicaGet`: apart from the data that all share.
+    /// Encoded key states for `ReplicaGet`, separate from the shared table.
     copies: Mutex<BTreeMap<Bytes, Bytes>>,
     suspect: AtomicBool,
     behind: AtomicBool,
     foreign: AtomicBool,
-    /// Of a release without streams.
+    /// The node simulates a release without streams.
     older: AtomicBool,
     /// Streams that were opened, or refused.
     streams: AtomicUsize,
@@ -208,7 +209,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// The nodes that hold a key of the default bucket, best first.
+    /// Returns the primaries of a key in the default bucket, in preference order.
     pub fn primaries(&self, key: &str) -> Vec<usize> {
         self.state.primaries("default", key.as_bytes())
     }
@@ -286,48 +287,48 @@ impl FakeNode {
         }
     }
 
-    /// Does this with the next `ReplicaGet`, one entry per request.
+    /// Scripts the next `ReplicaGet` requests, one entry per request.
     pub fn script_replica(&self, acts: impl IntoIterator<Item = Act>) {
         self.inner.replica_script.lock().unwrap().extend(acts);
     }
 
-    /// Does this with the next other request about data, one entry per request.
+    /// Scripts the next data requests other than `ReplicaGet`, one entry per request.
     pub fn script(&self, acts: impl IntoIterator<Item = Act>) {
         self.inner.script.lock().unwrap().extend(acts);
     }
 
-    /// Does nothing out of the ordinary any more.
+    /// Discards the remaining script.
     pub fn forget_script(&self) {
         self.inner.script.lock().unwrap().clear();
     }
 
-    /// Answers nothing at all any more, or again.
+    /// Stops or resumes responding to requests.
     pub fn freeze(&self, frozen: bool) {
         self.inner.frozen.store(frozen, Ordering::SeqCst);
     }
 
-    /// Its own copy of a key, which only `ReplicaGet` shows.
+    /// Sets this node's replica of a key, which only `ReplicaGet` returns.
     pub fn hold(&self, key: &str, state: &KeyState) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         self.inner.copies.lock().unwrap().insert(key, state.encode());
     }
 
-    /// Its store may have lost writes.
+    /// Makes the node report that its store may have lost writes.
     pub fn suspect(&self, suspect: bool) {
         self.inner.suspect.store(suspect, Ordering::SeqCst);
     }
 
-    /// Its own ring is an older one, by which it is a primary of nothing.
+    /// Makes the node use an older ring, in which it is not a primary of any key.
     pub fn behind(&self, behind: bool) {
         self.inner.behind.store(behind, Ordering::SeqCst);
     }
 
-    /// Its address is another cluster's now.
+    /// Makes the node act as a member of another cluster.
     pub fn foreign(&self, foreign: bool) {
         self.inner.foreign.store(foreign, Ordering::SeqCst);
     }
 
-    /// Is of a release that knows no streams.
+    /// Makes the node act as a release without streams.
     pub fn older(&self) {
         self.inner.older.store(true, Ordering::SeqCst);
     }
@@ -381,7 +382,7 @@ pub fn of_cluster(ring: &Ring, epoch: u64, cluster_id: ClusterId) -> Ring {
     .unwrap()
 }
 
-/// Looks again and again until it holds.
+/// Polls until the condition holds.
 pub async fn eventually(what: &str, holds: impl Fn() -> bool) {
     let begin = Instant::now();
     while !holds() {
@@ -393,7 +394,7 @@ pub async fn eventually(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// What nodes say of a bucket with this quorum and no policy.
+/// Returns the read rules of a bucket with this quorum and no policy.
 pub fn rules(replicas: u32, r: u32, w: u32) -> v1::ReadRules {
     v1::ReadRules {
         quorum: Some(v1::EffectiveQuorum {
@@ -425,7 +426,7 @@ pub async fn refused() -> String {
     listener.local_addr().unwrap().to_string()
 }
 
-/// A status as nodes give it.
+/// Returns a status in the format that nodes use.
 pub fn status(code: Code, reason: &str, details: Vec<(&str, Vec<u8>)>) -> Status {
     let info = tonic_types::pb::ErrorInfo {
         reason: reason.to_owned(),
@@ -449,7 +450,7 @@ pub fn status(code: Code, reason: &str, details: Vec<(&str, Vec<u8>)>) -> Status
     Status::with_details(code, message, rich.encode_to_vec().into())
 }
 
-/// A write that some nodes may hold.
+/// Returns the status of a partially applied write.
 pub fn partial(acks: u32) -> Status {
     let outcome = v1::WriteOutcome {
         state: v1::write_outcome::State::Partial.into(),
@@ -465,7 +466,7 @@ pub fn partial(acks: u32) -> Status {
     )
 }
 
-/// A write that no node holds.
+/// Returns the status of a write that was not applied.
 pub fn not_applied(code: Code, reason: &str) -> Status {
     let outcome = v1::WriteOutcome {
         state: v1::write_outcome::State::NotApplied.into(),
@@ -508,7 +509,7 @@ impl State {
             .collect()
     }
 
-    /// When a write's value ends: as it says, or as the bucket does.
+    /// Returns a write's expiry: the request's, or else the bucket's.
     fn ends(&self, told: u64, version: u64) -> u64 {
         match told {
             0 if self.expiring.load(Ordering::SeqCst) => EXPIRY_MS + version,

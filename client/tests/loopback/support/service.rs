@@ -1,4 +1,4 @@
-//! What a fake node answers.
+//! The gRPC service of a mock node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use super::{Act, Inner, Seen, State, Watcher, encode, not_applied, status};
 #[derive(Clone)]
 pub(super) struct Service(pub(super) Arc<Inner>);
 
-/// Each request on a stream is what the call of its name would be.
+/// Serves each request on a stream like the corresponding unary call.
 impl Serves for Service {
     type Protocol = Clients;
 
@@ -39,7 +39,7 @@ impl Serves for Service {
 }
 
 impl Service {
-    /// Notes the request; what the script says to answer instead of the truth.
+    /// Records the request, and returns the scripted reaction to it, if any.
     async fn begin(&self, seen: Seen) -> Option<Act> {
         let script = match seen {
             Seen::GetRing { .. } => None,
@@ -195,7 +195,7 @@ fn applied() -> v1::WriteOutcome {
     }
 }
 
-/// What the types mean, without their replication.
+/// Applies a CRDT operation to a single, unreplicated value.
 fn update(value: &mut v1::TypedValue, request: &v1::UpdateRequest) -> Result<(), Status> {
     use v1::{field_update, update_request::Operation};
     let operation = request.operation.clone().unwrap();
@@ -374,7 +374,7 @@ impl KeyValue for Service {
         .await
     }
 
-    /// Nothing is ever there.
+    /// The condition always holds.
     async fn update_if(
         &self,
         request: Request<v1::UpdateIfRequest>,
@@ -388,7 +388,7 @@ impl KeyValue for Service {
 
     type WatchStream = ReceiverStream<Result<v1::WatchEvent, Status>>;
 
-    /// The test says what is told.
+    /// The test sends the events, through a `Watcher`.
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         if self.0.older.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no such call"));
@@ -534,7 +534,7 @@ impl KeyValue for Service {
             pages = vec![Vec::new()];
         }
         if request.prefix == "slow" && request.page_token.is_empty() {
-            // As nodes do that look for long.
+            // Nodes send such a heartbeat during a long scan.
             pages.insert(0, Vec::new());
         }
         let (send, receive) = tokio::sync::mpsc::channel(1);

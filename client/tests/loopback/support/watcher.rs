@@ -5,7 +5,7 @@ use dynamo_proto::v1::{self, watch_event::Event};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Dropped, it ends the stream without an error.
+/// Dropping a `Watcher` ends the stream without an error.
 pub struct Watcher {
     pub node: usize,
     pub request: v1::WatchRequest,
@@ -13,7 +13,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Without values the key is gone.
+    /// Sends a change. An empty `values` means that the key was deleted.
     pub async fn changed(&self, key: &[u8], digest: u64, values: &[&[u8]]) {
         let version = |value: &&[u8]| v1::Version {
             value: Bytes::copy_from_slice(value),
