@@ -107,7 +107,6 @@
     - {call: {call: map_update, key: a, changes: []}, answer: {done: true}}
 
 - name: flags, registers and maps reject a value of another kind
-  needs: typed-handles
   steps:
     - call: {call: flag_get, key: a}
       requests: &counter [{is: Get, reply: {typed: {counter: 1}, context: c}}]

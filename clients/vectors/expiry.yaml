@@ -100,7 +100,6 @@
       answer: {found: {values: ["milk,tea"], context: c2}}
 
 - name: touch without a TTL sends the expiry as the default
-  needs: optional-ttl
   steps:
     - call: {call: get, key: a}
       requests: [{is: Get, reply: {versions: [{value: x, expires_at_ms: 7000}], context: c1}}]
@@ -120,7 +119,6 @@
       answer: {found: {values: [x], context: c3}}
 
 - name: touch without a TTL keeps the latest expiry of identical siblings
-  needs: optional-ttl
   steps:
     - call: {call: get, key: a}
       requests:
@@ -182,7 +180,6 @@
       requests: [{is: Update, with: *initial, reply: {}}]
 
 - name: a TTL together with an initial_ttl is rejected
-  needs: optional-ttl
   steps:
     - {call: {call: update, key: a, item: x, ttl_ms: 1000, initial_ttl_ms: 1000}, answer: &invalid {error: {kind: invalid}}}
     - {call: {call: counter_add, key: a, by: 1, ttl_ms: 1000, initial_ttl_ms: 1000}, answer: *invalid}
@@ -193,7 +190,6 @@
       answer: *invalid
 
 - name: a negative TTL or initial_ttl is rejected
-  needs: optional-ttl
   steps:
     - {call: {call: put, key: a, value: x, ttl_ms: -1000}, answer: *invalid}
     - {call: {call: add, key: a, value: x, ttl_ms: -1000}, answer: *invalid}

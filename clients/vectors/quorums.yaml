@@ -1,7 +1,6 @@
 # Tunable consistency: which requests carry which quorum fields.
 
 - name: every request carries the client's quorums
-  needs: client-quorums
   options: {quorum: {r: 1, w: all, pr: one, pw: quorum, dw: 2}}
   steps:
     - call: {call: put, key: a, value: x}
@@ -26,7 +25,6 @@
       requests: [{is: Get, with: *read, reply: {}}]
 
 - name: delete_many carries the client's quorums
-  needs: client-quorums
   serve: true
   options: {quorum: {w: all, pw: quorum, dw: 2}}
   steps:
@@ -34,7 +32,6 @@
       requests: [{is: Serve, with: {delete: {<<: *write, key: a}}, reply: {delete: {}}}]
 
 - name: a call overrides only the quorums that it sets, and does not affect later calls
-  needs: client-quorums
   options: {quorum: {w: 3, pw: 2, dw: 1}}
   steps:
     - call: {call: add, key: a, value: x, quorum: {w: 1, pw: 0}}

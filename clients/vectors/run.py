@@ -447,7 +447,6 @@ def run_worker(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[di
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="run only vectors whose name contains the text")
-    parser.add_argument("--without", action="append", default=[], metavar="FEATURE", help="skip vectors that need it")
     parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs to run in parallel (default: 3)")
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's test program, after --")
     arguments = parser.parse_args()
@@ -455,7 +454,7 @@ def main() -> int:
         vector
         for file in sorted(HERE.glob("*.yaml"))
         for vector in yaml.load(file.read_text(), VectorLoader)
-        if arguments.only in vector["name"] and vector.get("needs") not in arguments.without
+        if arguments.only in vector["name"]
     ]
     jobs, remaining = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
     with ThreadPoolExecutor(jobs) as pool:

@@ -224,7 +224,6 @@
       answer: {error: {kind: invalid, operation: ensure_bucket, bucket: b, reason: OTHER_POLICY}}
 
 - name: counters and sets reject a value of another kind
-  needs: typed-handles
   steps:
     - call: {call: counter_get, key: a}
       requests: [{is: Get, reply: {versions: [{value: "5"}], context: c}}]
@@ -243,7 +242,6 @@
       answer: {error: {kind: invalid, operation: set_remove, outcome: not_applied}}
 
 - name: adding or removing no members sends nothing
-  needs: typed-handles
   steps:
     - {call: {call: set_add, key: a, members: []}, answer: {done: true}}
     - {call: {call: set_remove, key: a, members: []}, answer: {done: true}}
