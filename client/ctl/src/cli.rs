@@ -8,6 +8,8 @@ pub(crate) mod change;
 
 mod files;
 
+mod kv;
+
 pub(crate) mod set_aside;
 
 pub(crate) mod sources;
@@ -22,7 +24,10 @@ use clap::{Args, Command, Parser, Subcommand, ValueEnum};
 use dynamo_client::Replicas;
 use tokio::sync::OnceCell;
 
-pub(crate) use self::files::{Export, Import, RecordFormat};
+pub(crate) use self::{
+    files::{Export, Import, RecordFormat},
+    kv::{Get, Put, Touch},
+};
 use crate::{failure::Failure, kubernetes::Kubernetes, values};
 
 /// Reads and writes data in a Dynamo cluster (the key-value store of the SOSP 2007 paper), and manages the
@@ -160,90 +165,6 @@ pub(crate) struct WriteQuorum {
     /// In how many different zones replicas must accept the write [default: 0]
     #[arg(long, value_name = "ZONES")]
     pub(crate) zones: Option<Replicas>,
-}
-
-/// Put a value
-///
-/// With --context, the new value replaces the values that the context covers. Without it, the put replaces
-/// nothing: if the key has values already, the new value becomes a sibling of them.
-///
-/// With --if-absent or --if-unchanged, one of several puts at the same time succeeds. The others end with
-/// exit code 4 and show what is there. While the network is split, each side may have a winner: it is no lock.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  dynamoctl put greeting hello
-  dynamoctl put greeting hallo --context TOKEN    # replaces the values that the get showed with TOKEN
-  dynamoctl put name:alice account-7 --if-absent
-  dynamoctl put stock 41 --context TOKEN --if-unchanged
-  dynamoctl put photo --value-file cat.jpg
-  date | dynamoctl put now -                      # the value from standard input
-  dynamoctl put --hex 00ff01 binary-key -w all
-  dynamoctl put session:7 token --ttl 30s --zones 2")]
-pub(crate) struct Put {
-    #[command(flatten)]
-    pub(crate) key: Key,
-    /// The value as text; - reads it from standard input
-    #[arg(required_unless_present = "value_file", conflicts_with = "value_file")]
-    pub(crate) value: Option<String>,
-    /// File to read the value from; - is standard input
-    #[arg(long, value_name = "FILE")]
-    pub(crate) value_file: Option<PathBuf>,
-    /// Context that a get or put of this key printed: the put replaces the values that it covers
-    #[arg(long, value_name = "TOKEN")]
-    pub(crate) context: Option<String>,
-    /// Put only if the key has no value
-    #[arg(long, conflicts_with_all = ["context", "if_unchanged"])]
-    pub(crate) if_absent: bool,
-    /// Put only if nobody has written or deleted the key since the get or put that printed --context
-    #[arg(long, requires = "context")]
-    pub(crate) if_unchanged: bool,
-    /// Time after which the value counts as deleted, such as 30s, 1h or 7d [default: the bucket's TTL]
-    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
-    pub(crate) ttl: Option<Duration>,
-    #[command(flatten)]
-    pub(crate) quorum: WriteQuorum,
-}
-
-/// Give a value a new time to live
-///
-/// The value stays as it is. A key that somebody deletes at the same time stays deleted, if the last write wins
-/// in its bucket.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  dynamoctl touch session:7 --ttl 30m       # exit code 2 if the session has ended")]
-pub(crate) struct Touch {
-    #[command(flatten)]
-    pub(crate) key: Key,
-    /// Time from now after which the value counts as deleted, such as 30s, 1h or 7d
-    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
-    pub(crate) ttl: Duration,
-}
-
-/// Get all values of a key
-///
-/// A key can have several values, for example after two puts at the same time. They are called siblings. The
-/// command shows all of them, and one context: a put with this context replaces them all.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  dynamoctl get greeting
-  dynamoctl get photo --raw > cat.jpg       # exit code 3 if there are siblings
-  dynamoctl get greeting -r all
-  dynamoctl get greeting --output json | jq -r .context")]
-pub(crate) struct Get {
-    #[command(flatten)]
-    pub(crate) key: Key,
-    /// Print only the value, byte for byte; fail with exit code 3 if there are siblings
-    #[arg(long)]
-    pub(crate) raw: bool,
-    /// R: replicas that must answer: a number, one, quorum or all [default: the bucket's R]
-    #[arg(long, short, value_name = "REPLICAS")]
-    pub(crate) r: Option<Replicas>,
-    /// How many of these replicas must be primaries, not fallbacks [default: 0]
-    #[arg(long, value_name = "REPLICAS")]
-    pub(crate) pr: Option<Replicas>,
 }
 
 /// Delete one key, or many keys at once

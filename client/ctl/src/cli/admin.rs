@@ -233,10 +233,10 @@ pub(crate) struct BucketDeletePolicy {
     pub(crate) force: bool,
 }
 
-/// Give a bucket its policy if it has none; fail if it has another, or keys under the default policy
+/// Create a bucket's policy if it has none; fail if the bucket is in use with another conflict rule
 ///
-/// This is for scripts that make the bucket they need: it never changes a policy. It uses the nodes' client
-/// port (--endpoint), as programs do.
+/// Use this in scripts that create the buckets they need. It never changes an existing policy: if only the TTL
+/// differs, it prints a warning and succeeds. It connects to the nodes' client port (--endpoint).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

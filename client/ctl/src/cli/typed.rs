@@ -1,5 +1,7 @@
 //! `update`: operations on values of data types.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use dynamo_client::OpId;
 
@@ -33,7 +35,7 @@ pub(crate) enum UpdateOperation {
     Map(UpdateMap),
 }
 
-/// What all updates have in common.
+/// Options of every update.
 #[derive(Debug, Args)]
 pub(crate) struct UpdateOptions {
     /// Context that a get or update of this key printed; without it, a removal reads the key first
@@ -42,6 +44,12 @@ pub(crate) struct UpdateOptions {
     /// Id of this update, 32 hexadecimal digits: if you repeat the update with the same id, it counts once
     #[arg(long, value_name = "HEX", value_parser = values::op_id)]
     pub(crate) op_id: Option<OpId>,
+    /// Time to live from now, such as 30s, 1h or 7d [default: the bucket's TTL, or else the current expiry]
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    /// Time to live that applies only if this update creates the value
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl, conflicts_with = "ttl")]
+    pub(crate) initial_ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) quorum: WriteQuorum,
 }

@@ -148,10 +148,19 @@ async fn ensure(global: &Global, wanted: &BucketEnsure, output: Output) -> Resul
     };
     let name = &wanted.name;
     let client = connect::administrator(global).await?.with_bucket(name);
-    let ensured = client.ensure_bucket(conflict, wanted.ttl.0).await;
-    ensured.map_err(|error| Failure::client(format!("cannot ensure the bucket {name:?}"), &error))?;
-    output.print(&json!({ "name": name }), |_| {
-        format!("the bucket {name:?} has this policy")
+    let ensured = client.ensure_bucket_and_get_ttl(conflict, wanted.ttl.0).await;
+    let ttl =
+        ensured.map_err(|error| Failure::client(format!("cannot ensure the bucket {name:?}"), &error))?;
+    let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    output.print(&json!({ "name": name, "ttl_ms": ttl_ms }), |_| {
+        if ttl == wanted.ttl.0 {
+            return format!("the bucket {name:?} has this policy");
+        }
+        let shown = ttl_ms.map_or_else(|| "never".to_owned(), values::show_ttl);
+        format!(
+            "warning: the bucket {name:?} has this conflict rule, but keeps its TTL ({shown}); to change it, run \
+             `dynamoctl bucket set {name} --ttl DURATION`"
+        )
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use dynamo_client::{Error, Found, Info, ReadOptions, Typed, WriteOptions, Written};
+use dynamo_client::{Client, Error, Found, Info, PutEntry, Quorums, Typed, WriteOptions, Written};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -37,8 +37,24 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
         ttl: put.ttl,
         ..options(&put.quorum)
     };
+    let expires_at_ms = if put.keep_ttl {
+        current_expiry(&client, &key).await?
+    } else {
+        None
+    };
     let written = if put.if_absent || put.if_unchanged {
-        client.put_if_until(&key, value, &context, &options, None).await
+        client
+            .put_if_until(&key, value, &context, &options, expires_at_ms)
+            .await
+    } else if expires_at_ms.is_some() {
+        let entry = PutEntry {
+            context,
+            ..PutEntry::new(key.clone(), value)
+        };
+        client
+            .batch_put_until([(entry, expires_at_ms)], &options)
+            .await
+            .remove(0)
     } else {
         client.put_with(&key, value, &context, &options).await
     };
@@ -53,6 +69,18 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
     })
 }
 
+/// Reads when the key's last sibling expires, in Unix milliseconds.
+async fn current_expiry(client: &Client, key: &[u8]) -> Result<Option<u64>, Failure> {
+    let found = client.find(key).await;
+    let found = found.map_err(|error| {
+        Failure::client(
+            format!("cannot read the expiry of {:?}", values::show(key)),
+            &error,
+        )
+    })?;
+    Ok(found.expires_at_ms())
+}
+
 pub(crate) async fn touch(global: &Global, touch: &Touch, output: Output) -> Result<(), Failure> {
     let key = touch.key.bytes()?;
     let attempted = format!("cannot touch {:?}", values::show(&key));
@@ -61,6 +89,11 @@ pub(crate) async fn touch(global: &Global, touch: &Touch, output: Output) -> Res
     let mut round = 1;
     let written = loop {
         let found = client.get(&key).await.map_err(|error| failed(&error))?;
+        if found.deleted_concurrently {
+            return Err(failed(&Error::NotFound {
+                context: found.context,
+            }));
+        }
         if found.versions.len() > 1 {
             let cause = format!("it has {} siblings", found.versions.len());
             let failure = Failure::new(&attempted, cause).with_code(EXIT_SIBLINGS);
@@ -98,16 +131,21 @@ pub(crate) async fn delete(
 
 pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<(), Failure> {
     let key = get.key.bytes()?;
-    let client = connect::single(global).await?;
-    let read = ReadOptions {
+    let client = connect::single(global).await?.with_quorums(Quorums {
         r: get.r,
         pr: get.pr,
-        deadline: None,
+        ..Quorums::default()
+    });
+    let found = match get.touch {
+        None => client.get(&key).await,
+        Some(ttl) => match client.get_and_touch(&key, ttl).await {
+            Ok(found) if found.is_absent() => Err(Error::NotFound {
+                context: found.context,
+            }),
+            result => result,
+        },
     };
-    let found = match client.get_with(&key, &read).await {
-        Ok(found) => found,
-        Err(error) => return Err(get_failure(&key, &error)),
-    };
+    let found = found.map_err(|error| get_failure(&key, &error))?;
     if found.info.fallbacks_counted > 0 {
         output::note(&format!(
             "warning: the value may be stale: too few primaries responded, so {} of {} responses came from \

@@ -76,11 +76,18 @@ async fn begin(client: &Client, key: &Key, given: &UpdateOptions, removes: bool)
     };
     let mut options = options(&given.quorum);
     options.op_id = given.op_id;
+    let mut update = client
+        .update(client.bucket(), &key)
+        .context(&context)
+        .options(options);
+    if let Some(ttl) = given.ttl {
+        update = update.ttl(ttl);
+    }
+    if let Some(ttl) = given.initial_ttl {
+        update = update.initial_ttl(ttl);
+    }
     Ok(Begun {
-        update: client
-            .update(client.bucket(), &key)
-            .context(&context)
-            .options(options),
+        update,
         covered: !context.is_none(),
         key,
     })

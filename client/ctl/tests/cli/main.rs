@@ -22,6 +22,8 @@ mod change;
 
 mod commands;
 
+mod expiry;
+
 mod files;
 
 mod keys;

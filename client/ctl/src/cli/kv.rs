@@ -1,0 +1,101 @@
+//! Arguments of `put`, `touch` and `get`.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+use dynamo_client::Replicas;
+
+use super::{Key, WriteQuorum};
+use crate::values;
+
+/// Put a value
+///
+/// With --context, the new value replaces the values that the context covers. Without it, the put replaces
+/// nothing: if the key has values already, the new value becomes a sibling of them.
+///
+/// With --if-absent or --if-unchanged, normally only one of several concurrent puts succeeds. The others exit
+/// with code 4 and show the current values. This is not a lock: two puts can both succeed during a network
+/// partition, or just after a node has restarted.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl put greeting hello
+  dynamoctl put greeting hallo --context TOKEN    # replaces the values that the get showed with TOKEN
+  dynamoctl put name:alice account-7 --if-absent
+  dynamoctl put stock 41 --context TOKEN --if-unchanged
+  dynamoctl put photo --value-file cat.jpg
+  date | dynamoctl put now -                      # the value from standard input
+  dynamoctl put --hex 00ff01 binary-key -w all
+  dynamoctl put session:7 token --ttl 30s --zones 2")]
+pub(crate) struct Put {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    /// The value as text; - reads it from standard input
+    #[arg(required_unless_present = "value_file", conflicts_with = "value_file")]
+    pub(crate) value: Option<String>,
+    /// File to read the value from; - is standard input
+    #[arg(long, value_name = "FILE")]
+    pub(crate) value_file: Option<PathBuf>,
+    /// Context that a get or put of this key printed: the put replaces the values that it covers
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) context: Option<String>,
+    /// Put only if the key has no value
+    #[arg(long, conflicts_with_all = ["context", "if_unchanged"])]
+    pub(crate) if_absent: bool,
+    /// Put only if nobody has written or deleted the key since the get or put that printed --context
+    #[arg(long, requires = "context")]
+    pub(crate) if_unchanged: bool,
+    /// Time after which the value counts as deleted, such as 30s, 1h or 7d [default: the bucket's TTL]
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    /// Keep the key's current expiry, if it has one; this reads the key first
+    #[arg(long, requires = "context", conflicts_with = "ttl")]
+    pub(crate) keep_ttl: bool,
+    #[command(flatten)]
+    pub(crate) quorum: WriteQuorum,
+}
+
+/// Give a value a new time to live
+///
+/// The value is not changed. A key that was deleted concurrently with its last write counts as deleted, and
+/// is not renewed.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl touch session:7 --ttl 30m       # exit code 2 if the session has ended")]
+pub(crate) struct Touch {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    /// Time from now after which the value counts as deleted, such as 30s, 1h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Duration,
+}
+
+/// Get all values of a key
+///
+/// A key can have several values, for example after two puts at the same time. They are called siblings. The
+/// command shows all of them, and one context: a put with this context replaces them all.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl get greeting
+  dynamoctl get photo --raw > cat.jpg       # exit code 3 if there are siblings
+  dynamoctl get greeting -r all
+  dynamoctl get session:7 --touch 30m       # exit code 2 if the session has ended
+  dynamoctl get greeting --output json | jq -r .context")]
+pub(crate) struct Get {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    /// Print only the value, byte for byte; fail with exit code 3 if there are siblings
+    #[arg(long)]
+    pub(crate) raw: bool,
+    /// Also give the value this time to live, such as 30m; a deleted or expired value is never revived
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) touch: Option<Duration>,
+    /// R: replicas that must answer: a number, one, quorum or all [default: the bucket's R]
+    #[arg(long, short, value_name = "REPLICAS")]
+    pub(crate) r: Option<Replicas>,
+    /// How many of these replicas must be primaries, not fallbacks [default: 0]
+    #[arg(long, value_name = "REPLICAS")]
+    pub(crate) pr: Option<Replicas>,
+}
