@@ -46,8 +46,6 @@ use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed
 
 /// Version of every record's layout.
 const RECORD_FORMAT: u8 = 1;
-/// The key of the record with [`View::encode_excess_policies`]. Older releases ignore it.
-const EXCESS_POLICIES: &[u8] = b"excess-policies";
 
 /// This node's identity: given once, at bootstrap or join, kept whatever its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -205,7 +203,7 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         fresh: !confirmed,
         suspect,
         view,
-        excess_policies: opaque(store, EXCESS_POLICIES, "reading bucket policies")?,
+        excess_policies: opaque(store, meta::EXCESS_POLICIES, "reading bucket policies")?,
         seeds: opaque(store, meta::SEEDS, "reading the seeds")?,
         moved: opaque(store, meta::MOVED, "reading where the member lived")?,
         copy: opaque(store, meta::COPY, "reading whose copy this is")?.filter(|_| home.is_some()),
@@ -279,7 +277,7 @@ pub fn view(bytes: &[u8]) -> Batch {
 pub fn whole_view(view: &View) -> Batch {
     let mut batch = self::view(&view.encode());
     if let Some(excess) = view.encode_excess_policies() {
-        batch.append(meta_batch(EXCESS_POLICIES, &excess));
+        batch.append(meta_batch(meta::EXCESS_POLICIES, &excess));
     }
     batch
 }

@@ -410,6 +410,8 @@ pub mod meta {
     /// There only between a clean stop and the next start.
     pub const CLEAN_STOP: &[u8] = b"clean-stop";
     pub const VIEW: &[u8] = b"view";
+    /// The bucket policies that do not fit into the encoded view. Older releases ignore this record.
+    pub const EXCESS_POLICIES: &[u8] = b"excess-policies";
     /// Seeds that an administrator named, joined by commas.
     pub const SEEDS: &[u8] = b"seeds";
     /// There while the store may lack what it once acknowledged.

@@ -205,6 +205,7 @@ fn carried_by(get: impl Fn(&[u8]) -> Option<bytes::Bytes>) -> CarriedRecords {
         &[("identity", meta::IDENTITY)][..],
         &[("incarnation", meta::INCARNATION), ("starts", meta::STARTS)],
         &[("view", meta::VIEW)],
+        &[("excess-policies", meta::EXCESS_POLICIES)],
         &[("seeds", meta::SEEDS)],
         &[("copy", meta::COPY)],
         &[("moved", meta::MOVED)],

@@ -343,3 +343,19 @@ fn the_oldest_gives_way_to_data_and_to_newer_ones() {
         assert_eq!(found, expected, "{sizes:?}, {free_bytes} free");
     }
 }
+
+#[test]
+fn replacement_store_keeps_the_bucket_policies_that_do_not_fit_into_the_view() {
+    let directory = used();
+    let (store, _) = reopen(directory.path());
+    let mut batch = Batch::default();
+    let key = meta::EXCESS_POLICIES;
+    batch.put(Space::Meta, key, format::seal(1, key, b"policies"));
+    store.write(batch, true).unwrap();
+    drop(store);
+
+    request(directory.path(), "bad sectors", Disposal::SetAside).unwrap();
+    let (store, _) = reopen(directory.path());
+    let started = durable::start(&store, 8, "").unwrap();
+    assert_eq!(started.excess_policies.as_deref(), Some(&b"policies"[..]));
+}
