@@ -440,6 +440,8 @@ fn record_results<R: Batched>(
         }
         Err(failed) => chunk.items.iter().map(|_| Err(failed.clone())).collect(),
     };
+    // A retry costs no budget if it adds less load: the limiter is throttling, or the batch has shrunk.
+    let sheds_load = is_throttling || answers.iter().any(Result::is_ok);
     let mut pause = None;
     let mut answers = answers.into_iter();
     for index in &chunk.items {
@@ -454,7 +456,7 @@ fn record_results<R: Batched>(
             Err(failed) if failed.reason == "REPLY_FULL" && chunk.items.first() != Some(index) => {
                 item.attempts.exempt_last();
             }
-            Err(failed) => match shared.judge(&mut item.attempts, failed, &chunk.node, is_throttling) {
+            Err(failed) => match shared.judge(&mut item.attempts, failed, &chunk.node, sheds_load) {
                 Verdict::Fail(error) => item.result = Some(Err(error)),
                 Verdict::Retry(after) => pause = pause.max(Some(after)),
             },

@@ -50,6 +50,23 @@ impl Client {
     /// older releases also reject a different TTL, or do not implement the call. If the cluster has grants,
     /// creating the policy needs the `admin` right for the bucket.
     pub async fn ensure_bucket(&self, conflict: Conflict, ttl: Option<Duration>) -> Result<(), Error> {
+        let actual_ms = ttl_ms(self.ensure_bucket_and_get_ttl(conflict, ttl).await?)?;
+        let requested_ms = ttl_ms(ttl)?;
+        if actual_ms != requested_ms {
+            tracing::warn!("{}", ttl_warning(self.bucket(), actual_ms, requested_ms));
+        }
+        Ok(())
+    }
+
+    /// Like [`Client::ensure_bucket`], but returns the bucket's TTL instead of logging a difference.
+    ///
+    /// # Errors
+    /// See [`Client::ensure_bucket`].
+    pub async fn ensure_bucket_and_get_ttl(
+        &self,
+        conflict: Conflict,
+        ttl: Option<Duration>,
+    ) -> Result<Option<Duration>, Error> {
         use v1::ensure_bucket_request::Conflict as Wire;
         let conflict = match conflict {
             Conflict::Siblings => Wire::Siblings,
@@ -74,10 +91,9 @@ impl Client {
             async move { Ok(stub.calls.ensure_bucket(request).await?.into_inner()) }
         });
         let reply: v1::EnsureBucketResponse = Box::pin(reply).await?;
-        if let Some(actual_ms) = reply.ttl_ms.filter(|ms| *ms != message.ttl_ms) {
-            tracing::warn!("{}", ttl_warning(self.bucket(), actual_ms, message.ttl_ms));
-        }
-        Ok(())
+        // An older node omits the TTL, and succeeds only if it matches.
+        let actual_ms = reply.ttl_ms.unwrap_or(message.ttl_ms);
+        Ok((actual_ms > 0).then(|| Duration::from_millis(actual_ms)))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     error::Error,
     status::Failed,
     stub::{Stub, unexpected_response, with_timeout},
-    ttl::{latest_expiry, ttl_ms},
+    ttl::ttl_ms,
     typed::Typed,
     types::{Context, Found, WriteOptions, Written},
 };
@@ -119,9 +119,9 @@ impl Client {
         let mut put = self.put_request(key, value.clone(), &found.context, options)?;
         if options.ttl.is_none() {
             let expiry = if found.is_of_write() {
-                latest_expiry(&self.find(&put.key).await?)
+                self.find(&put.key).await?.expires_at_ms()
             } else {
-                latest_expiry(found)
+                found.expires_at_ms()
             };
             put.default_expires_at_ms = expiry.unwrap_or(0);
         }

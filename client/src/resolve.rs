@@ -8,7 +8,7 @@ use dynamo_proto::v1;
 use crate::{
     client::{Client, PROBE_KEY, Read, invalid},
     error::Error,
-    ttl::{latest_expiry, ttl_ms, ttl_pair_ms},
+    ttl::{ttl_ms, ttl_pair_ms},
     types::{Context, Found, ReadOptions, WriteOptions, Written},
 };
 
@@ -182,7 +182,7 @@ impl Client {
         let (mut round, mut wrote, mut expiry) = (1, false, None);
         loop {
             let failed = move |error: Error| if wrote { error.after_write() } else { error };
-            expiry = latest_expiry(&found).or(expiry);
+            expiry = found.expires_at_ms().or(expiry);
             let put = merged_put(&found, expiry).map_err(failed)?;
             let written = match self.send_put(put, None).await {
                 Ok(written) => Some(written),
@@ -223,7 +223,7 @@ impl Client {
                 // Older nodes reject a conditional write with the context of a deleted or expired value.
                 found.context = Context::none();
             }
-            let put = merged_put(&found, latest_expiry(&found))?;
+            let put = merged_put(&found, found.expires_at_ms())?;
             let value = put.value.clone();
             match self.send_put_if(put, &WriteOptions::default()).await {
                 Ok(written) => return Ok((written.clone(), Ok(Found::of_write(value, written)))),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{client::invalid, error::Error, types::Found};
+use crate::{client::invalid, error::Error};
 
 /// Converts a TTL to milliseconds, rounded up to at least 1. `None` becomes 0, which selects the bucket's
 /// TTL.
@@ -24,12 +24,4 @@ pub(crate) fn ttl_pair_ms(ttl: Option<Duration>, initial_ttl: Option<Duration>) 
         ));
     }
     Ok((ttl_ms(ttl)?, ttl_ms(initial_ttl)?))
-}
-
-/// Returns when the last sibling expires, in Unix milliseconds; `None` if there is none or one never expires.
-pub(crate) fn latest_expiry(found: &Found) -> Option<u64> {
-    let mut expiries = found.versions.iter().map(|version| version.expires_at_ms);
-    expiries
-        .try_fold(0, |latest, expiry| Some(expiry?.max(latest)))
-        .filter(|latest| *latest > 0)
 }

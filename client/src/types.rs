@@ -207,6 +207,15 @@ impl Found {
         self.versions.is_empty() && self.typed.is_none()
     }
 
+    /// Returns when the last plain value expires, in Unix milliseconds; `None` if there is none or one never
+    /// expires.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        let mut expiries = self.versions.iter().map(|version| version.expires_at_ms);
+        expiries
+            .try_fold(0, |latest, expiry| Some(expiry?.max(latest)))
+            .filter(|latest| *latest > 0)
+    }
+
     /// Returns the plain values without their metadata.
     pub fn values(&self) -> impl Iterator<Item = &Bytes> {
         self.versions.iter().map(|version| &version.value)

@@ -146,9 +146,11 @@ impl<Answer: sealed::Answer> Update<Answer> {
         self
     }
 
-    /// Sets an absolute expiry for the whole value, in Unix milliseconds, instead of the bucket's TTL.
+    /// Sets an absolute expiry for the whole value, in Unix milliseconds, instead of the bucket's TTL. With 0,
+    /// the bucket's TTL applies; in a bucket without a TTL, the value's expiry is removed.
     pub fn until(mut self, expires_at_ms: u64) -> Self {
         self.expires_at_ms = expires_at_ms;
+        self.keep_expiry = false;
         self
     }
 
@@ -164,12 +166,6 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// with a TTL.
     pub fn initial_ttl(mut self, ttl: Duration) -> Self {
         self.initial_ttl = Some(ttl);
-        self
-    }
-
-    /// Removes the value's expiry, unless this update or the bucket sets one.
-    pub fn clear_expiry(mut self) -> Self {
-        self.keep_expiry = false;
         self
     }
 

@@ -177,6 +177,7 @@ func writeEntries[R interface{ GetKey() []byte }](o *operation, pending []R, sen
 		case hasUnanswered && sendErr != nil:
 			return sendErr
 		case retryable != nil:
+			retryable.hasProgress = len(remaining) < len(results)
 			return retryable
 		case hasUnanswered:
 			return &failure{code: codes.Unavailable, message: "the node did not respond to every entry of the batch"}

@@ -29,6 +29,8 @@ type failure struct {
 	outcome Outcome
 	// The entry's key. Empty if the whole request failed.
 	key string
+	// Other entries of the same batch attempt succeeded.
+	hasProgress bool
 }
 
 func (f *failure) Error() string { return f.message }

@@ -108,8 +108,8 @@ func (o *operation) retry(isWrite bool, send sendFunc) error {
 		if !failed.isRetryable() || o.ctx.Err() != nil {
 			return o.lastError()
 		}
-		// While the gate reduces the load in response to rejections, they are expected and cost no budget.
-		if failed.reason == overloaded && !isThrottling && !budget.spend() {
+		// A rejection costs no budget if the retry adds less load: the gate is throttling, or the batch has shrunk.
+		if failed.reason == overloaded && !isThrottling && !failed.hasProgress && !budget.spend() {
 			return o.lastError()
 		}
 		pause := rand.N(pauseLimit)

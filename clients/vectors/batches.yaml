@@ -38,6 +38,17 @@
           reply: {results: [{response: {}}, {response: {}}]}
       answer: {done: true}
 
+- name: put_many retries a partly rejected batch without using the retry budget
+  steps:
+    - call: {call: put_many, items: {a: x, b: y}}
+      times: 25
+      requests:
+        - {is: BatchGet, reply: {results: [{response: {}}, {response: {}}]}}
+        - is: BatchPut
+          reply: {results: [{response: {}}, {error: {code: 8, reason: OVERLOADED, outcome: {state: STATE_NOT_APPLIED}}}]}
+        - {is: BatchPut, with: {requests: [{key: b}]}, reply: {results: [{response: {}}]}}
+      answer: {done: true}
+
 - name: put_many reads and writes 100 keys at a time
   options: {operation_ms: 8000, attempt_ms: 4000}
   steps:

@@ -48,7 +48,7 @@ async fn updates_keep_the_expiry_unless_they_restart_it() {
     assert!(expiry(&limits, "key").await.unwrap() > first);
     limits
         .update("limits", "key")
-        .clear_expiry()
+        .until(0)
         .increment(1)
         .await
         .unwrap();
