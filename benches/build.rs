@@ -1,4 +1,5 @@
-//! Compiles `echo.proto` as `proto/build.rs` does its own, and makes `kvbench` find RocksDB as `node/build.rs` does `dynamo-node`.
+//! Compiles `echo.proto`, and makes `kvbench` find the RocksDB library as `node/build.rs` does for
+//! `dynamo-node`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -1,4 +1,4 @@
-//! What can go wrong with a backup.
+//! The error type of backup operations, and the classification of object store errors.
 
 use std::{error::Error as _, fmt, io};
 
@@ -8,38 +8,38 @@ mod answers;
 
 use answers::{meaning, passes, says_full, status, told};
 
-/// What to do about an error depends on this.
+/// The category of an error, which determines how callers handle it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// There is no such object.
+    /// The object does not exist.
     Missing,
-    /// The credentials are not taken, or not any more.
+    /// The credentials were rejected or have expired.
     Refused,
-    /// There is no room.
+    /// The storage is full or its quota is exceeded.
     Full,
-    /// Nobody may change or delete it yet: the place keeps what it has for some time.
+    /// A retention policy or object lock forbids changing or deleting the object for now.
     Retained,
-    /// The place does not answer, or asks to slow down.
+    /// A transient failure: the storage is unreachable or is throttling requests.
     Busy,
-    /// Bytes are not what was written.
+    /// The data is corrupt.
     Damaged,
-    /// Written by a newer release.
+    /// The data was written in the format of a newer release.
     Newer,
-    /// Anything else.
+    /// Any other error.
     Other,
 }
 
-/// An error, for people.
+/// A backup error with a user-facing message and an optional hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// Its kind.
+    /// The error's category.
     pub kind: Kind,
     text: String,
     hint: String,
 }
 
 impl Error {
-    /// An error of that kind; the text names the object.
+    /// Creates an error. `text` should identify the affected object.
     pub fn new(kind: Kind, text: impl Into<String>) -> Self {
         Self {
             kind,
@@ -48,24 +48,24 @@ impl Error {
         }
     }
 
-    /// With what to do about it.
+    /// Adds a hint on how to fix the error.
     #[must_use]
     pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {
         let hint = hint.into();
         Self { hint, ..self }
     }
 
-    /// What to do about it, if that is known.
+    /// Returns a hint on how to fix the error, if there is one.
     pub fn hint(&self) -> Option<&str> {
         Some(self.hint.as_str()).filter(|hint| !hint.is_empty())
     }
 
-    /// An object that is not what was written.
+    /// Creates the error for a corrupt object.
     pub(crate) fn damaged(name: &str, why: impl fmt::Display) -> Self {
         Self::new(Kind::Damaged, format!("{name} is damaged: {why}"))
     }
 
-    /// What a place says about an object.
+    /// Classifies an object store error for the object `name`, and adds a hint if the cause is known.
     pub(crate) fn of_place(name: &str, error: &object_store::Error) -> Self {
         let (mut text, mut full) = (error.to_string(), false);
         let mut source = error.source();
@@ -93,7 +93,7 @@ impl Error {
         let kind = match error {
             object_store::Error::NotFound { .. } => Kind::Missing,
             _ if full || says_full(&text) => Kind::Full,
-            // What a directory refuses it refuses again.
+            // Local file system errors are not transient.
             _ if is_directory => Kind::Other,
             _ if meant.is_some() => meant.unwrap_or(Kind::Other),
             object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {

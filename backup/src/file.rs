@@ -1,14 +1,15 @@
-//! A file of a backup: records of one slice, as nodes store them, and which older records are gone.
+//! The format of a backup data file. A file contains records of one slice in the nodes' storage encoding, and
+//! lists the records of older files that it supersedes ("gone").
 //!
 //! ```text
 //!   file    = "DYNBACK" ‖ format version (1 byte) ‖ block* ‖ tail
-//!   block   = bytes of its records (4) ‖ bytes of what follows (4) ‖ its records, as a frame of zstd
+//!   block   = uncompressed size (4) ‖ compressed size (4) ‖ records, as one zstd frame
 //!   record  = length (4) ‖ position ‖ length (4) ‖ state         ascending by position
-//!   tail    = fingerprint of each record ‖ fingerprint of each record of older files that is gone
+//!   tail    = fingerprint of each record ‖ fingerprint of each superseded record of older files
 //!             ‖ number of the former (8) ‖ number of the latter (8) ‖ SHA-256 of the tail before it
 //! ```
-//! Numbers are big-endian. The manifest has the SHA-256 of the whole file. The tail has one of its own, because it is
-//! also read alone: it says what the next backup need not send again.
+//! Numbers are big-endian. The manifest stores the SHA-256 of the whole file. The tail has its own checksum
+//! because it is also read separately, to find the records that an incremental backup can skip.
 
 use std::collections::HashSet;
 
@@ -22,21 +23,21 @@ use crate::{
     manifest::FileEntry,
 };
 
-/// What this release writes and reads.
+/// Magic bytes and format version that this release writes and reads.
 const MAGIC: &[u8; 8] = b"DYNBACK\x01";
-/// Records of a block, before they are compressed; one record may be longer.
+/// Uncompressed size at which a block is closed. The last record may exceed it.
 const BLOCK_BYTES: usize = 1 << 20;
-/// No block that a node's records can fill is longer.
+/// Upper bound on a block's uncompressed size. No block of valid records is larger.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 const FINGERPRINT_BYTES: usize = 16;
 const COUNTS_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 32;
-/// Of zstd: its own default.
+/// Compression level; the zstd default.
 const LEVEL: i32 = 3;
-/// Buckets that the manifest names for a file at most.
+/// Maximum number of buckets that the manifest lists for a file.
 const BUCKETS_MAX: usize = 16;
 
-/// A record as nodes store it.
+/// A record in the nodes' storage encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Hash, bucket and key, as in `dynamo_core::listing::Position`.
@@ -45,17 +46,17 @@ pub struct Record {
     pub state: Bytes,
 }
 
-/// Tells records apart without their contents.
+/// Identifies one version of a record without storing its contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint {
-    /// The key's hash, which is where it stands.
+    /// The key's hash, which is its position on the ring.
     pub key: u64,
-    /// Its [`record_hash`].
+    /// The record's [`record_hash`].
     pub record: u64,
 }
 
 impl Record {
-    /// Its fingerprint.
+    /// Computes the record's fingerprint.
     pub fn fingerprint(&self) -> Fingerprint {
         let key = self.position.get(..8).map_or(0, |mut hash| hash.get_u64());
         Fingerprint {
@@ -65,7 +66,7 @@ impl Record {
     }
 }
 
-/// A file that is being written, in memory.
+/// Builds a backup file in memory.
 #[derive(Debug)]
 pub struct FileWriter {
     out: Vec<u8>,
@@ -88,10 +89,10 @@ impl Default for FileWriter {
 }
 
 impl FileWriter {
-    /// Adds a record, and gives its fingerprint.
+    /// Appends a record and returns its fingerprint.
     ///
     /// # Errors
-    /// If zstd fails.
+    /// Fails if compression fails.
     pub fn add(&mut self, record: &Record) -> Result<Fingerprint, Error> {
         for part in [&record.position, &record.state] {
             self.block.extend((part.len() as u32).to_be_bytes());
@@ -120,25 +121,25 @@ impl FileWriter {
         }
     }
 
-    /// Notes that a record of an older file is gone, or was replaced.
+    /// Marks a record of an older file as deleted or replaced.
     pub fn forget(&mut self, gone: Fingerprint) {
         self.gone.push(gone);
     }
 
-    /// Whether there is nothing to be written.
+    /// Returns true if there are neither new nor superseded records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty() && self.gone.is_empty()
     }
 
-    /// About how long it is by now.
+    /// Returns the approximate file size so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.out.len() + (self.records.len() + self.gone.len()) * FINGERPRINT_BYTES
     }
 
-    /// The whole file, and what the manifest says of it.
+    /// Finishes the file, and returns its manifest entry and contents.
     ///
     /// # Errors
-    /// If zstd fails.
+    /// Fails if compression fails.
     pub fn finish(mut self, name: String) -> Result<(FileEntry, Bytes), Error> {
         self.end_block()?;
         let tail = self.out.len();
@@ -176,35 +177,35 @@ impl FileWriter {
     }
 }
 
-/// A file that is being read. Nothing of it is given out before its checksum has been found right.
+/// A reader for a backup file. The file's checksum is verified before any record is returned.
 #[derive(Debug)]
 pub struct File {
     name: String,
     blocks: Bytes,
-    /// Of the records that are still to come, and of those of older files that are gone.
+    /// Fingerprints of this file's records and of the records that it supersedes.
     tail: Tail,
     next: usize,
 }
 
-/// The end of a file.
+/// The footer of a backup file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tail {
-    /// Of its records, in their order.
+    /// Fingerprints of the file's records, in file order.
     pub records: Vec<Fingerprint>,
-    /// Of records of older files that are gone.
+    /// Fingerprints of the records of older files that were deleted or replaced.
     pub gone: Vec<Fingerprint>,
 }
 
 impl Tail {
-    /// How long the tail of a file is.
+    /// Returns the size of a file's tail in bytes.
     pub fn bytes(entry: &FileEntry) -> u64 {
         (entry.records + entry.gone) * FINGERPRINT_BYTES as u64 + (COUNTS_BYTES + CHECKSUM_BYTES) as u64
     }
 
-    /// Reads the last bytes of a file, as many as [`Tail::bytes`] says.
+    /// Parses a tail from the last [`Tail::bytes`] bytes of a file.
     ///
     /// # Errors
-    /// If they are not what was written.
+    /// Fails if the tail is corrupt.
     pub fn read(entry: &FileEntry, tail: &[u8]) -> Result<Self, Error> {
         let damaged = |why: &str| Error::damaged(&entry.name, why);
         let (body, checksum) = tail
@@ -238,10 +239,10 @@ impl Tail {
 }
 
 impl File {
-    /// Checks a whole file.
+    /// Verifies a file's size and checksum, and opens it for reading.
     ///
     /// # Errors
-    /// If it is not what was written, or a newer release has written it.
+    /// Fails if the file is corrupt or was written in a newer format.
     pub fn open(entry: &FileEntry, bytes: &Bytes) -> Result<Self, Error> {
         let damaged = |why: &str| Error::damaged(&entry.name, why);
         if bytes.len() as u64 != entry.bytes {
@@ -275,15 +276,15 @@ impl File {
         })
     }
 
-    /// Records of older files that are gone.
+    /// Returns the fingerprints of the older records that this file supersedes.
     pub fn gone(&self) -> &[Fingerprint] {
         &self.tail.gone
     }
 
-    /// The records of the next block; none after the last.
+    /// Returns the records of the next block, or `None` after the last block.
     ///
     /// # Errors
-    /// If they are not what was written.
+    /// Fails if the block is corrupt.
     pub fn next_block(&mut self) -> Result<Option<Vec<(Fingerprint, Record)>>, Error> {
         if self.blocks.is_empty() {
             if self.next == self.tail.records.len() {
@@ -313,7 +314,8 @@ impl File {
         Ok(Some(records))
     }
 
-    /// Takes the next block, or all that is left if its length cannot be right.
+    /// Consumes and decompresses the next block. If the block's length is invalid, discards the rest of the
+    /// file.
     fn unpack(&mut self) -> Option<Bytes> {
         let lengths = self.length().zip(self.length());
         let Some((unpacked, packed)) = lengths.filter(|(_, packed)| *packed <= self.blocks.len()) else {
@@ -330,10 +332,10 @@ impl File {
     }
 }
 
-/// What can still be read of a damaged file, if its end is whole: that tells right records from wrong ones.
+/// Recovers the intact records of a damaged file, by checking each against the fingerprints in the tail.
 ///
 /// # Errors
-/// If its end is damaged, too.
+/// Fails if the tail is damaged too.
 pub(crate) fn salvage(entry: &FileEntry, bytes: &Bytes) -> Result<(Vec<(Fingerprint, Record)>, Tail), Error> {
     let tail_at = bytes.len().checked_sub(Tail::bytes(entry) as usize);
     let tail_at = tail_at
@@ -422,7 +424,7 @@ mod tests {
         }
     }
 
-    /// A wrong byte costs the records of its block at most, however long the file is.
+    /// A corrupt byte loses at most the records of its block, regardless of the file's size.
     #[test]
     fn what_is_right_in_a_damaged_file_is_read() {
         let record = |byte: u8| {

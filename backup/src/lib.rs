@@ -1,16 +1,18 @@
-//! Backups: their format, the places where they lie, and the steps of a restore.
+//! The backup format, the storage backends for backups, and the restore protocol.
+//!
+//! Layout of a backup repository:
 //!
 //! ```text
-//!   backups/42-7f3a91bc.json   a backup exists when this does: see `manifest`
+//!   backups/42-7f3a91bc.json   manifest; the backup exists once this object does: see `manifest`
 //!   files/7f3a91bc/9c-...      records of one slice of the hash space: see `file`
-//!   open/7f3a91bc              somebody writes or reads: see `shelf::marks`
-//!   alive/7f3a91bc             it is still there
-//!   damaged/files/...          this file was found damaged: no later backup builds on it
+//!   open/7f3a91bc              lease of a writer or reader: see `shelf::marks`
+//!   alive/7f3a91bc             heartbeat of that lease
+//!   damaged/files/...          marks a file as damaged, so that later backups do not reuse it
 //! ```
 //!
-//! In reading order: [`place`] reads and writes objects, [`file`] and [`manifest`] are their formats, [`slice`]
-//! puts the files of a slice together, [`shelf`] finds backups, and deletes what no backup names.
-//! [`restore`] takes the members of a cluster through a restore.
+//! Modules in reading order: [`place`] reads and writes objects, [`file`] and [`manifest`] define their
+//! formats, [`slice`] merges the incremental files of a slice, and [`shelf`] finds backups and garbage
+//! collects unreferenced files. [`restore`] coordinates the members of a cluster during a restore.
 #![warn(missing_docs)]
 
 use std::fmt::Write as _;
@@ -30,7 +32,7 @@ pub use place::{Access, Place};
 pub use shelf::{Name, Opened, Shelf};
 pub use slice::{Damage, SliceReader};
 
-/// Bytes as hexadecimal digits.
+/// Formats bytes as lowercase hexadecimal digits.
 fn hex(bytes: &[u8]) -> String {
     let mut digits = String::with_capacity(2 * bytes.len());
     for byte in bytes {

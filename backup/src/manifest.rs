@@ -1,5 +1,5 @@
-//! The manifest: a backup exists when its manifest does. It is JSON, so that people can read it, and ends with a
-//! checksum of all that stands before it.
+//! The backup manifest. A backup exists exactly when its manifest does. The manifest is human-readable JSON,
+//! and its last field is a checksum of all preceding bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,119 +12,123 @@ use crate::{
     hex,
 };
 
-/// Equal parts of the hash space, each with files of its own, however many partitions a cluster has.
+/// Number of slices: equal ranges of the hash space, each with its own files. It is independent of the
+/// cluster's partition count.
 pub const SLICES: u32 = 256;
 
 const FORMAT: u32 = 1;
 const CHECKSUM: &str = ",\"sha256\":\"";
-/// The name above, 64 digits, a quote, a brace and the end of the line.
+/// Length of the manifest's suffix: `CHECKSUM`, 64 hex digits, a quote, a brace and a newline.
 const CHECKSUM_BYTES: usize = CHECKSUM.len() + 64 + 3;
 
-/// A backup, or as much of one as is there already.
+/// The manifest of a finished or in-progress backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// Of the manifest; a newer one than this release knows is refused.
+    /// Manifest format version. Versions newer than this release supports are rejected.
     pub format: u32,
-    /// Grows from one backup of a place to the next; two that were made at once may share it.
+    /// Sequence number within the repository. Concurrently created backups may have the same number.
     pub number: u64,
-    /// Random.
+    /// Random backup ID.
     pub id: String,
-    /// The cluster's id, as hexadecimal digits.
+    /// Cluster ID in hexadecimal.
     pub cluster: String,
-    /// Of dynamoctl.
+    /// Version of the dynamoctl that created the backup.
     pub release: String,
-    /// Milliseconds since 1970.
+    /// Start time in Unix milliseconds.
     pub began_ms: u64,
-    /// The same; 0 while it is being made.
+    /// End time in Unix milliseconds, or 0 while the backup is in progress.
     pub ended_ms: u64,
-    /// Q, for people: a backup can be restored with another one.
+    /// Number of ring partitions (Q). Informational: the backup can be restored with a different number.
     pub partitions: u32,
-    /// N, for people.
+    /// Replication factor (N). Informational.
     pub factor: u32,
-    /// For people.
+    /// The cluster's members. Informational.
     pub members: Vec<Member>,
     /// The policies of all buckets that have one.
     pub buckets: Vec<Bucket>,
-    /// By number; a finished backup has all [`SLICES`].
+    /// The slices by index. A finished backup has all [`SLICES`].
     pub slices: BTreeMap<u32, Slice>,
-    /// While it is being made: the name of the backup whose files it shares, or nothing if it shares none. Missing before that is
-    /// decided, in a finished backup, and in those of earlier releases.
+    /// While the backup is in progress, the name of the backup whose files it reuses, or an empty string if
+    /// it reuses none. `None` before that is decided, in a finished backup, and in manifests of earlier
+    /// releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<String>,
-    /// Whoever made it has stopped before its end.
+    /// True if the backup's process stopped before finishing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
 }
 
-/// What all formats of the manifest have.
+/// The field that all manifest versions have.
 #[derive(Deserialize)]
 struct Version {
     format: u32,
 }
 
-/// A member of the cluster, when the backup began.
+/// A member of the cluster when the backup started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
+    /// Member ID.
     pub id: String,
-    /// Empty: none.
+    /// Zone, or empty if the cluster has no zones.
     pub zone: String,
 }
 
-/// A bucket's policy, in the words of `dynamo.admin.v1.Bucket`.
+/// A bucket policy, with the fields and enum names of `dynamo.admin.v1.Bucket`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bucket {
-    /// Its name.
+    /// Bucket name.
     pub name: String,
-    /// Such as `CONFLICT_SIBLINGS`.
+    /// Conflict resolution, such as `CONFLICT_SIBLINGS`.
     pub conflict: String,
-    /// 0: the cluster's, as the next ones.
+    /// Replication factor (N), or 0 for the cluster's default.
     pub replicas: u32,
-    /// R.
+    /// Read quorum (R), or 0 for the cluster's default.
     pub read_quorum: u32,
-    /// W.
+    /// Write quorum (W), or 0 for the cluster's default.
     pub write_quorum: u32,
-    /// 0: never.
+    /// Time to live in milliseconds, or 0 for no expiry.
     pub ttl_ms: u64,
-    /// Such as `READ_REPAIR_ASYNC`.
+    /// Read repair mode, such as `READ_REPAIR_ASYNC`.
     pub read_repair: String,
 }
 
-/// What a backup has of one part of the hash space.
+/// A backup's data for one range of the hash space.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Slice {
-    /// Records.
+    /// Number of records.
     pub records: u64,
-    /// The sum of their hashes, which wraps; the same as that of a node's hash trees.
+    /// Wrapping sum of the record hashes, as in a node's Merkle trees.
     #[serde(with = "digits")]
     pub sum: u64,
-    /// Oldest first. Those of older backups are shared.
+    /// The slice's files, oldest first. Files written by older backups are shared with those backups.
     pub files: Vec<FileEntry>,
-    /// Members who did not say all that they hold, and why. What nobody else had acknowledged may be missing.
+    /// Members that did not send all of their records, each with the cause. Writes acknowledged only by these
+    /// members may be missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lacks: BTreeMap<String, String>,
 }
 
-/// A file, as it must be.
+/// The manifest's description of a data file, used to verify it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
-    /// Below the place; it begins with `files/` and the id of the backup that wrote it.
+    /// Path in the repository. It starts with `files/` and the ID of the backup that wrote the file.
     pub name: String,
-    /// Its length.
+    /// Size in bytes.
     pub bytes: u64,
-    /// Records in it.
+    /// Number of records in the file.
     pub records: u64,
-    /// Records of older files that it calls gone.
+    /// Number of records of older files that this file supersedes.
     pub gone: u64,
-    /// Of the whole, as hexadecimal digits.
+    /// SHA-256 of the whole file in hexadecimal.
     pub sha256: String,
-    /// Buckets that have records in it. None: very many, or the file is of an earlier release; then any bucket may.
+    /// Buckets that have records in the file. `None` means that any bucket may: there are too many to list,
+    /// or an earlier release wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buckets: Option<BTreeSet<String>>,
 }
 
 impl Backup {
-    /// One of which nothing is there yet.
+    /// Creates an empty manifest.
     pub fn new(number: u64, id: String, cluster: String, began_ms: u64) -> Self {
         Self {
             format: FORMAT,
@@ -144,10 +148,10 @@ impl Backup {
         }
     }
 
-    /// The bytes of the manifest.
+    /// Serializes the manifest and appends its checksum.
     ///
     /// # Errors
-    /// None that a backup can cause.
+    /// Fails only if JSON serialization fails, which no manifest can cause.
     pub fn encode(&self) -> Result<Bytes, Error> {
         let json = serde_json::to_string(self).map_err(|error| Error::new(Kind::Other, error.to_string()))?;
         let body = json.strip_suffix('}').unwrap_or(&json);
@@ -155,10 +159,10 @@ impl Backup {
         Ok(format!("{body}{CHECKSUM}{checksum}\"}}\n").into())
     }
 
-    /// Reads a manifest; `name` is for errors.
+    /// Verifies and parses a manifest. `name` is used in error messages.
     ///
     /// # Errors
-    /// If it is not what was written, or a newer release has written it.
+    /// Fails if the manifest is corrupt or was written in a newer format.
     pub fn decode(name: &str, bytes: &[u8]) -> Result<Self, Error> {
         let body_bytes = bytes.len().checked_sub(CHECKSUM_BYTES);
         let (body, end) = body_bytes
@@ -177,7 +181,7 @@ impl Backup {
         serde_json::from_slice(&json).map_err(unreadable)
     }
 
-    /// Members who did not say all that they hold, and why.
+    /// Returns the members that did not send all of their records, each with the cause.
     pub fn lacks(&self) -> BTreeMap<&str, &str> {
         let lacks = self.slices.values().flat_map(|slice| &slice.lacks);
         lacks
@@ -185,22 +189,23 @@ impl Backup {
             .collect()
     }
 
-    /// Whether it has everything that was acknowledged before it began.
+    /// Returns true if the backup contains every write that was acknowledged before it started.
     pub fn is_complete(&self) -> bool {
         self.lacks().is_empty()
     }
 
-    /// Records of all slices.
+    /// Returns the total number of records.
     pub fn records(&self) -> u64 {
         self.slices.values().map(|slice| slice.records).sum()
     }
 
-    /// All files that it names.
+    /// Returns all files that the backup references.
     pub fn files(&self) -> impl Iterator<Item = &FileEntry> {
         self.slices.values().flat_map(|slice| &slice.files)
     }
 
-    /// Bytes of all its files, and of those that it does not share with older backups.
+    /// Returns the total size of the backup's files, and the size of the files that it does not share with
+    /// older backups, in bytes.
     pub fn bytes(&self) -> (u64, u64) {
         let own = format!("files/{}/", self.id);
         let new = self.files().filter(|file| file.name.starts_with(&own));
@@ -210,13 +215,13 @@ impl Backup {
         )
     }
 
-    /// The names of all its files.
+    /// Returns the names of all files that the backup references.
     pub fn names(&self) -> BTreeSet<String> {
         self.files().map(|file| file.name.clone()).collect()
     }
 }
 
-/// Numbers of 64 bits as hexadecimal digits: many readers of JSON round them.
+/// Serializes a `u64` as a hexadecimal string, because many JSON parsers round 64-bit numbers.
 mod digits {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 

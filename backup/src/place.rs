@@ -1,4 +1,5 @@
-//! Where backups lie: a directory, or a bucket of S3 and its like, of Google or of Azure.
+//! The storage location of backups ([`Place`]): a local directory, or a bucket in S3-compatible storage,
+//! Google Cloud Storage or Azure Blob Storage.
 
 #[cfg(test)]
 use std::path::Path as FilePath;
@@ -31,57 +32,59 @@ mod wire;
 use address::{Address, Cloud};
 pub(crate) use wire::{Lasting, is_page};
 
-/// Between two tries; it doubles up to the longest. The library has tried for three minutes by then:
-/// <https://docs.rs/object_store/0.14.2/object_store/struct.RetryConfig.html>
+/// Bounds of the exponential backoff between retries. These retries come on top of the three minutes for
+/// which `object_store` retries: <https://docs.rs/object_store/0.14.2/object_store/struct.RetryConfig.html>
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_mins(1);
 
-/// How a place is reached.
+/// Options for opening a [`Place`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Access {
-    /// Without credentials in the environment, the machine's own identity is asked for, at 169.254.169.254. Never otherwise.
+    /// Allows using the machine's own identity from the instance metadata service (169.254.169.254) if the
+    /// environment has no credentials. If false, that service is never contacted.
     pub identity: bool,
-    /// A directory that is not there is made.
+    /// Creates the directory if it does not exist.
     pub create: bool,
 }
 
-/// A directory or bucket, of which some objects belong to backups.
+/// A directory or bucket that stores backups. It may also contain unrelated objects.
 #[derive(Clone)]
 pub struct Place {
     store: Arc<dyn ObjectStore>,
-    /// The same, but it sends a checksum with each object. Buckets of S3 with a retention take none without
-    /// (<https://docs.aws.amazon.com/AmazonS3/latest/userguide/object-lock-managing.html>), and others take none with one
-    /// (<https://github.com/iterate-ch/cyberduck/issues/16107>).
+    /// A second client for the same store that sends a checksum with each upload. S3 buckets with Object Lock
+    /// require the checksum
+    /// (<https://docs.aws.amazon.com/AmazonS3/latest/userguide/object-lock-managing.html>), but some other
+    /// stores reject it (<https://github.com/iterate-ch/cyberduck/issues/16107>).
     checking: Option<Arc<dyn ObjectStore>>,
-    /// The place has asked for checksums.
+    /// Set once the store has rejected an upload for lack of a checksum.
     checks: Arc<AtomicBool>,
     root: Path,
-    /// As the user wrote it.
+    /// The address as the user wrote it, for messages.
     shown: String,
-    /// How long it is asked again when it does not answer.
+    /// How long to retry transient failures.
     patience: Duration,
-    /// Told when that begins.
+    /// Called before the first retry of a request.
     waits: Arc<dyn Fn(&Error) + Send + Sync>,
-    /// It had no room for an object.
+    /// Set when a request fails because the storage is full.
     full: Arc<AtomicBool>,
 }
 
-/// An object.
+/// The metadata of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Below the place, such as `open/7f3a91bc`.
+    /// Path relative to the location's root, such as `open/7f3a91bc`.
     pub name: String,
-    /// Its length.
+    /// Size in bytes.
     pub bytes: u64,
-    /// When it was written, in milliseconds since 1970, by the place's own clock.
+    /// Modification time in Unix milliseconds, by the store's clock.
     pub written_ms: i64,
 }
 
 impl Place {
-    /// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or a directory. Nothing is asked yet.
+    /// Opens `s3://BUCKET/PATH`, `gs://BUCKET/PATH`, `az://CONTAINER/PATH` or a directory. Sends no request.
     ///
     /// # Errors
-    /// If the address cannot be understood, credentials are missing, or the directory is not there.
+    /// Fails if the address is invalid, credentials are missing, or the directory does not exist.
     pub fn open(address: &str, access: Access) -> Result<Self, Error> {
         let wrong = |why: &str| Error::new(Kind::Other, format!("{address}: {why}"));
         let (cloud, bucket, root) = match address::read(address).map_err(|why| wrong(&why))? {
@@ -91,7 +94,8 @@ impl Place {
             }
             Address::Bucket(cloud, bucket, root) => (cloud, bucket, root),
         };
-        // TLS by the same code as all other programs here; it fails only if it is there already.
+        // Use the same TLS provider as the project's other binaries. This fails only if a provider is already
+        // installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let store = match cloud {
             Cloud::S3 => clouds::s3(&bucket, access, false),
@@ -117,7 +121,7 @@ impl Place {
         }
     }
 
-    /// A directory that need not outlive the machine.
+    /// Opens a directory without fsync, for tests.
     #[cfg(test)]
     pub(crate) fn unsynced(dir: &FilePath) -> Self {
         let store = LocalFileSystem::new_with_prefix(dir).expect("the directory is there");
@@ -128,7 +132,8 @@ impl Place {
         )
     }
 
-    /// Goes on asking for so long when the place does not answer, and tells so when it begins.
+    /// Retries transient failures for up to `patience`, and calls `waits` before the first retry of each
+    /// request.
     #[must_use]
     pub fn patient(self, patience: Duration, waits: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         Self {
@@ -138,20 +143,20 @@ impl Place {
         }
     }
 
-    /// Whether it has had no room since this was last asked.
+    /// Returns true if the storage has been full since the previous call.
     pub fn was_full(&self) -> bool {
         self.full.swap(false, Relaxed)
     }
 
-    /// As the user wrote it.
+    /// Returns the address as the user wrote it.
     pub fn shown(&self) -> &str {
         &self.shown
     }
 
-    /// Writes an object, whole or not at all; it is durable then.
+    /// Writes an object atomically and durably.
     ///
     /// # Errors
-    /// If the place does not take it.
+    /// Fails if the store rejects the write.
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let (path, mut tries) = (self.path(name), Tries::default());
         loop {
@@ -167,11 +172,13 @@ impl Place {
         }
     }
 
-    /// Writes an object of a new name. A place that keeps what it has refuses to take it twice, which happens if an
-    /// answer was lost.
+    /// Writes an object under a new name.
+    ///
+    /// If a response is lost and the write is retried, a store with a retention policy rejects the retry as
+    /// an overwrite. That counts as success if the stored contents match.
     ///
     /// # Errors
-    /// If the place does not take it.
+    /// Fails if the store rejects the write.
     pub async fn add(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let written = self.put(name, bytes.clone()).await;
         let is_kept = matches!(&written, Err(error) if error.kind == Kind::Retained);
@@ -184,7 +191,7 @@ impl Place {
     /// Reads an object.
     ///
     /// # Errors
-    /// `Missing` if it is not there.
+    /// Returns `Missing` if the object does not exist.
     pub async fn get(&self, name: &str) -> Result<Bytes, Error> {
         let (path, mut tries) = (self.path(name), Tries::default());
         loop {
@@ -196,10 +203,10 @@ impl Place {
         }
     }
 
-    /// Reads the last bytes of an object of that length.
+    /// Reads the final `last` bytes of an object whose size is `length`.
     ///
     /// # Errors
-    /// `Missing` if it is not there.
+    /// Returns `Missing` if the object does not exist.
     pub async fn get_last(&self, name: &str, last: u64, length: u64) -> Result<Bytes, Error> {
         let (path, mut tries) = (self.path(name), Tries::default());
         loop {
@@ -211,10 +218,10 @@ impl Place {
         }
     }
 
-    /// Removes an object; one that is not there is no error.
+    /// Deletes an object. A missing object is not an error.
     ///
     /// # Errors
-    /// If the place does not do it.
+    /// Fails if the store rejects the deletion.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
         let (path, mut tries) = (self.path(name), Tries::default());
         loop {
@@ -225,10 +232,10 @@ impl Place {
         }
     }
 
-    /// All objects whose names begin with that folder.
+    /// Lists all objects under the directory `folder`, recursively.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// Fails if the listing fails.
     pub async fn list(&self, folder: &str) -> Result<Vec<Item>, Error> {
         let (path, mut tries) = (self.path(folder), Tries::default());
         let found: Vec<ObjectMeta> = loop {
@@ -253,10 +260,10 @@ impl Place {
         name.split('/').fold(self.root.clone(), Path::join)
     }
 
-    /// Waits until the place may be asked again.
+    /// Sleeps for the backoff delay if the failed request should be retried.
     ///
     /// # Errors
-    /// The error itself, if it is one that stays, or has stayed for too long.
+    /// Returns the classified error if it is permanent or the retry time is used up.
     async fn may_retry(
         &self,
         name: &str,
@@ -277,12 +284,13 @@ impl Place {
     }
 }
 
-/// "Content-MD5 OR x-amz-checksum- HTTP header is required ...", and what others write in its place.
+/// Returns true for "Content-MD5 OR x-amz-checksum- HTTP header is required ..." and the equivalent errors of
+/// other stores.
 fn wants_checksum(error: &object_store::Error) -> bool {
     error.to_string().to_ascii_lowercase().contains("content-md5")
 }
 
-/// How long one request has been tried.
+/// The retry state of one request.
 struct Tries {
     began: Instant,
     pause: Duration,

@@ -1,12 +1,13 @@
-//! What members are told when a whole backup goes into a cluster without data, in which order, and what follows if one
-//! fails. `dynamoctl` reaches them by sockets, and the simulator by its own network.
+//! The protocol for restoring a full backup into an empty cluster: the calls to the members, their order and
+//! the failure handling. `dynamoctl` runs it over real connections, and the simulator over its simulated
+//! network.
 //!
 //! ```text
-//!   begin ─▶ take_in ─▶ end        all members join, get their records, and answer reads
-//!               └─────▶ cancel     or they remove what the backup has brought
+//!   begin ─▶ take_in ─▶ end        all members join, receive their records, and serve reads
+//!               └─────▶ cancel     or they remove the restored records
 //! ```
 //!
-//! Whoever is interrupted begins again from the start: a step that was taken before changes nothing.
+//! Every step is idempotent, so an interrupted restore is simply run again from the start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,15 +30,15 @@ use crate::Record;
 
 mod cancel;
 
-/// Between two attempts to reach a member.
+/// Delay between retries of a call to a member.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The way to the members' admin ports.
+/// The transport to the members' admin ports.
 pub trait Members {
-    /// Adds to each call who makes it.
+    /// Adds the caller's credentials to each call.
     type Credentials: Interceptor;
 
-    /// Has `send` ask a member.
+    /// Runs `send` with a client for the member `holder`.
     fn call<T, F>(
         &self,
         holder: &Holder,
@@ -47,22 +48,22 @@ pub trait Members {
         F: Future<Output = Result<Response<T>, Status>>;
 }
 
-/// What one member is asked with.
+/// The gRPC client for one member.
 pub type MemberClient<M> = BackupClient<InterceptedService<Channel, <M as Members>::Credentials>>;
 
-/// Why a member did not do what it was asked.
+/// A failed call to a member.
 #[derive(Debug, Clone)]
 pub struct Refused {
-    /// In a few words.
+    /// A short description of the cause.
     pub why: String,
-    /// The same may succeed a little later.
+    /// True if the failure is transient, so that a retry may succeed.
     pub may_pass: bool,
 }
 
 impl Refused {
-    /// What a failed call says.
+    /// Classifies the status of a failed call.
     pub fn of(status: &Status) -> Self {
-        // Only a failed connection has a source; what the node itself answers has none.
+        // Only transport errors have a source. A status returned by the node has none.
         let broken = std::error::Error::source(status).is_some();
         let may_pass = broken || status.code() == Code::Unavailable;
         let why = if broken {
@@ -82,76 +83,80 @@ impl Refused {
     }
 }
 
-/// Why a restore does not go on.
+/// The reason that a restore stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Halted {
-    /// A member refuses, or does not answer.
+    /// A member rejected a call or did not respond.
     #[error("{member}: {why}")]
     Member {
-        /// What it was asked for.
+        /// The step that failed.
         step: RestoreStep,
-        /// Its id.
+        /// Member ID.
         member: String,
-        /// In a few words.
+        /// A short description of the cause.
         why: String,
     },
-    /// The sum that this member answered is not that of its records.
+    /// The hash sum that this member returned does not match the records sent to it.
     #[error("{0} has taken in something else than it was sent")]
     WrongSum(String),
-    /// All primaries of a partition are gone for good.
+    /// All primaries of a partition have been declared dead.
     #[error("some data would have no member that is not declared dead")]
     NoPrimary,
 }
 
-/// What members are asked for.
+/// A step of the restore protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoreStep {
-    /// To say that they hold no data.
+    /// Checking that the members are empty.
     Check,
-    /// To become part of the restore.
+    /// Joining the members to the restore.
     Join,
-    /// To take records in, or to end the restore.
+    /// Sending records, or finishing the restore.
     Fill,
-    /// To give a restore up.
+    /// Cancelling a restore.
     Cancel,
 }
 
-/// How a restore finds the members.
+/// The state in which [`Restorer::begin`] found the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begun {
-    /// Ready for the records.
+    /// The members are ready to receive records.
     Now {
-        /// Several had lost their data when they joined, so that none can get them back from the others.
+        /// True if several members had lost their data when they joined, so they cannot recover it from each
+        /// other.
         accepts_loss: bool,
     },
-    /// Everything is there already, and only the end was not told everywhere.
+    /// All records are already restored, but not every member has been notified of completion.
     AtItsEnd,
-    /// It was over long ago, and clients may have changed the data since.
+    /// The restore finished earlier, and clients may have changed the data since.
     Before,
 }
 
-/// Takes the members of a cluster through restores. A restore has an id, which is the same in each attempt.
+/// Coordinates restores across the members of a cluster. Each restore has an ID, which stays the same across
+/// attempts.
 pub struct Restorer<'a, M> {
-    /// How they are reached.
+    /// The transport to the members.
     pub members: &'a M,
-    /// Who they are, and what each holds.
+    /// The members, and the primaries of each partition.
     pub layout: &'a HoldersResponse,
-    /// How long one may be away.
+    /// How long to retry calls to an unreachable member.
     pub patience: Duration,
-    /// Tells the user what is waited for, and what may be lost.
+    /// Reports retries and possible data loss to the user.
     pub note: &'a dyn Fn(&str),
 }
 
 impl<M: Members> Restorer<'_, M> {
-    /// What the members are restoring, or have restored; of different answers the one that needs somebody most.
+    /// Returns the restore that the members are running or have finished. If their responses differ, returns
+    /// the state that most needs intervention.
     pub async fn restoring(&self) -> Option<RestoringResponse> {
         let asked = self.layout.holders.iter().map(|holder| self.part_of(holder));
-        // Those of earlier releases do not tell.
+        // Ignore errors: members of earlier releases do not implement this call.
         let told = join_all(asked).await.into_iter().flatten();
         let urgency = |stage| match stage {
             Stage::Unspecified => 0,
             Stage::Filled => 1,
-            // Who says so has heard that everything is everywhere: nothing can be given up any more.
+            // A member in this stage has confirmation that all members have all records, so the restore can
+            // no longer be cancelled.
             Stage::Over => 2,
             Stage::Filling => 3,
             Stage::CalledOff => 4,
@@ -160,20 +165,22 @@ impl<M: Members> Restorer<'_, M> {
             .max_by_key(|told| (urgency(told.stage()), !told.backup.is_empty()))
     }
 
-    /// Makes all members part of a restore. `backup`: as people name it. `instead`: they give up another one for it.
+    /// Joins all members to a restore. `backup` is the backup's display name. If `instead` is true, members
+    /// cancel any other restore first.
     pub async fn begin(&self, id: u64, backup: &str, instead: bool) -> Result<Begun, Halted> {
         if instead {
             self.make_way(id).await?;
         }
-        // First all are asked, so that no member of a cluster with data stops answering.
+        // Do a dry run on all members first, so that no member of a non-empty cluster stops serving.
         let asked = join_all(self.primaries().map(|holder| self.would_join(holder, id))).await;
         let mut finished = asked.iter().flatten().filter(|answer| answer.finished).peekable();
         if finished.peek().is_some() {
-            // Who has heard that all know of the end has forgotten the restore.
+            // A member forgets the restore once it is notified that all members know of its completion.
             let over = finished.all(|answer| !answer.again);
             return Ok(if over { Begun::Before } else { Begun::AtItsEnd });
         }
-        // Then the cluster was new when it began, and whoever holds data or has lost them joins the others.
+        // If any member is already in the restore, the cluster was empty when it began. Members that have
+        // data or have lost it may then join too.
         let joins = instead || asked.iter().flatten().any(|answer| answer.again);
         if !joins {
             for (holder, answer) in self.primaries().zip(asked) {
@@ -212,7 +219,8 @@ impl<M: Members> Restorer<'_, M> {
         Ok(Begun::Now { accepts_loss })
     }
 
-    /// Brings records to their primaries. A member that restarts takes the same records again: that changes nothing.
+    /// Sends records to their primaries. Idempotent, so a member that restarts can safely receive the same
+    /// records again.
     pub async fn take_in(&self, id: u64, records: Vec<Record>) -> Result<(), Halted> {
         let mut batches: BTreeMap<u32, (u64, Vec<StoredRecord>)> = BTreeMap::new();
         let shift = u64::BITS - self.layout.partitions.len().ilog2();
@@ -248,13 +256,14 @@ impl<M: Members> Restorer<'_, M> {
         try_join_all(sent).await.map(drop)
     }
 
-    /// Reads are answered once all members have everything. No member forgets the restore before all know that.
+    /// Finishes the restore in two phases. Members serve reads once all members have all records, and none
+    /// forgets the restore until all have been notified of that.
     pub async fn end(&self, id: u64, begun: Begun) -> Result<(), Halted> {
         for everywhere in [false, true] {
             for holder in self.primaries() {
                 let refused = match self.would_join(holder, id).await {
                     Ok(answer) if answer.again => None,
-                    // It was told everything before, and goes on like any other.
+                    // This member has already completed both phases and operates normally.
                     Ok(answer) if answer.finished => continue,
                     Ok(_) => Some(Refused {
                         why: "it has lost its data meanwhile".to_owned(),
@@ -263,7 +272,8 @@ impl<M: Members> Restorer<'_, M> {
                     Err(refused) => Some(refused),
                 };
                 match refused {
-                    // It has lost its data since, and gets them back from the others.
+                    // The member lost its data after the restore was complete, and recovers it from the other
+                    // members.
                     Some(refused) if !refused.may_pass && (begun == Begun::AtItsEnd || everywhere) => {
                         continue;
                     }
@@ -279,13 +289,15 @@ impl<M: Members> Restorer<'_, M> {
         Ok(())
     }
 
-    /// Tells that a restore is over to members that may not have heard it. To all others that says nothing.
+    /// Notifies members that may have missed it that the restore is complete. It has no effect on the other
+    /// members.
     pub async fn remind(&self, id: u64) {
         let holders = self.layout.holders.iter();
         join_all(holders.map(|holder| self.restored(holder, id, true, false))).await;
     }
 
-    /// The members that hold data. Those that are only to join get them from these.
+    /// Returns the members that are primaries of a partition. Members that are still joining receive their
+    /// data from these.
     fn primaries(&self) -> impl Iterator<Item = &Holder> {
         let partitions = self.layout.partitions.iter();
         let places: BTreeSet<u32> = partitions
@@ -327,7 +339,7 @@ impl<M: Members> Restorer<'_, M> {
         self.members.call(holder, send).await.map(drop)
     }
 
-    /// Asks a member until it answers, refuses for good, or has been away too long.
+    /// Retries a call until it succeeds, fails permanently, or `patience` runs out.
     async fn insist<T, F>(&self, holder: &Holder, send: impl Fn(MemberClient<M>) -> F) -> Result<T, Refused>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -1,9 +1,10 @@
-//! All backups of a place: finds them, and deletes them with the files that only they name.
+//! The backup repository ([`Shelf`]): finds backups, deletes them, and garbage collects unreferenced files.
 //!
-//! Others may write and read at the same time, on other machines. Buckets have no locks, but each object is read as it
-//! was written last. So everybody who needs files first puts `open/ID`, a [mark](marks), and then looks for the manifests
-//! that name them. Whoever deletes goes the other way: it removes manifests, lists the files, then looks who is there,
-//! then reads all manifests again. One of the two always sees the other.
+//! Other processes, on other machines, may read and write concurrently. Buckets have no locks, but they
+//! provide read-after-write consistency, so safety follows from ordering. A process that needs files first
+//! writes a lease at `open/ID` (a [mark](marks)), and then reads the manifests that reference the files. A
+//! deletion uses the opposite order: it deletes manifests, lists the files, reads the leases, and then reads
+//! all manifests again. At least one of the two always observes the other.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,48 +24,51 @@ mod marks;
 
 pub use marks::{Opened, reading};
 
-/// Objects that are read or removed at once.
+/// Maximum number of objects read or deleted concurrently.
 const AT_ONCE: usize = 8;
-/// Before the name of a damaged file.
+/// Prefix of the objects that mark a file as damaged.
 const DAMAGED: &str = "damaged/";
 
-/// The backups of a place.
+/// A backup repository: all backups in one storage location.
 #[derive(Clone)]
 pub struct Shelf {
-    /// Where they lie.
+    /// The storage location.
     pub place: Place,
 }
 
-/// Names a backup.
+/// The identifier of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// Orders backups.
+    /// Sequence number, which orders backups.
     pub number: u64,
-    /// Tells two apart that were made at once.
+    /// Random ID, which distinguishes concurrently created backups with the same number.
     pub id: String,
 }
 
-/// Which backup is wanted.
+/// A selector for a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// The newest that lacks nothing.
+    /// The newest complete backup.
     Latest,
-    /// By its number, and by its id if two share that.
+    /// A backup number, with the ID if several backups have that number.
     Named(u64, Option<String>),
 }
 
-/// What a deletion came to.
+/// The result of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deleted {
-    /// Backups that were deleted, from the first on. The place keeps the others until their retention is over.
+    /// Number of backups deleted, counted from the start of the requested list. The store's retention policy
+    /// blocked the rest.
     pub backups: usize,
-    /// Files that were removed.
+    /// Number of files deleted.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the deleted files in bytes.
     pub bytes: u64,
-    /// Somebody is writing or reading: files stay until the next deletion.
+    /// True if some files were kept until the next deletion, because an active writer or reader may need
+    /// them.
     pub busy: bool,
-    /// This backup cannot be read, and may need any of the files: they stay until it is deleted.
+    /// The number of a backup whose manifest is unreadable. It may reference any file, so no files are
+    /// deleted until that backup is deleted.
     pub unreadable: Option<u64>,
 }
 
@@ -114,10 +118,10 @@ impl Name {
 }
 
 impl Shelf {
-    /// All backups, oldest first.
+    /// Returns the names of all backups, oldest first.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// Fails if the listing fails.
     pub async fn names(&self) -> Result<Vec<Name>, Error> {
         let found = self.place.list("backups").await?;
         let mut names: Vec<Name> = found
@@ -128,19 +132,20 @@ impl Shelf {
         Ok(names)
     }
 
-    /// One backup.
+    /// Loads a backup's manifest.
     ///
     /// # Errors
-    /// `Missing` if it is not there.
+    /// Returns `Missing` if the backup does not exist.
     pub async fn load(&self, name: &Name) -> Result<Backup, Error> {
         let object = name.object();
         Backup::decode(&object, &self.place.get(&object).await?)
     }
 
-    /// All backups, oldest first, each with what is wrong if it cannot be read. One that is deleted meanwhile is left out.
+    /// Loads all manifests, oldest first, with a separate result for each. Backups that are deleted
+    /// concurrently are omitted.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// Fails if the listing fails.
     pub async fn all(&self) -> Result<Vec<(Name, Result<Backup, Error>)>, Error> {
         let names = self.names().await?;
         let loads = names.into_iter().map(|name| async {
@@ -157,15 +162,15 @@ impl Shelf {
             .collect())
     }
 
-    /// The backup that is wanted.
+    /// Finds and loads the selected backup.
     ///
     /// # Errors
-    /// `Missing` if there is none, or two of that number.
+    /// Returns `Missing` if no backup matches or the number is ambiguous.
     pub async fn find(&self, wanted: &Wanted) -> Result<(Name, Backup), Error> {
         if let Wanted::Named(number, id) = wanted {
             let name = self.named(*number, id.as_deref()).await?;
             return match self.load(&name).await {
-                // Somebody has just deleted it.
+                // The backup was deleted concurrently.
                 Err(error) if error.kind == Kind::Missing => Err(self.none(*number)),
                 loaded => loaded.map(|backup| (name, backup)),
             };
@@ -181,10 +186,10 @@ impl Shelf {
         Err(self.missing("there is no complete backup; `dynamoctl backup list` shows all"))
     }
 
-    /// The backup of that number, whether it can be read or not.
+    /// Resolves a backup number to its name, without reading the manifest.
     ///
     /// # Errors
-    /// `Missing` if there is none, or two of that number and no `id`.
+    /// Returns `Missing` if no backup matches, or if several do and `id` is `None`.
     pub async fn named(&self, number: u64, id: Option<&str>) -> Result<Name, Error> {
         let mut names = self.names().await?;
         names.retain(|name| name.number == number && id.is_none_or(|id| name.id == id));
@@ -206,22 +211,23 @@ impl Shelf {
         Error::new(Kind::Missing, format!("{}: {why}", self.place.shown()))
     }
 
-    /// Makes a backup visible, whole.
+    /// Publishes a backup atomically by writing its manifest.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the manifest cannot be written.
     pub async fn publish(&self, backup: &Backup) -> Result<(), Error> {
         self.place.add(&Name::of(backup).object(), backup.encode()?).await
     }
 
-    /// Deletes backups, then the files that nobody needs any more.
+    /// Deletes the given backups, and then all files that no manifest or lease references.
     ///
     /// # Errors
-    /// If the place does not do it.
+    /// Fails if a storage request fails.
     pub async fn delete(&self, names: &[Name]) -> Result<Deleted, Error> {
         let (mut files_of, mut backups) = (BTreeMap::new(), 0);
         for name in names {
-            // Somebody may read it now, or make one that shares its files.
+            // Remember the backup's files: a concurrent process may be reading it or creating a backup that
+            // reuses them.
             if let Ok(backup) = self.load(name).await {
                 files_of.insert(name.to_string(), backup.names());
             }
@@ -285,10 +291,10 @@ impl Shelf {
         })
     }
 
-    /// Notes files that were found damaged, so that no later backup builds on them.
+    /// Marks files as damaged, so that later backups do not reuse them.
     ///
     /// # Errors
-    /// If the place takes no note.
+    /// Fails if a marker cannot be written.
     pub async fn note_damage(&self, files: impl IntoIterator<Item = &str>) -> Result<(), Error> {
         for file in files {
             let why = "this file is damaged\n";
@@ -297,10 +303,11 @@ impl Shelf {
         Ok(())
     }
 
-    /// Files of a backup that are missing, too short, or were found damaged, and why.
+    /// Returns the files of a backup that are missing, have the wrong size or are marked as damaged, each
+    /// with the reason.
     ///
     /// # Errors
-    /// If the files cannot be listed.
+    /// Fails if the files cannot be listed.
     pub async fn unusable(&self, backup: &Backup) -> Result<BTreeMap<String, &'static str>, Error> {
         let there = self.place.list("files").await?;
         let there: BTreeMap<String, u64> = there.into_iter().map(|file| (file.name, file.bytes)).collect();
@@ -320,7 +327,7 @@ impl Shelf {
         Ok(unusable.collect())
     }
 
-    /// Of files that are gone.
+    /// Deletes the damage markers of files that are not in the listing `before`.
     async fn forget_damage(&self, before: &[crate::place::Item]) -> Result<(), Error> {
         for note in self.place.list("damaged").await? {
             let file = note.name.strip_prefix(DAMAGED).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The files of a slice, put together. The newest is read first: it says which records of older files are gone.
+//! Merges the incremental files of a slice. Files are read newest first, because each lists the records of
+//! older files that it supersedes.
 
 use std::collections::HashSet;
 
@@ -11,13 +12,14 @@ use crate::{
     place::Place,
 };
 
-/// Ends of files that are read at once.
+/// Maximum number of file tails read concurrently.
 const TAILS_AT_ONCE: usize = 8;
 
-/// What a slice holds, without the records themselves; ascending. Reads 16 bytes for each record.
+/// Returns the sorted fingerprints of a slice's current records. Reads only the file tails, 16 bytes per
+/// record.
 ///
 /// # Errors
-/// If a file cannot be read, or together they are not what the backup says.
+/// Fails if a file cannot be read, or if the merged result does not match the manifest.
 pub async fn fingerprints(place: &Place, slice: &Slice) -> Result<Vec<Fingerprint>, Error> {
     let tails = slice.files.iter().rev().map(|entry| async move {
         let tail = place
@@ -55,10 +57,10 @@ fn check(slice: &Slice, records: u64, sum: u64) -> Result<(), Error> {
     Err(Error::damaged(name, why))
 }
 
-/// As [`fingerprints`], of the records themselves: also finds a wrong byte that no end of a file shows.
+/// Like [`fingerprints`], but reads the records themselves, so it also detects corruption outside the tails.
 ///
 /// # Errors
-/// As there.
+/// As [`fingerprints`].
 pub async fn checked_fingerprints(place: &Place, slice: &Slice) -> Result<Vec<Fingerprint>, Error> {
     let mut reader = SliceReader::new(place, slice);
     let mut all = Vec::new();
@@ -72,31 +74,31 @@ pub async fn checked_fingerprints(place: &Place, slice: &Slice) -> Result<Vec<Fi
 /// A file that is missing or damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// Its name.
+    /// Name of the file.
     pub file: String,
-    /// What is wrong with it.
+    /// The error that reading the file caused.
     pub error: Error,
-    /// Records that are missing by it, or that come back as an older backup had them.
+    /// Number of records that are lost, or that revert to their version in an older backup.
     pub records: u64,
 }
 
-/// Gives out all records of a slice, a block at a time.
+/// Reads the current records of a slice, one block at a time.
 pub struct SliceReader<'a> {
     place: &'a Place,
     slice: &'a Slice,
-    /// Still to be read; the last one is next.
+    /// Files not yet read. The last is read next.
     left: &'a [FileEntry],
     file: Option<File>,
     gone: HashSet<Fingerprint>,
     records: u64,
     sum: u64,
-    /// Goes on when a file cannot be read.
+    /// Whether to continue after a missing or damaged file.
     goes_on: bool,
     damages: Vec<Damage>,
 }
 
 impl<'a> SliceReader<'a> {
-    /// From the start. It ends at the first file that cannot be read.
+    /// Creates a reader that fails at the first unreadable file.
     pub fn new(place: &'a Place, slice: &'a Slice) -> Self {
         Self {
             place,
@@ -111,7 +113,8 @@ impl<'a> SliceReader<'a> {
         }
     }
 
-    /// Gives out all that can be read. What cannot be is told by [`damages`](Self::damages).
+    /// Creates a reader that returns all readable records, and reports missing or damaged files in
+    /// [`damages`](Self::damages).
     pub fn of_what_is_there(place: &'a Place, slice: &'a Slice) -> Self {
         Self {
             goes_on: true,
@@ -119,15 +122,16 @@ impl<'a> SliceReader<'a> {
         }
     }
 
-    /// Files that were missing or damaged so far.
+    /// Returns the missing or damaged files found so far.
     pub fn damages(&self) -> &[Damage] {
         &self.damages
     }
 
-    /// The next records; none after the last, once their sum has been found right.
+    /// Returns the next batch of records, or `None` at the end, after verifying the slice's record count and
+    /// hash sum.
     ///
     /// # Errors
-    /// If a file cannot be read, or is not what was written.
+    /// Fails if a file cannot be read or is corrupt.
     pub async fn next(&mut self) -> Result<Option<Vec<Record>>, Error> {
         loop {
             let Some(file) = &mut self.file else {
@@ -149,7 +153,8 @@ impl<'a> SliceReader<'a> {
         }
     }
 
-    /// Opens the next file. Of a damaged one, gives the records that can be read.
+    /// Opens the next file. If it is damaged and the reader tolerates damage, returns the records that can be
+    /// salvaged.
     async fn open(&mut self, entry: &FileEntry) -> Result<Option<Vec<Record>>, Error> {
         let read = self.place.get(&entry.name).await;
         let opened = read.map(|bytes| (File::open(entry, &bytes), bytes));
@@ -178,7 +183,7 @@ impl<'a> SliceReader<'a> {
         Ok(Some(records))
     }
 
-    /// Leaves out what newer files call gone.
+    /// Drops the records that newer files supersede, and adds the rest to the running count and sum.
     fn count(&mut self, block: Vec<(Fingerprint, Record)>) -> Vec<Record> {
         let mut records = Vec::with_capacity(block.len());
         for (print, record) in block {
@@ -229,7 +234,7 @@ mod tests {
         }
     }
 
-    /// The next file: what has changed from one state to the other.
+    /// Adds an incremental file with the differences between the slice and `now`.
     async fn add(place: &Place, slice: &mut Slice, now: &BTreeMap<u8, u8>) {
         let before = fingerprints(place, slice).await.unwrap();
         let mut writer = FileWriter::default();
@@ -258,7 +263,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
-        /// Keys come, change, go and come back as they were.
+        /// Keys are added, changed, deleted and re-added with earlier values.
         #[test]
         fn whatever_changed_between_backups_the_last_state_is_read(
             states in prop::collection::vec(prop::collection::btree_map(0..6_u8, 0..2_u8, 0..6), 1..6),
@@ -311,7 +316,7 @@ mod tests {
         while let Some(records) = reader.next().await.unwrap() {
             read.extend(records);
         }
-        // The second key is as the first file had it: which records were replaced stood in the one that is gone.
+        // Key 2 reverts to its version in the first file, because the missing file recorded its replacement.
         assert_eq!(read, [record(4, 1), record(1, 1), record(2, 1)]);
         let damages = reader.damages();
         assert_eq!((damages.len(), damages[0].records), (1, 2), "{damages:?}");

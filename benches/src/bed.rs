@@ -1,4 +1,4 @@
-//! A system with its records, warm and ready to be measured.
+//! The test bed: a running system, loaded with records and warmed up for measurement.
 
 use std::{
     collections::BTreeMap,
@@ -30,29 +30,29 @@ use crate::{
     system::{Servers, Shape, Tally, Target},
 };
 
-/// Of a closed loop that finds out a rate.
+/// Duration of a closed-loop run that determines a system's throughput.
 pub(crate) const SEARCH: Duration = Duration::from_secs(10);
-/// Parts of the time in which the servers are idle: as many figures, for an interval.
+/// Number of samples into which the idle measurement is split, to get a confidence interval.
 const IDLE_PARTS: u32 = 5;
-/// Reads that must succeed in a row after a pause.
+/// Consecutive reads that must succeed after a paused system is resumed.
 const AWAKE_READS: u32 = 100;
-/// For that.
+/// Timeout for [`AWAKE_READS`] consecutive reads to succeed.
 const AWAKE_LIMIT: Duration = Duration::from_mins(1);
 
-/// A system that runs.
+/// A running system under test, with its client and workload.
 pub(crate) struct Bed {
     pub(crate) kind: Kind,
     pub(crate) shape: Shape,
     pub(crate) pids: Vec<u32>,
-    /// How it was warmed up.
+    /// Statistics of the warm-up.
     pub(crate) warm: WarmUp,
-    /// Processors that the servers use when nobody asks anything: the mean, and each part of the time.
+    /// CPU cores that the idle servers use, on average. `idle_parts` has the individual samples.
     pub(crate) idle: f64,
     pub(crate) idle_parts: Vec<f64>,
     load: Arc<Load>,
     target: Arc<dyn Target>,
     servers: Box<dyn Servers>,
-    // After the servers, which write there.
+    // Declared after `servers`, so that the servers are dropped before their directory.
     _files: Files,
 }
 
@@ -61,7 +61,7 @@ enum Files {
     Kept(PathBuf),
 }
 
-/// One run's figures.
+/// The results of one run.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Figures {
     pub(crate) pace: Pace,
@@ -70,36 +70,36 @@ pub(crate) struct Figures {
     pub(crate) operations_per_s: f64,
     pub(crate) failed: u64,
     pub(crate) failures: BTreeMap<String, u64>,
-    /// Reads of records that are there, and were not found.
+    /// Reads that did not find an existing record.
     pub(crate) missing: u64,
-    /// Why the run does not count, if so.
+    /// The reason why the run is invalid, if it is.
     pub(crate) void: Option<String>,
-    /// In a closed loop from sent to answered, in an open one from due to answered.
+    /// Measured from the send time in a closed loop, and from the scheduled time in an open loop.
     pub(crate) latency: Option<Latency>,
     pub(crate) reads: Option<Latency>,
     pub(crate) writes: Option<Latency>,
-    /// From due to sent; of an open loop.
+    /// Delay between the scheduled and the actual send time. Open loop only.
     pub(crate) slip: Option<Latency>,
-    /// Server processor time, without idle time.
+    /// Server CPU time per operation, minus the idle baseline.
     pub(crate) server_us_per_operation: f64,
     pub(crate) operations_per_cpu_s: f64,
-    /// This program's processor time.
+    /// CPU time of `kvbench` itself per operation.
     pub(crate) client_us_per_operation: f64,
-    /// Processors that the servers use when idle.
+    /// CPU cores that the servers use when idle.
     pub(crate) idle_cores: f64,
     pub(crate) cores: Cores,
     pub(crate) load_average: f64,
     pub(crate) memory: Vec<Memory>,
-    /// Values that a read found, on average; 1 without siblings.
+    /// Mean number of values per read; 1 without siblings.
     pub(crate) siblings_per_read: Option<f64>,
-    /// Where several operations travel in one.
+    /// Mean batch size, for clients that batch operations.
     pub(crate) operations_per_message: Option<f64>,
-    /// Requests of the client beyond one for each operation.
+    /// Hedged requests: client requests beyond one per operation.
     pub(crate) hedges: Option<u64>,
 }
 
 impl Bed {
-    /// Starts it, loads its records, and warms it up.
+    /// Starts the system, loads its records and warms it up.
     pub(crate) async fn prepare(kind: Kind, shape: Shape, workload: Workload, bench: &Bench) -> Result<Self> {
         let plan = bench.plan(workload);
         plan.check()?;
@@ -130,7 +130,7 @@ impl Bed {
         })
     }
 
-    /// Goes on with another workload, and warms it up if it is a new one.
+    /// Switches to `workload` and warms up again. Does nothing if the workload is unchanged.
     pub(crate) async fn switch_to(&mut self, workload: Workload, bench: &Bench) -> Result<()> {
         if workload != self.load.plan.workload {
             self.load = self.load.followed_by(workload);
@@ -140,7 +140,7 @@ impl Bed {
         Ok(())
     }
 
-    /// Lets systems come to rest, and measures what they use then.
+    /// Lets the systems settle, then measures their idle CPU usage.
     pub(crate) async fn rest(beds: &mut [&mut Self], bench: &Bench) -> Result<()> {
         sleep(bench.settle()).await;
         if bench.idle().is_zero() {
@@ -165,12 +165,12 @@ impl Bed {
         Ok(())
     }
 
-    /// Runs its load; `bystanders` are processes of other systems that do nothing.
+    /// Measures the current workload. `bystanders` are the PIDs of other, idle systems.
     pub(crate) async fn measure(&self, pace: Pace, elapsed: Duration, bystanders: &[u32]) -> Result<Figures> {
         self.measure_load(&self.load, pace, elapsed, bystanders).await
     }
 
-    /// The same with another load on its records.
+    /// Like [`Self::measure`], with a different load on the same records.
     pub(crate) async fn measure_load(
         &self,
         load: &Arc<Load>,
@@ -182,7 +182,7 @@ impl Bed {
             .await
     }
 
-    /// The same to another end.
+    /// Like [`Self::measure_load`], with an arbitrary stop condition.
     pub(crate) async fn measure_until(
         &self,
         load: &Arc<Load>,
@@ -209,7 +209,8 @@ impl Bed {
         })
     }
 
-    /// The rate that was asked for, or this share of what a closed loop of 64 does.
+    /// Returns `wanted` if set, or else the fraction `share` of the throughput of a closed loop with 64
+    /// tasks.
     pub(crate) async fn rate(&self, wanted: Option<f64>, share: f64) -> Result<f64> {
         if let Some(rate) = wanted {
             return Ok(rate);
@@ -223,23 +224,23 @@ impl Bed {
         Ok(rate)
     }
 
-    /// Runs its load, and measures nothing.
+    /// Runs the current workload without measuring it.
     pub(crate) async fn drive(&self, pace: Pace, elapsed: Duration) -> Result<()> {
         drive(&self.target, &self.load, pace, Until::Elapsed(elapsed)).await?;
         Ok(())
     }
 
-    /// What it does all the time.
+    /// Returns the current workload.
     pub(crate) fn load(&self) -> &Arc<Load> {
         &self.load
     }
 
-    /// What each server holds now.
+    /// Returns each server's current memory usage.
     pub(crate) fn memory(&self) -> Result<Vec<Memory>> {
         memory(&self.pids)
     }
 
-    /// Ours, for what only they can be asked.
+    /// Returns the Dynamo cluster, for admin requests. Fails for other systems.
     pub(crate) fn ring(&self) -> Result<&LocalRing> {
         let ring = self.servers.ring();
         ring.with_context(|| format!("{} are no nodes of ours", self.kind))
@@ -250,14 +251,14 @@ impl Bed {
         self.servers.kill(number).await
     }
 
-    /// Starts it again.
+    /// Restarts a killed server.
     pub(crate) fn launch(&mut self, number: usize) -> Result<()> {
         self.servers.launch(number)?;
         self.pids = self.servers.pids();
         Ok(())
     }
 
-    /// A client that asks this server alone.
+    /// Returns a client that connects only to the given server.
     pub(crate) async fn connect_to(&self, number: usize) -> Result<Arc<dyn Target>> {
         self.servers.connect_to(number).await
     }
@@ -270,7 +271,7 @@ impl Bed {
         pause(&self.pids, true)
     }
 
-    /// Lets it go on, and waits until it answers as before.
+    /// Resumes the paused servers, and waits until they serve reads reliably.
     pub(crate) async fn resume(&self) -> Result<()> {
         pause(&self.pids, false)?;
         let began = Instant::now();
@@ -299,7 +300,8 @@ impl Bed {
 }
 
 impl Figures {
-    /// What follows from the load alone; nothing of the machine or of siblings.
+    /// Computes the results that derive from the recorded operations and CPU usage, without machine or
+    /// sibling statistics.
     pub(crate) fn of(recorder: &Recorder, pace: Pace, cores: Cores, idle: f64) -> Self {
         let operations = recorder.done();
         let seconds = cores.elapsed.as_secs_f64();
@@ -339,7 +341,7 @@ impl Files {
                 .map(Self::Temporary)
                 .context("cannot make a temporary directory");
         };
-        // Servers of two systems, or of two shapes of one, share no directory.
+        // Each system, and each configuration of one system, gets its own directory.
         let dir = tempfile::Builder::new()
             .prefix(&format!("{kind}."))
             .tempdir_in(dir)
@@ -385,7 +387,7 @@ fn told(warm: &WarmUp, given: bool) -> String {
     )
 }
 
-/// What is going on; figures go to standard output.
+/// Prints a progress message to stderr. Results go to stdout.
 pub(crate) fn say(text: &str) {
     eprintln!("{text}");
 }

@@ -1,6 +1,6 @@
-//! Random numbers from a seed, the same on every machine: two runs with one seed ask for the same keys.
+//! A seeded, portable random number generator: two runs with the same seed request the same keys.
 
-/// SplitMix64 (Steele, Lea, Flood 2014): one addition and three multiplications a number, which no figure notices.
+/// SplitMix64 (Steele, Lea, Flood 2014). It is too cheap to affect the measurements.
 #[derive(Debug, Clone)]
 pub(crate) struct Chance(u64);
 
@@ -9,7 +9,7 @@ impl Chance {
         Self(seed)
     }
 
-    /// One of many streams of a seed.
+    /// Returns the generator for stream `number` of a seed.
     pub(crate) fn stream(seed: u64, number: u64) -> Self {
         let mut chance = Self(seed ^ number.wrapping_mul(0xd134_2543_de82_ef95));
         Self(chance.next())
@@ -23,12 +23,13 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// 0..1, without 1.
+    /// Returns a number in `[0, 1)`.
     pub(crate) fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// 0..`bound`, without `bound`, which is not 0. The bias is below 2^-40 for bounds below 2^24.
+    /// Returns a number in `[0, bound)`. `bound` must not be 0. The bias is below 2^-40 for bounds below
+    /// 2^24.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn numbers_are_those_of_the_reference() {
-        // Of the public-domain splitmix64.c with seed 1234567.
+        // Output of the public-domain splitmix64.c with seed 1234567.
         let mut chance = Chance::new(1_234_567);
         let first: Vec<u64> = (0..3).map(|_| chance.next()).collect();
         assert_eq!(

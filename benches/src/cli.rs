@@ -19,10 +19,10 @@ use crate::{
     system::{Background, Conflict, Durability, RedisWait, Route, Shape},
 };
 
-/// Measures what an operation costs: in Dynamo, in other stores, and in gRPC and RocksDB alone.
+/// Measures the cost of an operation in Dynamo, in other stores, and in bare gRPC and RocksDB.
 ///
-/// The main figure is the processor time that all servers use for one operation. It does not depend on what
-/// else the machine does. Everything runs on loopback, in temporary directories.
+/// The main metric is the total server CPU time per operation, which does not depend on other load on the
+/// machine. Everything runs on loopback, in temporary directories.
 #[derive(Debug, Parser)]
 #[command(name = "kvbench", version, after_help = EXAMPLES, args_override_self = true)]
 pub(crate) struct Cli {
@@ -47,38 +47,38 @@ Exit code: 0 if there is a figure, whether it is good or bad; 1 if there is none
 pub(crate) enum Command {
     /// Measure one system under one load
     Run(Run),
-    /// Compare two systems: measure them in turn, several times, and print the ratio of a figure
+    /// Compare two systems: measure them alternately, several times, and print the ratio of a metric
     Pair(Pair),
-    /// Find the concurrency at which a system needs the least processor time for an operation
+    /// Find the concurrency at which a system uses the least CPU time per operation
     Best(Best),
-    /// Measure what gRPC and RocksDB cost alone, and how much more a put and a get of ours cost
+    /// Measure the cost of bare gRPC and RocksDB, and Dynamo's overhead for a put and a get
     Parts(Parts),
-    /// Compare synced puts of ours with the syncs that the disk does for one writer
+    /// Compare Dynamo's synced puts with the disk's sync rate for a single writer
     Sync(Sync),
-    /// Compare latencies of ours while a node joins and hints are delivered with those at calm times
+    /// Compare Dynamo's latency during a node join and hinted handoff with its baseline latency
     Join(Join),
-    /// Measure which part of the cost of a put of ours is for hash trees
+    /// Measure the share of a Dynamo put's cost that is spent on Merkle trees
     Trees(Trees),
-    /// Compare the time from kill -9 of a node to its first get, and the memory, with those of a peer
+    /// Compare Dynamo with another store: time from kill -9 of a node to its first get, and memory usage
     Restart(Restart),
-    /// Compare read latencies of ours while one node stops for 100 ms of every second with calm ones
+    /// Compare Dynamo's read latency while one node is paused for 100 ms per second with its baseline latency
     Stall(Stall),
-    /// Serve echoes until standard input ends
+    /// Run an echo server until standard input is closed
     #[command(hide = true)]
     ServeEcho {
-        /// Use the protocol that nodes use among themselves, not gRPC
+        /// Use the inter-node protocol instead of gRPC
         #[arg(long)]
         links: bool,
     },
-    /// Put load on a store in this process; the job is JSON, and so are its figures
+    /// Benchmark a storage engine in this process; the job and the results are JSON
     #[command(hide = true)]
     DriveStore {
-        /// The job
+        /// The job, as JSON
         job: String,
     },
 }
 
-/// What is measured, and on which records.
+/// Options shared by all benchmarks: the servers, the data set and the measurement.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Bench {
     /// Number of server processes
@@ -87,13 +87,13 @@ pub(crate) struct Bench {
     /// When a server acknowledges a write
     #[arg(long, value_enum, default_value_t = Durability::Written)]
     pub(crate) durability: Durability,
-    /// Which node of ours coordinates a request
+    /// Which Dynamo node coordinates a request
     #[arg(long, value_enum, default_value_t = Route::Owner)]
     pub(crate) route: Route,
-    /// What our nodes do with concurrent values [default: lww; siblings for the workload siblings]
+    /// How Dynamo resolves concurrent writes [default: lww; siblings for the workload siblings]
     #[arg(long, value_enum)]
     pub(crate) conflict: Option<Conflict>,
-    /// How the load chooses records
+    /// Key distribution of the workload
     #[arg(long, value_enum, default_value_t = Distribution::Zipf)]
     pub(crate) dist: Distribution,
     /// Number of records that are loaded before anything is measured
@@ -108,13 +108,13 @@ pub(crate) struct Bench {
     /// Seed of the random keys and values
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Number of operations to warm up [default: 200000 or more, until they get no cheaper]
+    /// Number of warm-up operations [default: 200000 or more, until the cost per operation stops falling]
     #[arg(long, value_name = "COUNT")]
     pub(crate) warm_up: Option<u64>,
-    /// Number of threads that serve requests in each node of ours [default: a node's share of the processors]
+    /// Number of request threads per Dynamo node [default: the node's share of the CPU cores]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
-    /// How much background work our nodes may do
+    /// Throttling of background work on Dynamo nodes
     #[arg(long, value_enum, default_value_t = Background::Default)]
     pub(crate) background: Background,
     /// Whether each write to Redis has its own WAIT
@@ -123,31 +123,31 @@ pub(crate) struct Bench {
     /// Number of tasks that load the records and warm up
     #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) load_tasks: u32,
-    /// Seconds of rest between warm-up and measurement, in which the servers finish what is left to do
+    /// Seconds between warm-up and measurement, for the servers to finish pending work
     #[arg(long, default_value_t = 5.0, value_name = "S", value_parser = seconds)]
     pub(crate) settle_secs: f64,
-    /// Seconds in which the processor time of idle servers is measured; 0: count it as none
+    /// Seconds to measure the CPU usage of idle servers; 0 assumes that they use none
     #[arg(long, default_value_t = 10.0, value_name = "S", value_parser = seconds)]
     pub(crate) idle_secs: f64,
-    /// Processors that other programs may use; a pair or round with more does not count
+    /// CPU cores that other processes may use; a pair or round that exceeds this is discarded
     #[arg(long, default_value_t = 0.3, value_name = "CORES", value_parser = cores)]
     pub(crate) foreign_max: f64,
     /// Directory for the files of the servers [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// File to write all figures to as JSON, including those that the table leaves out
+    /// File to write all results to as JSON, including those that the table omits
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
 }
 
-/// What is asked for, and for how long.
+/// The load pattern: closed loop or open loop.
 #[derive(Debug, Clone, Args)]
 #[group(id = "pace", multiple = false)]
 pub(crate) struct Pacing {
     /// Closed loop: keep this number of operations in flight [default: 64]
     #[arg(long, value_name = "TASKS", group = "pace", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(crate) closed: Option<u32>,
-    /// Open loop: begin this number of operations a second; latency counts from when each one is due
+    /// Open loop: start this number of operations per second; latency is measured from the scheduled start
     #[arg(long, value_name = "PER_S", group = "pace", value_parser = rate)]
     pub(crate) rate: Option<f64>,
 }
@@ -183,7 +183,7 @@ pub(crate) struct Pair {
     /// Second system
     #[arg(long, value_enum)]
     pub(crate) b: Kind,
-    /// Figures to compare, separated by commas; latencies cannot be mixed with other figures
+    /// Metrics to compare, separated by commas; latencies cannot be mixed with other metrics
     #[arg(long, value_enum, value_delimiter = ',', required = true)]
     pub(crate) metric: Vec<Metric>,
     /// Mix of operations [default: that of the first metric, or a]
@@ -198,40 +198,41 @@ pub(crate) struct Pair {
     /// Number of operations in flight, or `best` for what `kvbench best` finds for each system
     #[arg(long, default_value = "64", value_name = "TASKS|best")]
     pub(crate) closed: Concurrency,
-    /// As --closed, for system a alone
+    /// Like --closed, for system a only
     #[arg(long, value_name = "TASKS|best")]
     pub(crate) a_closed: Option<Concurrency>,
-    /// As --closed, for system b alone
+    /// Like --closed, for system b only
     #[arg(long, value_name = "TASKS|best")]
     pub(crate) b_closed: Option<Concurrency>,
-    /// Operations a second for latencies [default: half of what the slower system does in a closed loop]
+    /// Operations per second for latency metrics [default: half of the slower system's closed-loop
+    /// throughput]
     #[arg(long, value_name = "PER_S", value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// Let the servers and the client of system a, which is ours or etcd, speak TLS
+    /// Use TLS for the servers and the client of system a, which must be ours or etcd
     #[arg(long)]
     pub(crate) a_tls: bool,
-    /// As --route, for system b alone: so ours can be compared with ours
+    /// Like --route, for system b only; use it to compare two Dynamo configurations
     #[arg(long, value_enum)]
     pub(crate) b_route: Option<Route>,
-    /// As --durability, for system b alone
+    /// Like --durability, for system b only
     #[arg(long, value_enum)]
     pub(crate) b_durability: Option<Durability>,
-    /// As --nodes, for system b alone
+    /// Like --nodes, for system b only
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) b_nodes: Option<u16>,
-    /// Ratio that must be reached
+    /// Threshold that the ratio must reach
     #[arg(long)]
     pub(crate) floor: Option<f64>,
-    /// Ratio that should be reached
+    /// Target that the ratio should reach
     #[arg(long)]
     pub(crate) aim: Option<f64>,
     /// Count a higher ratio of latencies as better, to measure how much faster b is than a
     #[arg(long)]
     pub(crate) more_is_better: bool,
-    /// Limit for the processor time of an idle server of system a, in percent of a processor
+    /// Threshold for the CPU usage of an idle server of system a, in percent of a core
     #[arg(long, value_name = "PERCENT")]
     pub(crate) idle_floor: Option<f64>,
-    /// Goal for the processor time of an idle server of system a, in percent of a processor
+    /// Target for the CPU usage of an idle server of system a, in percent of a core
     #[arg(long, value_name = "PERCENT")]
     pub(crate) idle_aim: Option<f64>,
     /// Stop the system that is not being measured with SIGSTOP, instead of leaving it idle
@@ -271,19 +272,19 @@ pub(crate) struct Parts {
     pub(crate) bench: Bench,
 }
 
-/// What is compared.
+/// The metric that is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Metric {
-    /// Puts per second of server processor time
+    /// Puts per second of server CPU time
     PutPerCpu,
-    /// Gets per second of server processor time
+    /// Gets per second of server CPU time
     GetPerCpu,
-    /// Operations of the workload per second of server processor time
+    /// Workload operations per second of server CPU time
     OpsPerCpu,
-    /// Server processor time of a put
+    /// Server CPU time per put
     CpuPerPut,
-    /// Server processor time of an operation of the workload
+    /// Server CPU time per workload operation
     CpuPerOp,
     /// Mean latency at the same rate
     Mean,
@@ -295,7 +296,7 @@ pub(crate) enum Metric {
     P999,
 }
 
-/// How many operations at a time.
+/// The number of operations in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Concurrency {
     Tasks(u32),
@@ -312,7 +313,7 @@ impl Metric {
         }
     }
 
-    /// Whether it is measured in an open loop.
+    /// Returns true for latency metrics, which are measured in an open loop.
     pub(crate) fn is_latency(self) -> bool {
         matches!(self, Self::Mean | Self::P50 | Self::P99 | Self::P999)
     }
@@ -415,7 +416,7 @@ impl Pair {
         self.workload.or(named).unwrap_or(Workload::A)
     }
 
-    /// Which way a metric's ratio is to go.
+    /// Returns whether a higher or a lower ratio is better for `metric`.
     pub(crate) fn better(&self, metric: Metric) -> Better {
         if self.more_is_better {
             Better::Higher
@@ -424,7 +425,8 @@ impl Pair {
         }
     }
 
-    /// Whether it is latencies that are compared; all of them, or none: they are measured in another loop.
+    /// Returns true if the metrics are latencies. Fails if latencies (open loop) are mixed with other metrics
+    /// (closed loop).
     pub(crate) fn is_latency(&self) -> Result<bool, anyhow::Error> {
         let latencies = self.metric.iter().filter(|metric| metric.is_latency()).count();
         anyhow::ensure!(

@@ -1,4 +1,4 @@
-//! What the disk and the network of this machine do without a store.
+//! Raw disk and loopback throughput, as baselines for the stores.
 
 use std::{
     fs::{self, File},
@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Of a copy.
+/// Buffer size for copying, in bytes.
 const BUFFER: usize = 1 << 20;
 
-/// Appends so many bytes and syncs them, again and again: how often a second, for one who waits for each.
+/// Returns the syncs per second of a single writer that repeatedly appends `bytes` bytes and syncs them.
 pub(crate) fn syncs_per_s(dir: &Path, bytes: usize, elapsed: Duration) -> io::Result<f64> {
     let path = dir.join("syncs");
     let mut file = File::create(&path)?;
@@ -28,8 +28,8 @@ pub(crate) fn syncs_per_s(dir: &Path, bytes: usize, elapsed: Duration) -> io::Re
     Ok(f64::from(syncs) / took)
 }
 
-/// Reads the tables of a store, sends them through a connection of loopback, and writes and syncs them at the other end, in `dir`:
-/// bytes a second. None without tables.
+/// Copies a store's table files over a loopback connection into `dir`, and syncs them. Returns bytes per
+/// second, or `None` if the store has no table files.
 pub(crate) fn copy_bytes_per_s(store: &Path, dir: &Path) -> io::Result<Option<f64>> {
     let files = tables(store)?;
     if files.is_empty() {
@@ -46,7 +46,7 @@ pub(crate) fn copy_bytes_per_s(store: &Path, dir: &Path) -> io::Result<Option<f6
                 Ok(mut file) => {
                     io::copy(&mut file, &mut to)?;
                 }
-                // A compaction has replaced it meanwhile.
+                // A concurrent compaction has removed the file.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }

@@ -1,8 +1,8 @@
-//! What of a node stores, in a process of its own: what that costs without a network. Bare RocksDB, set up as our nodes set it up; or
-//! a node's writer on it, with the hash trees that follow it or without.
+//! Benchmarks a node's storage layer in a child process, without a network: either bare RocksDB with the
+//! node's settings, or the node's writer on top of it, with or without Merkle trees.
 //!
-//! The load runs in that process, too, since calls into it would cost more than RocksDB does. What the load itself costs
-//! is measured on a target that does nothing, and taken off.
+//! The load generator runs in the same process, because inter-process calls would cost more than RocksDB
+//! does. Its own cost is measured against a no-op target and subtracted.
 
 use std::{
     path::{Path, PathBuf},
@@ -47,31 +47,31 @@ use crate::{
 };
 
 const BUCKET: &str = "kvbench";
-/// How the names of RocksDB's background threads begin.
+/// Name prefix of RocksDB's background threads.
 const ROCKS_THREADS: &str = "rocksdb:";
-/// Of the load's own cost.
+/// Number of no-op operations used to measure the load generator's own cost.
 const NOTHING_OPERATIONS: u64 = 200_000;
 
-/// The partitions of a ring, as its default has them; all of them are this one node's.
+/// The default number of ring partitions. This single node owns all of them.
 const PARTITIONS: u32 = 256;
-/// Records that are folded into trees at once; there are none yet.
+/// Batch limit for building the Merkle trees from existing records. The store is still empty at that point.
 const FOLD: ScanLimit = ScanLimit {
     entries: 1000,
     bytes: 1 << 20,
 };
 
-/// What stores.
+/// The storage engine under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Engine {
-    /// RocksDB alone
+    /// Bare RocksDB.
     Rocks,
-    /// A writer that nobody follows; it only writes
+    /// The node's writer without Merkle trees. Supports only writes.
     Writer,
-    /// A writer that hash trees follow; it only writes
+    /// The node's writer with Merkle trees. Supports only writes.
     WriterWithTrees,
 }
 
-/// What the process is told.
+/// The input of the child process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) engine: Engine,
@@ -79,26 +79,27 @@ pub(crate) struct Job {
     pub(crate) plan: Plan,
     pub(crate) tasks: u32,
     pub(crate) secs: f64,
-    /// As of every other system.
+    /// Number of warm-up operations, as in `--warm-up`.
     pub(crate) warm_up: Option<u64>,
     pub(crate) synced: bool,
 }
 
-/// What it answers.
+/// The output of the child process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Stored {
-    /// Of this process, in microseconds of processor time: RocksDB's background threads too, the load not.
+    /// CPU time per operation, including RocksDB's background threads and excluding the load generator.
     pub(crate) us_per_operation: f64,
-    /// Of these, RocksDB's background threads: flushes and compactions, which come in lumps.
+    /// The part of `us_per_operation` that RocksDB's background threads spend on flushes and compactions,
+    /// which are bursty.
     pub(crate) behind_us_per_operation: f64,
-    /// What the load took besides.
+    /// CPU time of the load generator per operation.
     pub(crate) load_us_per_operation: f64,
-    /// As of every other run.
+    /// The results, in the same format as for any other run.
     pub(crate) figures: serde_json::Value,
 }
 
 impl Job {
-    /// In a child process.
+    /// Runs the job in a child process.
     pub(crate) async fn run(&self) -> Result<Stored> {
         let program = std::env::current_exe().context("cannot find the running program")?;
         let job = serde_json::to_string(self)?;
@@ -142,7 +143,7 @@ impl Job {
         .await?;
         let mut cores = before.until(&Clocks::read(&[], &[])?);
         let behind = own_threads_cpu(ROCKS_THREADS)?.saturating_sub(behind);
-        // One process is both.
+        // This process is both client and server, so split its CPU time.
         let seconds = cores.elapsed.as_secs_f64();
         let load_cores = load_us * 1e-6 * recorder.done() as f64 / seconds;
         cores.servers = (cores.client - load_cores).max(0.0);
@@ -182,7 +183,7 @@ impl Job {
     }
 }
 
-/// Processor time that the load itself takes for an operation, in microseconds.
+/// Returns the load generator's own CPU time per operation, in microseconds.
 pub(crate) async fn load_us(load: &Arc<Load>, pace: Pace) -> Result<f64> {
     let nothing: Arc<dyn Target> = Arc::new(Nothing);
     let before = Clocks::read(&[], &[])?;
@@ -208,7 +209,8 @@ fn open(dir: &Path) -> Result<RocksStore> {
     store.with_context(|| format!("cannot open RocksDB in {}", dir.display()))
 }
 
-/// As a node coordinates a put: a record is read, written over, and stored with others that come at the same time.
+/// A target that writes as a put's coordinator does: it reads the record, overwrites it, and commits it in a
+/// group with concurrent writes.
 struct Writing {
     writer: Writer,
 }

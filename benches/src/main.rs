@@ -1,8 +1,10 @@
-//! `kvbench`: what an operation costs here, and what it costs elsewhere. `docs/performance.md` says how figures come about.
+//! `kvbench` measures the cost of an operation in Dynamo and in other stores. `docs/performance.md` describes
+//! the method.
 //!
-//! Modules in reading order: [`system`] is what can be measured, with its implementations in `servers` and `target`, and
-//! `inside` and `disk`, which have none; `load` what is asked of it; `measure` and `stats` what is made of that; [`bed`] is a
-//! system with its records; `commands` and `report` put all together.
+//! Modules in reading order: [`system`] defines a system under test, which `servers` and `target` implement.
+//! `inside` and `disk` measure storage without servers. `load` generates requests, and `measure` and `stats`
+//! turn runs into results. [`bed`] is a running system with its records. `commands` and `report` tie
+//! everything together.
 
 mod bed;
 
@@ -30,7 +32,7 @@ mod system;
 
 mod target;
 
-/// The echo's messages and service.
+/// Generated code of the echo service.
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -49,9 +51,9 @@ use clap::Parser as _;
 
 fn main() -> ExitCode {
     let cli = cli::Cli::parse();
-    // `dynamo-node` is built beside it, and has the same.
+    // `dynamo-node` is built alongside this binary and uses the same RocksDB build.
     bed::say(&format!("RocksDB: {}", rocksdb::BUILD));
-    // Not for this thread, whose priority the servers inherit that it starts.
+    // Only the runtime's threads get a higher priority. Servers started from this thread would inherit it.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .on_thread_start(load::go_first)

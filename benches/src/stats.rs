@@ -1,14 +1,14 @@
-//! From some ratios to a statement.
+//! Computes confidence intervals and verdicts from measured ratios.
 
 use serde::Serialize;
 
 use crate::chance::Chance;
 
 const RESAMPLES: usize = 10_000;
-/// The same ratios give the same interval, always.
+/// A fixed seed, so that the same ratios always give the same interval.
 const SEED: u64 = 0x6b76_6265_6e63_6801;
 
-/// A median and where it would be in 95 of 100 repetitions.
+/// A median with its 95 % confidence interval.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Interval {
     pub(crate) low: f64,
@@ -16,7 +16,7 @@ pub(crate) struct Interval {
     pub(crate) high: f64,
 }
 
-/// Which end of an interval is the bad one.
+/// Whether higher or lower values are better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Better {
@@ -24,30 +24,30 @@ pub(crate) enum Better {
     Lower,
 }
 
-/// What a figure is compared with.
+/// The threshold and target of a benchmark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct Bars {
-    /// What it must reach.
+    /// The threshold that the result must reach.
     pub(crate) floor: Option<f64>,
-    /// What it should.
+    /// The target that the result should reach.
     pub(crate) aim: Option<f64>,
 }
 
-/// How it compares.
+/// How a result compares with its threshold and target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {
-    /// The aim is reached.
+    /// The target is reached.
     Aim,
-    /// The floor is reached.
+    /// The threshold is reached, but not the target.
     Floor,
-    /// The floor is not reached.
+    /// The threshold is not reached.
     Miss,
-    /// Nothing was to be reached.
+    /// The benchmark has no threshold or target.
     None,
 }
 
-/// The middle one, or the mean of both; none of nothing.
+/// Returns the median, or `None` if `values` is empty.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -56,7 +56,7 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     Some(f64::midpoint(lower, upper))
 }
 
-/// The percentile bootstrap (Efron 1979) of the median; none of nothing.
+/// Returns the percentile bootstrap interval (Efron 1979) of the median, or `None` if `ratios` is empty.
 pub(crate) fn bootstrap(ratios: &[f64]) -> Option<Interval> {
     let median_of_all = median(ratios)?;
     let mut chance = Chance::new(SEED);
@@ -77,7 +77,7 @@ pub(crate) fn bootstrap(ratios: &[f64]) -> Option<Interval> {
 }
 
 impl Interval {
-    /// By its bad end.
+    /// Returns the verdict for the worse end of the interval.
     pub(crate) fn judge(&self, better: Better, bars: Bars) -> Verdict {
         let reached = |bar: f64| match better {
             Better::Higher => self.low >= bar,
@@ -109,7 +109,8 @@ mod tests {
         let interval = bootstrap(&ratios).unwrap();
         assert_eq!(Some(interval), bootstrap(&ratios));
         assert!((interval.median - 4.0).abs() < 1e-9);
-        // Of five, the interval of the median reaches to the outermost ones: (3 of 5 draws are the smallest) is 5.8 %.
+        // With five samples the interval spans all of them: the probability of drawing the smallest at least
+        // 3 times out of 5 is 5.8 %.
         assert!(
             (interval.low - 3.7).abs() < 1e-9 && (interval.high - 4.3).abs() < 1e-9,
             "{interval:?}"
@@ -117,7 +118,8 @@ mod tests {
         assert_eq!(bootstrap(&[]), None);
     }
 
-    /// Its coverage, with known truth: medians of 15 draws of a uniform distribution around 10.
+    /// Checks the interval's coverage against a known median, with 15 draws from a uniform distribution
+    /// around 10.
     #[test]
     fn an_interval_holds_the_truth_as_often_as_it_says() {
         let mut chance = Chance::new(5);

@@ -1,4 +1,4 @@
-//! What is measured: some servers on this machine, and a client of theirs.
+//! The interface of a system under test: local servers and a client for them.
 
 use std::{path::Path, sync::Arc};
 
@@ -9,15 +9,16 @@ use dynamo_local::LocalRing;
 use futures::future::BoxFuture;
 use serde::Serialize;
 
-/// A client that speaks to running servers. One is shared by all tasks of a load.
+/// A client of running servers, shared by all tasks of a load.
 pub(crate) trait Target: Send + Sync {
-    /// Writes a value over whatever is there, with the write quorum of the comparison.
+    /// Overwrites the key's value, with the benchmark's write quorum.
     fn put(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>>;
 
-    /// Reads a value with the read quorum of the comparison; `None` if there is none.
+    /// Reads a value with the benchmark's read quorum. Returns `None` if the key does not exist.
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>>>;
 
-    /// Reads, and writes what supersedes exactly what was read. Where a system has no such thing: a get, then a put.
+    /// Reads a key and writes a value that supersedes exactly the version that was read. The default, for
+    /// systems without such an operation, is a get followed by a put.
     fn read_modify_write(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.get(key.clone()).await?;
@@ -25,33 +26,34 @@ pub(crate) trait Target: Send + Sync {
         })
     }
 
-    /// Requests of this client beyond one for each operation: hedges; `None` where there are none.
+    /// Returns the number of hedged requests (requests beyond one per operation), or `None` if the client
+    /// does not hedge.
     fn hedges(&self) -> Option<u64> {
         None
     }
 
-    /// Values in reads that found any; `None` where a key has one value at most.
+    /// Returns the counts of values and of non-empty reads, or `None` if the system has no siblings.
     fn siblings(&self) -> Option<Tally> {
         None
     }
 
-    /// Operations in messages; `None` where each is a message of its own.
+    /// Returns the counts of operations and of messages, or `None` if the client does not batch.
     fn batches(&self) -> Option<Tally> {
         None
     }
 }
 
-/// How many of one thing were in another, since the connection was made.
+/// Two counters for computing a mean, cumulative since the client connected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    /// Values, operations.
+    /// The numerator: values or operations.
     pub(crate) parts: u64,
-    /// Reads, messages.
+    /// The denominator: reads or messages.
     pub(crate) wholes: u64,
 }
 
 impl Tally {
-    /// Parts of a whole, on average, from `self` to `later`; none without wholes.
+    /// Returns the mean parts per whole between `self` and `later`, or `None` if `wholes` did not increase.
     pub(crate) fn mean_until(self, later: Self) -> Option<f64> {
         let wholes = later.wholes - self.wholes;
         (wholes > 0).then(|| (later.parts - self.parts) as f64 / wholes as f64)
@@ -62,94 +64,96 @@ impl Tally {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Durability {
-    /// Once it is in the log of a process; a killed process loses nothing, a machine without power may.
+    /// Once it is written to the log; survives a killed process, but maybe not a power failure.
     Written,
     /// Once it is synced to the disk.
     Synced,
-    /// Once it is synced on the node that coordinates it, and in the logs of others; ours only. Paper: §6.1.
+    /// Once it is synced on the coordinator and written to the other replicas' logs; Dynamo only. Paper:
+    /// §6.1.
     OneOfN,
-    /// Once it is in memory, from where it is written to the log and synced every second; ours only.
+    /// Once it is in memory; it is written to the log and synced every second; Dynamo only.
     Buffered,
 }
 
 impl Durability {
-    /// Of peers, which know these two alone; `Kind::start` refuses the others.
+    /// Distinguishes `Synced` from `Written`, the only modes of the other stores. `Kind::start` rejects the
+    /// rest for them.
     pub(crate) fn is_synced(self) -> bool {
         self == Self::Synced
     }
 
-    /// Whether peers know it, too.
+    /// Returns true if the other stores also support this mode.
     pub(crate) fn is_common(self) -> bool {
         matches!(self, Self::Written | Self::Synced)
     }
 }
 
-/// Who waits for a WAIT of Redis.
+/// How Redis writes use WAIT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RedisWait {
-    /// Every SET has its own: each client waits for its own acknowledgement.
+    /// Every SET has its own WAIT, as if each client waited for its own acknowledgement.
     Each,
-    /// SETs that wait at the same time share a pipeline and a WAIT: what one proxy before all clients could do.
+    /// Concurrent SETs share a pipeline and a WAIT, as they could behind a single proxy.
     Shared,
 }
 
-/// Which of our nodes coordinates. Paper: §6.4.
+/// How the coordinator is chosen in Dynamo. Paper: §6.4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Route {
-    /// One of the key's replicas, by the client's ring.
+    /// One of the key's replicas, according to the client's copy of the ring.
     Owner,
-    /// The client itself reads the replicas; writes as with owner.
+    /// The client reads from the replicas directly; writes are routed as with owner.
     Client,
-    /// Any node, which forwards: what a load balancer does.
+    /// A random node, which forwards if necessary, as behind a load balancer.
     Random,
 }
 
-/// What our nodes do with causally unrelated values.
+/// How Dynamo resolves concurrent writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Conflict {
-    /// The last write wins, as it does in every peer but Garage.
+    /// The last write wins, as in all the other stores except Garage.
     Lww,
-    /// All are kept; a put passes the context of the last operation on its key.
+    /// Concurrent values are kept as siblings; a put passes the context of the last operation on its key.
     Siblings,
 }
 
-/// What background work (partitions that move, hints, exchanges) of our nodes may do.
+/// Throttling of Dynamo's background work: partition transfers, hinted handoff and anti-entropy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Background {
-    /// What a node's defaults say: it gives way to clients.
+    /// The node's defaults: background work yields to client requests.
     Default,
-    /// All that it can.
+    /// Unthrottled.
     Free,
 }
 
-/// How many servers, and how they work.
+/// The number and configuration of a system's servers.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Shape {
-    /// Server processes, each with a whole copy if there are three.
+    /// Number of server processes. With three, each has a full copy of the data.
     pub(crate) nodes: u16,
-    /// When a write counts.
+    /// When a write is acknowledged.
     pub(crate) durability: Durability,
-    /// Of ours only.
+    /// Dynamo only.
     pub(crate) route: Route,
-    /// Of ours only.
+    /// Dynamo only.
     pub(crate) conflict: Conflict,
-    /// Threads that serve requests in each node; none: a node's share of the processors. Of ours only.
+    /// Request threads per node; `None` uses the node's share of the CPU cores. Dynamo only.
     pub(crate) threads: Option<u16>,
-    /// Of ours only.
+    /// Dynamo only.
     pub(crate) background: Background,
-    /// Servers and client speak TLS. Of ours and etcd only.
+    /// Whether the servers and the client use TLS. Dynamo and etcd only.
     pub(crate) tls: bool,
-    /// Of Redis only.
+    /// Redis only.
     pub(crate) redis_wait: RedisWait,
 }
 
 #[cfg(test)]
 impl Shape {
-    /// The usual three.
+    /// Returns the default three-node configuration.
     pub(crate) fn of_three(durability: Durability) -> Self {
         Self {
             nodes: 3,
@@ -164,38 +168,38 @@ impl Shape {
     }
 }
 
-/// Running servers. Dropped, it kills them.
+/// Running servers, which are killed on drop.
 pub(crate) trait Servers: Send {
-    /// All server processes, whose processor time and memory count.
+    /// Returns the PIDs of all server processes, whose CPU time and memory are measured.
     fn pids(&self) -> Vec<u32>;
 
-    /// A client of them all.
+    /// Returns a client for all servers.
     fn connect(&self) -> BoxFuture<'_, Result<Arc<dyn Target>>>;
 
-    /// A client of one of them, by number from 0, that asks no other.
+    /// Returns a client that connects only to the server with the given index, counted from 0.
     fn connect_to(&self, _: usize) -> BoxFuture<'_, Result<Arc<dyn Target>>> {
         Box::pin(async { bail!("no bar asks a single one of these servers") })
     }
 
-    /// Kills one with SIGKILL, and waits until it is gone.
+    /// Kills a server with SIGKILL and waits for it to exit.
     fn kill(&mut self, _: usize) -> BoxFuture<'_, Result<()>> {
         Box::pin(async { bail!("no bar kills these servers") })
     }
 
-    /// Starts again one that was killed, on its files, and waits for nothing.
+    /// Restarts a killed server on its existing files, without waiting for it to be ready.
     fn launch(&mut self, _: usize) -> Result<()> {
         bail!("no bar kills these servers")
     }
 
-    /// Ours, for what only they can be asked.
+    /// Returns the Dynamo cluster, for admin requests, or `None` for other systems.
     fn ring(&self) -> Option<&LocalRing> {
         None
     }
 
-    /// What "acknowledged" means here, for the table.
+    /// Describes the guarantee of an acknowledged write, for the report.
     fn guarantee(&self) -> &str;
 
-    /// Ends them; their files are the caller's to remove.
+    /// Stops the servers. The caller removes their files.
     fn stop(self: Box<Self>) -> BoxFuture<'static, Result<()>>;
 }
 

@@ -1,4 +1,4 @@
-//! The program itself, on servers of its own. Nothing is said about speed.
+//! Runs the `kvbench` binary against its own servers. These tests make no assertions about performance.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
 
@@ -97,7 +97,7 @@ fn a_pair_is_compared_in_all_metrics_of_the_same_runs() {
     assert_eq!(pairs.len(), 2);
     for pair in pairs {
         let ratio = |metric: usize| pair["compared"][metric]["ratio"].as_f64().unwrap();
-        // One is the other's inverse, of the very same runs.
+        // The two metrics come from the same runs, so they are exact inverses.
         assert!((ratio(0) * ratio(1) - 1.0).abs() < 1e-9, "{pair}");
     }
     let judged: Vec<&str> = outcome["judged"]

@@ -1,4 +1,4 @@
-//! The Kubernetes under test: its API, and the programs that users work with.
+//! Access to the Kubernetes cluster under test, through its API, kubectl, Helm and `dynamoctl`.
 
 use std::{
     env,
@@ -28,19 +28,19 @@ use crate::{
     wait::{self, Look},
 };
 
-/// A program may take this long, unless it says that it waits longer.
+/// Default timeout for a command.
 const COMMAND: Duration = Duration::from_mins(1);
-/// The same for manifests.
+/// Timeout for applying a manifest.
 const APPLY: Duration = Duration::from_secs(30);
 
-/// A Kubernetes, and the namespaces that the tests use in it.
+/// A Kubernetes cluster, and the namespaces and DynamoCluster that the tests use in it.
 #[derive(Clone)]
 pub struct Cluster {
-    /// Its API.
+    /// The Kubernetes API client.
     pub client: Client,
-    /// Where the operator lives.
+    /// The operator's namespace.
     pub system: &'static str,
-    /// Where the DynamoCluster lives.
+    /// The DynamoCluster's namespace.
     pub namespace: &'static str,
     /// Name of the DynamoCluster.
     pub name: &'static str,
@@ -50,10 +50,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The cluster that `KUBECONFIG` names, or the one that `e2e/kind/up` has made last under the name `DYNAMO_CLUSTER`.
+    /// Connects to the cluster in `KUBECONFIG` or, by default, to the one that `e2e/kind/up` created with the
+    /// name `DYNAMO_CLUSTER`.
     ///
     /// # Errors
-    /// If there is none, or it does not answer.
+    /// If there is no kubeconfig, or the API server is unreachable.
     pub async fn connect() -> anyhow::Result<Self> {
         let cache = cache()?;
         let named = env::var("DYNAMO_CLUSTER").unwrap_or_else(|_| "dynamo".into());
@@ -83,16 +84,16 @@ impl Cluster {
         })
     }
 
-    /// The same with another DynamoCluster.
+    /// Returns a handle to another DynamoCluster in the same namespace.
     #[must_use]
     pub fn named(&self, name: &'static str) -> Self {
         Self { name, ..self.clone() }
     }
 
-    /// Name of the kind cluster, for faults that only containers allow.
+    /// Returns the name of the kind cluster, for faults that need access to its containers.
     ///
     /// # Errors
-    /// If it is none.
+    /// If this is not a kind cluster.
     pub fn kind(&self) -> anyhow::Result<&str> {
         self.kind
             .as_deref()
@@ -107,10 +108,11 @@ impl Cluster {
         self.kubectl_with(args, None, COMMAND).await?.ok()
     }
 
-    /// Runs kubectl with something on its standard input, within `limit`; also its failure is an answer.
+    /// Runs kubectl with optional stdin and the timeout `limit`. A non-zero exit status is reported in the
+    /// [`Output`].
     ///
     /// # Errors
-    /// If it cannot be run.
+    /// If kubectl cannot be run or times out.
     pub async fn kubectl_with(
         &self,
         args: &[&str],
@@ -123,17 +125,17 @@ impl Cluster {
     /// Applies a manifest in a namespace.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the manifest.
     pub async fn apply(&self, namespace: &str, manifest: &str) -> anyhow::Result<()> {
         let apply = ["-n", namespace, "apply", "-f", "-"];
         let applied = self.kubectl_with(&apply, Some(manifest), APPLY);
         applied.await?.ok().map(drop)
     }
 
-    /// Deletes the DynamoCluster, and waits for nothing.
+    /// Deletes the DynamoCluster without waiting.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the request.
     pub async fn delete(&self) -> anyhow::Result<()> {
         let delete = ["-n", self.namespace, "delete", "dync", self.name, "--wait=false"];
         self.kubectl(&delete).await.map(drop)
@@ -147,7 +149,7 @@ impl Cluster {
         self.tool("helm", args, None, limit).await?.ok()
     }
 
-    /// Runs the `dynamoctl` of this machine, which reaches the DynamoCluster by the kubeconfig.
+    /// Runs the local `dynamoctl`, which reaches the DynamoCluster through the kubeconfig.
     ///
     /// # Errors
     /// If it cannot be run.
@@ -159,26 +161,26 @@ impl Cluster {
         command::run(Path::new("env"), &all, &root(), input, COMMAND).await
     }
 
-    /// A child process that runs kubectl, for what does not end by itself.
+    /// Returns a kubectl command for a long-running child process.
     pub fn kubectl_process(&self, args: &[&str]) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(self.program("kubectl"));
         command.arg("--kubeconfig").arg(&self.kubeconfig).args(args);
         command
     }
 
-    /// The DynamoCluster.
+    /// Fetches the DynamoCluster.
     ///
     /// # Errors
-    /// If the API server does not answer, or it is not there.
+    /// If the API request fails or the object does not exist.
     pub async fn dynamo_cluster(&self) -> anyhow::Result<DynamoCluster> {
         let api = Api::namespaced(self.client.clone(), self.namespace);
         Ok(api.get(self.name).await?)
     }
 
-    /// A condition of the DynamoCluster.
+    /// Fetches a status condition of the DynamoCluster.
     ///
     /// # Errors
-    /// If the API server does not answer, or it has no such condition.
+    /// If the API request fails or the condition is not set.
     pub async fn condition(&self, type_: &str) -> anyhow::Result<Condition> {
         let status = self.dynamo_cluster().await?.status.unwrap_or_default();
         conditions::find(&status.conditions, type_)
@@ -186,10 +188,10 @@ impl Cluster {
             .with_context(|| format!("there is no condition {type_} yet"))
     }
 
-    /// Waits until the DynamoCluster is Ready, as its newest spec asks.
+    /// Waits until the DynamoCluster is Ready at its latest generation.
     ///
     /// # Errors
-    /// If it is not within `limit`.
+    /// If `limit` elapses first.
     pub async fn ready(&self, limit: Duration) -> anyhow::Result<()> {
         wait::until("the DynamoCluster is Ready", limit, || async {
             let now = self.dynamo_cluster().await?;
@@ -206,10 +208,10 @@ impl Cluster {
         .await
     }
 
-    /// Changes the spec of the DynamoCluster, and waits for nothing.
+    /// Applies a merge patch to the DynamoCluster's spec, without waiting for the rollout.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the patch.
     pub async fn change(&self, spec: &serde_json::Value) -> anyhow::Result<()> {
         let api = Api::<DynamoCluster>::namespaced(self.client.clone(), self.namespace);
         let patch = Patch::Merge(json!({"spec": spec}));
@@ -217,10 +219,10 @@ impl Cluster {
         changed.map(drop).context("the spec was not changed")
     }
 
-    /// The pods of the DynamoCluster, by name.
+    /// Lists the DynamoCluster's pods, sorted by name.
     ///
     /// # Errors
-    /// If the API server does not answer.
+    /// If the API request fails.
     pub async fn members(&self) -> anyhow::Result<Vec<Pod>> {
         let selector = names::selector_text(&names::selector(self.name));
         let params = ListParams::default().labels(&selector);
@@ -232,10 +234,10 @@ impl Cluster {
         Ok(pods)
     }
 
-    /// The volume claims of the DynamoCluster.
+    /// Lists the DynamoCluster's PVCs.
     ///
     /// # Errors
-    /// If the API server does not answer.
+    /// If the API request fails.
     pub async fn claims(&self) -> anyhow::Result<Vec<PersistentVolumeClaim>> {
         let selector = names::selector_text(&names::selector(self.name));
         let params = ListParams::default().labels(&selector);
@@ -243,10 +245,10 @@ impl Cluster {
         Ok(api.list(&params).await?.items)
     }
 
-    /// The label `topology.kubernetes.io/zone` of a k8s node; empty without.
+    /// Returns a Kubernetes node's `topology.kubernetes.io/zone` label, or an empty string if it has none.
     ///
     /// # Errors
-    /// If the API server does not answer, or there is no such node.
+    /// If the API request fails or the node does not exist.
     pub async fn zone_of(&self, k8s_node: &str) -> anyhow::Result<String> {
         let node: Node = Api::all(self.client.clone()).get(k8s_node).await?;
         Ok(node
@@ -256,10 +258,10 @@ impl Cluster {
             .unwrap_or_default())
     }
 
-    /// The zones in which pods of a namespace with these labels run.
+    /// Returns the zones of the pods in `namespace` that match the selector `labels`.
     ///
     /// # Errors
-    /// If the API server does not answer.
+    /// If an API request fails.
     pub async fn zones_with(&self, namespace: &str, labels: &str) -> anyhow::Result<Vec<String>> {
         let api: Api<Pod> = Api::namespaced(self.client.clone(), namespace);
         let mut zones = Vec::new();
@@ -271,10 +273,11 @@ impl Cluster {
         Ok(zones)
     }
 
-    /// Runs a script of `e2e/kind`, with `docker` pointing to the engine that the cluster runs on.
+    /// Runs a bash script in the repository root, with `docker` pointing to the engine that runs the kind
+    /// cluster.
     ///
     /// # Errors
-    /// If it fails, or takes longer than `limit`.
+    /// If the script fails or takes longer than `limit`.
     pub async fn with_engine(&self, script: &str, limit: Duration) -> anyhow::Result<String> {
         let script = format!("set -euo pipefail\nengine=$(e2e/kind/engine env)\neval \"$engine\"\n{script}");
         command::run(Path::new("bash"), &["-c", &script], &root(), None, limit)
@@ -295,20 +298,20 @@ impl Cluster {
         command::run(&self.program(name), &all, &root(), input, limit).await
     }
 
-    /// Those of the cache, or those of the user.
+    /// Returns the path of a tool, preferring the cached copy to the one on `PATH`.
     fn program(&self, name: &str) -> PathBuf {
         let cached = self.tools.join(name);
         if cached.exists() { cached } else { name.into() }
     }
 }
 
-/// Whether Kubernetes sends clients to this pod.
+/// Returns true if the pod's Ready condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     conditions.is_some_and(|all| all.iter().any(|one| one.type_ == "Ready" && one.status == "True"))
 }
 
-/// The top folder of the project.
+/// Returns the repository's root directory.
 pub fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.parent().unwrap_or(here).to_owned()

@@ -1,16 +1,16 @@
-//! Running programs: output captured, time bounded, failures told with the program's own words.
+//! Runs external commands with a timeout and captured output. Errors include the command's output.
 
 use std::{path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, bail};
 use tokio::{io::AsyncWriteExt as _, process::Command};
 
-/// What a program printed, and whether it succeeded.
+/// The output and exit status of a command.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// The command, for messages.
+    /// The command line, for error messages.
     pub command: String,
-    /// Exit status 0.
+    /// Whether the exit status was 0.
     pub success: bool,
     /// Standard output.
     pub stdout: String,
@@ -19,7 +19,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Standard output, or an error that carries what the program said.
+    /// Returns stdout, or an error with the command's output if it failed.
     pub fn ok(self) -> anyhow::Result<String> {
         if !self.success {
             bail!("`{}` failed:\n{}{}", self.command, self.stdout, self.stderr);
@@ -27,7 +27,7 @@ impl Output {
         Ok(self.stdout)
     }
 
-    /// What the program said against it, or an error if it succeeded.
+    /// Returns stderr of a command that is expected to fail, or an error if it succeeded.
     pub fn refused(self) -> anyhow::Result<String> {
         if self.success {
             bail!("`{}` succeeded, but should not:\n{}", self.command, self.stdout);
@@ -36,10 +36,11 @@ impl Output {
     }
 }
 
-/// Runs `program` in `folder` with `input` on its standard input.
+/// Runs `program` in the directory `folder` with `input` on its stdin.
 ///
 /// # Errors
-/// If it cannot be started, or takes longer than `limit`; then it is killed. Its own failure is in the [`Output`].
+/// If the process cannot be started, or exceeds `limit` and is killed. A non-zero exit status is reported in
+/// the [`Output`] instead.
 pub async fn run(
     program: &Path,
     args: &[&str],
@@ -65,7 +66,7 @@ pub async fn run(
     let stdin = child.stdin.take();
     let finished = async move {
         if let (Some(mut stdin), Some(input)) = (stdin, input) {
-            // A program that refuses its input may end before it has read all of it.
+            // A process that rejects its input may exit before it has read all of it.
             stdin.write_all(input.as_bytes()).await.ok();
         }
         child.wait_with_output().await

@@ -1,4 +1,4 @@
-//! Workers side by side, each at its pace, until the signal ends them.
+//! A pool of rate-limited workers that run until the stop signal is set.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ use tokio::{
 
 use crate::{signal, tally::Tally};
 
-/// How many, and how busy.
+/// The size and rate of a worker pool.
 #[derive(Clone, Copy, Debug)]
 pub struct Crew {
-    /// Workers.
+    /// Number of workers.
     pub workers: u32,
-    /// Turns per second of all of them.
+    /// Operations per second, for all workers together.
     pub rate: u32,
 }
 
-/// When a worker takes its next turn.
+/// The rate limiter of one worker.
 pub struct Pace {
     ticks: Interval,
     stopped: watch::Receiver<bool>,
 }
 
 impl Pace {
-    /// Waits for the next turn; false: there is none.
+    /// Waits until the next operation is due. Returns false if the worker should stop.
     pub async fn turn(&mut self) -> bool {
         self.ticks.tick().await;
         !*self.stopped.borrow()
@@ -34,8 +34,8 @@ impl Pace {
 }
 
 impl Crew {
-    /// Has them work until the signal in the client's bucket is one of these, and prints a line for every
-    /// second. Returns what each of them returned.
+    /// Runs the workers until the signal in the client's bucket is one of `signals`, and prints statistics
+    /// every second. Returns the workers' results.
     pub async fn work<T, F>(
         self,
         client: &Client,
@@ -47,7 +47,7 @@ impl Crew {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        // What told another run to stop is not for this one.
+        // Clear any stop signal left by an earlier run.
         while let Err(error) = signal::give(client, signal::GO).await {
             eprintln!("cannot set the signal: {error}");
         }
@@ -55,7 +55,7 @@ impl Crew {
         let pause = Duration::from_secs(1) * self.workers / self.rate.max(1);
         let start = |id| {
             let mut ticks = tokio::time::interval(pause);
-            // What a slow operation has missed is not made up for.
+            // Do not catch up on ticks missed during a slow operation.
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let stopped = stopped.clone();
             tokio::spawn(worker(id, Pace { ticks, stopped }))

@@ -1,4 +1,4 @@
-//! What explains a failure, kept in a folder before the cluster goes away.
+//! Saves diagnostics for a failed test to a directory before the cluster is deleted.
 
 use std::{
     fs,
@@ -8,15 +8,15 @@ use std::{
 
 use crate::cluster::Cluster;
 
-/// For each of the commands below.
+/// Timeout for each kubectl command.
 const COMMAND: Duration = Duration::from_secs(15);
-/// Lines of a log that are printed.
+/// Maximum number of log lines printed.
 const PRINTED: usize = 12;
-/// Characters of a line that are printed.
+/// Maximum number of characters printed per line.
 const WIDTH: usize = 300;
 
-/// Writes state, events and logs to `folder`, and prints the most telling of it. Never fails: the failure that led here
-/// is the news.
+/// Writes object state, events and logs to `folder`, and prints a summary. Ignores its own errors, so that
+/// they do not mask the test's failure.
 pub async fn keep(cluster: &Cluster, folder: &Path) {
     fs::create_dir_all(folder).ok();
     let kept = Keeper {
@@ -73,7 +73,7 @@ struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
-    /// Runs kubectl and keeps what it says, be it an error.
+    /// Runs kubectl, and saves its output or error to `file`.
     async fn command(&self, file: &str, args: &[&str]) -> String {
         let text = match self.cluster.kubectl_with(args, None, COMMAND).await {
             Ok(output) => output.stdout + &output.stderr,
@@ -83,7 +83,8 @@ impl Keeper<'_> {
         text
     }
 
-    /// The logs of all pods of a namespace, of the run before the last restart too; the ends of the operator's.
+    /// Saves the current and previous logs of all pods in a namespace. Returns the tails of the operator's
+    /// logs.
     async fn logs(&self, namespace: &str) -> Vec<(&'static str, String)> {
         let mut shown = Vec::new();
         let names = ["-n", namespace, "get", "pods", "-o", "name"];

@@ -1,4 +1,4 @@
-//! A port of a pod on this machine.
+//! Port forwarding to pods, with `kubectl port-forward`.
 
 use std::{process::Stdio, time::Duration};
 
@@ -13,20 +13,20 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::Cluster;
 
-/// A forwarding that ends with this value.
+/// A port forward, which is closed on drop.
 pub struct Forward {
-    /// The port on loopback.
+    /// The local port, on loopback.
     pub port: u16,
     _child: Child,
-    // kubectl writes a line for every connection, and would end by a closed pipe.
+    // Kept open because kubectl prints a line per connection and would exit on a closed pipe.
     _stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Forward {
-    /// Forwards a free port of this machine to a port of a pod.
+    /// Forwards a free local port to a port of a pod.
     ///
     /// # Errors
-    /// If kubectl does not do so within 15 s.
+    /// If kubectl does not set up the forward within 15 s.
     pub async fn open(cluster: &Cluster, pod: &str, port: u16) -> anyhow::Result<Self> {
         let (target, ports) = (format!("pod/{pod}"), format!(":{port}"));
         let mut child = cluster
@@ -63,19 +63,19 @@ impl Forward {
     }
 }
 
-/// The admin service of a member; works while the returned forwarding lives.
+/// Connects to a member's admin service. The client works until the returned [`Forward`] is dropped.
 ///
 /// # Errors
-/// If it cannot be reached.
+/// If the member is unreachable.
 pub async fn admin(cluster: &Cluster, pod: &str) -> anyhow::Result<(Forward, AdminClient<Channel>)> {
     let (forward, channel) = channel(cluster, pod, 7702).await?;
     Ok((forward, AdminClient::new(channel)))
 }
 
-/// A connection to a port of a pod that speaks gRPC; works while the returned forwarding lives.
+/// Opens a gRPC channel to a port of a pod. The channel works until the returned [`Forward`] is dropped.
 ///
 /// # Errors
-/// If it cannot be reached.
+/// If the pod is unreachable.
 pub async fn channel(cluster: &Cluster, pod: &str, port: u16) -> anyhow::Result<(Forward, Channel)> {
     let forward = Forward::open(cluster, pod, port).await?;
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", forward.port))?;
@@ -87,11 +87,11 @@ pub async fn channel(cluster: &Cluster, pod: &str, port: u16) -> anyhow::Result<
     Ok((forward, channel))
 }
 
-/// A client that asks one member alone, which coordinates or forwards; works while the returned forwarding
-/// lives.
+/// Returns a client that sends all requests to one member, which coordinates or forwards them. The client
+/// works until the returned [`Forward`] is dropped.
 ///
 /// # Errors
-/// If it cannot be reached.
+/// If the member is unreachable.
 pub async fn client(cluster: &Cluster, pod: &str) -> anyhow::Result<(Forward, Client)> {
     let forward = Forward::open(cluster, pod, 7700).await?;
     let builder = Client::builder().endpoint(format!("127.0.0.1:{}", forward.port));

@@ -1,4 +1,4 @@
-//! Images for tests, of programs that are on this machine.
+//! Builds container images for tests from local binaries.
 
 use std::{path::Path, time::Duration};
 
@@ -6,14 +6,14 @@ use anyhow::Context as _;
 
 use crate::cluster::Cluster;
 
-/// The base of all our images.
+/// The base image of all the project's images.
 const BASE: &str = "dynamo-base:debian12";
 
-/// Makes an image of files, each with its path in there, and puts it on every k8s node. The first file is its
-/// program.
+/// Builds an image from (local path, path in the image) pairs, and loads it onto every Kubernetes node. The
+/// first file is the entrypoint.
 ///
 /// # Errors
-/// If that fails.
+/// If the build or the load fails.
 pub async fn make(cluster: &Cluster, tag: &str, files: &[(&Path, &str)]) -> anyhow::Result<()> {
     let (kind, (_, program)) = (cluster.kind()?, files.first().context("an image of no files")?);
     let copies: Vec<String> = files

@@ -1,4 +1,4 @@
-//! Installs the operator by its chart.
+//! Installs the operator with its Helm chart.
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Namespace;
@@ -12,14 +12,15 @@ use crate::{
 /// Name of the Helm release.
 pub const RELEASE: &str = "dynamo";
 
-/// Installs the chart of this checkout, or upgrades to it: as a package, as users get it. What Helm says.
+/// Packages the chart in this checkout, as users receive it, and installs or upgrades to it. Returns Helm's
+/// output.
 ///
 /// # Errors
-/// If the operator does not run in time.
+/// If the operator does not start in time.
 pub async fn operator(cluster: &Cluster) -> anyhow::Result<String> {
-    // A cluster that is not ours may need images from elsewhere: --set image.repository=... and so on.
+    // An external cluster may need images from another registry, e.g. with --set image.repository=...
     let more = std::env::var("DYNAMO_HELM_ARGS").unwrap_or_default();
-    // Without it, an upgrade would keep the images of the release before.
+    // Without --reset-values, an upgrade would keep the previous release's images.
     let args = ["--reset-values"].into_iter().chain(more.split_whitespace());
     let folder = std::env::temp_dir().display().to_string();
     let package = ["package", "charts/dynamo-operator", "--destination", &folder];
@@ -33,11 +34,11 @@ pub async fn operator(cluster: &Cluster) -> anyhow::Result<String> {
     installed
 }
 
-/// Makes the namespaces, which enforce the strictest pod security (K32), and installs a chart or upgrades to
-/// it. What Helm says.
+/// Creates the namespaces with the `restricted` Pod Security Standard, and installs or upgrades to a chart.
+/// Returns Helm's output.
 ///
 /// # Errors
-/// If the operator does not run in time.
+/// If the operator does not start in time.
 pub async fn chart(cluster: &Cluster, chart: &str, more: &[&str]) -> anyhow::Result<String> {
     for namespace in [cluster.system, cluster.namespace] {
         vanished(cluster, namespace).await?;
@@ -57,7 +58,7 @@ pub async fn chart(cluster: &Cluster, chart: &str, more: &[&str]) -> anyhow::Res
     cluster.helm(&args, seconds(130)).await
 }
 
-/// Waits for a namespace that a run before this one has deleted.
+/// Waits until a namespace that an earlier run deleted has finished terminating.
 async fn vanished(cluster: &Cluster, namespace: &str) -> anyhow::Result<()> {
     let namespaces: Api<Namespace> = Api::all(cluster.client.clone());
     wait::until("the old namespace is gone", seconds(90), || async {

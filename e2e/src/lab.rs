@@ -1,4 +1,5 @@
-//! A second DynamoCluster of six members in three zones, whose nodes have fault hooks: it may be hurt without hurting others.
+//! The lab: a second DynamoCluster with six members in three zones. Its nodes have fault hooks, and faults
+//! injected into it do not affect the main cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,45 +24,45 @@ use crate::{
     wait::{self, Look, seconds},
 };
 
-/// Image of its nodes, unless `DYNAMO_FAULTS_IMAGE` names one that the cluster can pull.
+/// The default node image. `DYNAMO_FAULTS_IMAGE` overrides it with an image that the cluster can pull.
 const IMAGE: &str = "dynamo-node:dev-faults";
-/// Its members.
+/// Number of members.
 pub const MEMBERS: usize = 6;
-/// Keys that are inspected at once.
+/// Number of keys that are inspected concurrently.
 const AT_ONCE: usize = 8;
 
-/// The admin service of a member, while its forwarding lives.
+/// A member's admin client, with the port forward that it depends on.
 pub type Admin = (Forward, pb::admin_client::AdminClient<Channel>);
 
-/// The cluster, and how to hurt it.
+/// A handle to the lab cluster, for injecting faults and inspecting members.
 pub struct Lab {
-    /// Its Kubernetes, with its own name.
+    /// The Kubernetes cluster, with the lab's DynamoCluster name.
     pub cluster: Cluster,
 }
 
-/// How soon it does what others do in minutes.
+/// Shortened intervals for background maintenance, which normally takes minutes.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Seconds in which partitions are compared.
+    /// Anti-entropy interval, in seconds.
     pub anti_entropy: u32,
-    /// Seconds between looks for tombstones.
+    /// Interval of tombstone garbage collection, in seconds.
     pub reaping: u32,
-    /// Seconds that tombstones stay.
+    /// Grace period for tombstones, in seconds.
     pub grace: u32,
 }
 
 impl Lab {
-    /// The lab of a Kubernetes, there or not.
+    /// Returns a handle to the lab, which need not exist yet.
     pub fn of(cluster: &Cluster) -> Self {
         Self {
             cluster: cluster.named("lab"),
         }
     }
 
-    /// Makes it, and waits until it is Ready.
+    /// Creates the lab and waits until it is Ready.
     ///
     /// # Errors
-    /// If it is not within three minutes.
+    /// If it is not Ready within three minutes.
     pub async fn create(&self, pace: Pace) -> anyhow::Result<()> {
         let image = std::env::var("DYNAMO_FAULTS_IMAGE").unwrap_or_else(|_| IMAGE.into());
         let Pace {
@@ -82,7 +83,7 @@ impl Lab {
         self.cluster.ready(seconds(180)).await
     }
 
-    /// Takes it away, volumes included.
+    /// Deletes the lab, including its volumes.
     ///
     /// # Errors
     /// If its pods are not gone within 90 s.
@@ -100,12 +101,12 @@ impl Lab {
         .await
     }
 
-    /// Every member and its zone.
+    /// Returns each member's zone, by member name.
     ///
     /// # Errors
-    /// If the API server does not answer, or it has not all of them.
+    /// If the API request fails or pods are missing.
     pub async fn members(&self) -> anyhow::Result<BTreeMap<String, String>> {
-        // A pod that was killed is not there for a moment.
+        // A killed pod is briefly absent.
         wait::until("the lab has all its pods", seconds(15), || async {
             let pods = self.cluster.members().await?;
             if pods.len() != MEMBERS {
@@ -121,18 +122,18 @@ impl Lab {
         .await
     }
 
-    /// The admin service of a member.
+    /// Connects to a member's admin service.
     ///
     /// # Errors
-    /// If it cannot be reached.
+    /// If the member is unreachable.
     pub async fn admin(&self, member: &str) -> anyhow::Result<Admin> {
         forward::admin(&self.cluster, member).await
     }
 
-    /// The admin services of members.
+    /// Connects to the admin services of several members.
     ///
     /// # Errors
-    /// If one of them cannot be reached.
+    /// If any of the members is unreachable.
     pub async fn admins(
         &self,
         members: impl IntoIterator<Item = &String>,
@@ -143,27 +144,27 @@ impl Lab {
         Ok(try_join_all(opened).await?.into_iter().collect())
     }
 
-    /// A client that asks one member alone, which coordinates or forwards.
+    /// Returns a client that sends all requests to one member, which coordinates or forwards them.
     ///
     /// # Errors
-    /// If it cannot be reached.
+    /// If the member is unreachable.
     pub async fn client(&self, member: &str) -> anyhow::Result<(Forward, Client)> {
         forward::client(&self.cluster, member).await
     }
 
-    /// The fault hooks of a member.
+    /// Connects to a member's fault injection service.
     ///
     /// # Errors
-    /// If it cannot be reached.
+    /// If the member is unreachable.
     pub async fn faults(&self, member: &str) -> anyhow::Result<(Forward, FaultClient<Channel>)> {
         let (forward, channel) = forward::channel(&self.cluster, member, 7702).await?;
         Ok((forward, FaultClient::new(channel)))
     }
 
-    /// Sets the faults of a member, instead of those it has.
+    /// Replaces a member's injected faults.
     ///
     /// # Errors
-    /// If it does not say that it did.
+    /// If the member does not acknowledge the request.
     pub async fn set_faults(&self, member: &str, faults: SetRequest) -> anyhow::Result<()> {
         let (_forward, mut client) = self.faults(member).await?;
         client
@@ -173,8 +174,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Kills members and keeps them away, by k8s nodes that take no pods; what else runs on these goes on. Waits until the
-    /// others know.
+    /// Kills members and keeps them down by cordoning their Kubernetes nodes. Other pods on those nodes keep
+    /// running. Waits until the remaining members have detected the failure.
     ///
     /// # Errors
     /// If that does not happen within 30 s.
@@ -211,10 +212,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Deletes pods without any grace.
+    /// Force-deletes pods, without a grace period.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the request.
     pub async fn kill(&self, members: &[&str]) -> anyhow::Result<()> {
         let mut args = vec!["-n", self.cluster.namespace, "delete", "pod", "--wait=false"];
         args.extend(["--grace-period=0", "--force"]);
@@ -222,19 +223,19 @@ impl Lab {
         self.cluster.kubectl(&args).await.map(drop)
     }
 
-    /// Lets members come back that were stopped, and waits until all serve.
+    /// Undoes [`Self::stop`], and waits until all members are ready.
     ///
     /// # Errors
-    /// If they do not within two minutes.
+    /// If they are not ready within two minutes.
     pub async fn back(&self, members: &[&str]) -> anyhow::Result<()> {
         self.schedulable(members, "uncordon").await?;
         self.all_serve().await
     }
 
-    /// Asks for another number of members, as `kubectl scale` does; waits for nothing.
+    /// Sets the number of members with `kubectl scale`, without waiting.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the request.
     pub async fn scale(&self, members: usize) -> anyhow::Result<()> {
         let Cluster { name, namespace, .. } = self.cluster;
         let (target, replicas) = (format!("dync/{name}"), format!("--replicas={members}"));
@@ -242,10 +243,10 @@ impl Lab {
         self.cluster.kubectl(&scale).await.map(drop)
     }
 
-    /// Waits until there are so many members, and the DynamoCluster is Ready with its newest spec.
+    /// Waits until the DynamoCluster is Ready at its latest generation and has `members` pods.
     ///
     /// # Errors
-    /// If that is not so within `limit`.
+    /// If `limit` elapses first.
     pub async fn has(&self, members: usize, limit: Duration) -> anyhow::Result<()> {
         let cluster = &self.cluster;
         cluster.ready(limit).await?;
@@ -260,10 +261,10 @@ impl Lab {
         .await
     }
 
-    /// Waits until every member says that it serves.
+    /// Waits until every member's pod is ready.
     ///
     /// # Errors
-    /// If they do not within two minutes.
+    /// If they are not ready within two minutes.
     pub async fn all_serve(&self) -> anyhow::Result<()> {
         wait::until("every member serves", seconds(120), || async {
             let pods = self.cluster.members().await?;
@@ -281,10 +282,10 @@ impl Lab {
         .await
     }
 
-    /// Waits until nobody keeps a hint, and no store is suspect.
+    /// Waits until all hints are delivered and no member has a suspect partition.
     ///
     /// # Errors
-    /// If that is not so within a minute.
+    /// If a member needs more than a minute.
     pub async fn drained(&self) -> anyhow::Result<()> {
         let mut admins = self.admins(self.members().await?.keys()).await?;
         for (member, (_, admin)) in &mut admins {
@@ -304,10 +305,11 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until all primaries of each key hold the same bytes: some, or none.
+    /// Waits until each key's primaries have converged: all have identical records if `present`, or else none
+    /// has a record.
     ///
     /// # Errors
-    /// With the keys that differ, if they still do after a minute.
+    /// With the keys that still differ after a minute.
     pub async fn equal(&self, bucket: &str, keys: &[String], present: bool) -> anyhow::Result<()> {
         let members = self.members().await?;
         let asked = members.keys().next().context("no member")?;
@@ -340,10 +342,11 @@ impl Lab {
         Ok(())
     }
 
-    /// Records that exchanges have moved since the start of a member's process: pulled and pushed.
+    /// Returns the number of records that anti-entropy has pulled and pushed since the member's process
+    /// started.
     ///
     /// # Errors
-    /// If its metrics cannot be read.
+    /// If the member's metrics cannot be read.
     pub async fn exchanged(&self, member: &str) -> anyhow::Result<u64> {
         let forward = Forward::open(&self.cluster, member, 9700).await?;
         let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", forward.port)).await?;
@@ -360,7 +363,7 @@ impl Lab {
             .sum::<f64>() as u64)
     }
 
-    /// Cordons or uncordons the k8s nodes of these members' zones.
+    /// Cordons or uncordons the Kubernetes nodes in these members' zones.
     async fn schedulable(&self, members: &[&str], action: &str) -> anyhow::Result<()> {
         let zones = self.members().await?;
         let zones: BTreeSet<&String> = members.iter().filter_map(|member| zones.get(*member)).collect();
@@ -372,10 +375,10 @@ impl Lab {
     }
 }
 
-/// The primaries of a key, in order, and then the fallbacks.
+/// Returns a key's preference list: the primaries in order, then the fallback nodes.
 ///
 /// # Errors
-/// If the node does not answer.
+/// If the request fails.
 pub async fn preference_list(
     admin: &Admin,
     bucket: &str,
@@ -394,10 +397,10 @@ pub async fn preference_list(
         .entries)
 }
 
-/// The digest of a member's own copy of a key; `None`: it has none.
+/// Returns the digest of a member's local record for a key, or `None` if it has no record.
 ///
 /// # Errors
-/// If the node does not answer.
+/// If the request fails.
 pub async fn copy(admin: &Admin, bucket: &str, key: &str) -> anyhow::Result<Option<u64>> {
     let request = pb::LocalGetRequest {
         bucket: bucket.into(),
@@ -407,17 +410,17 @@ pub async fn copy(admin: &Admin, bucket: &str, key: &str) -> anyhow::Result<Opti
     Ok(state.filter(|state| state.present).map(|state| state.digest))
 }
 
-/// Hints that a member keeps for another one.
+/// Returns the number of hints that a member stores for `owner`.
 ///
 /// # Errors
-/// If the node does not answer.
+/// If the request fails.
 pub async fn hints_for(admin: &Admin, owner: &str) -> anyhow::Result<u64> {
     let hints = admin.1.clone().hints(pb::HintsRequest {}).await?.into_inner();
     let of = hints.owners.iter().filter(|count| count.member_id == owner);
     Ok(of.map(|count| count.hints).sum())
 }
 
-/// Why the primaries of a key do not agree; `None`: they do.
+/// Describes how a key's primaries differ, or returns `None` if they agree.
 async fn unequal_because(
     mut admin: pb::admin_client::AdminClient<Channel>,
     bucket: &str,

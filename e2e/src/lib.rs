@@ -1,15 +1,17 @@
-//! What the tests on a real cluster stand on.
+//! Support library for the end-to-end tests on a real Kubernetes cluster.
 //!
-//! The tests themselves are in `tests/kubernetes`, the checks of the repository in `tests/tidy.rs`. Modules
+//! The tests themselves are in `tests/kubernetes`, and the repository checks are in `tests/tidy.rs`. Modules
 //! in reading order:
 //!
-//! - [`command`] runs programs, and [`wait`] waits for conditions.
-//! - [`cluster`] is the Kubernetes under test. [`install`] puts the operator there, [`forward`] reaches a
-//!   pod's port, [`image`] makes images, and [`evidence`] keeps what explains a failure.
-//! - [`records`] are the real data, and [`report`] has the lines that loaders print.
-//! - [`tally`] counts for loaders, [`signal`] tells them when to stop, and [`crew`] has them work until then.
-//! - [`workload`], [`writers`] and [`plain`] are what loaders do, and [`loader`] runs them in the cluster.
-//! - [`lab`] is a second DynamoCluster, and [`mischief`] what is done to it.
+//! - [`command`] runs external commands, and [`wait`] waits for conditions.
+//! - [`cluster`] is the Kubernetes cluster under test. [`install`] installs the operator, [`forward`]
+//!   forwards a pod's port, [`image`] builds images, and [`evidence`] saves diagnostics after a failure.
+//! - [`records`] provides real test data, and [`report`] defines the output of the load generator (the
+//!   loader).
+//! - [`tally`] counts the loader's operations, [`signal`] stops the loader, and [`crew`] is its worker pool.
+//! - [`workload`], [`writers`] and [`plain`] are the loader's workloads, and [`loader`] runs them in the
+//!   cluster.
+//! - [`lab`] is a second DynamoCluster, and [`mischief`] injects faults into it.
 
 pub mod command;
 pub mod wait;

@@ -1,4 +1,4 @@
-//! Running the loader in the cluster: its image, its Job, its lines.
+//! Builds the image of `dynamo-loader`, runs it as a Job, and reads its output.
 
 use std::{path::Path, time::Duration};
 
@@ -15,9 +15,9 @@ use crate::{
     wait::{self, Look},
 };
 
-/// Where the image has the records.
+/// Path of the records file in the image.
 pub const RECORDS: &str = "/records.tsv";
-/// The image, if the user has not put one elsewhere.
+/// The default image tag.
 const IMAGE: &str = "dynamo-loader:test";
 
 /// The loader's image.
@@ -25,11 +25,11 @@ const IMAGE: &str = "dynamo-loader:test";
 pub struct Image(String);
 
 impl Image {
-    /// Builds the image from the loader's binary and the records, and puts it on every k8s node. `DYNAMO_LOADER_IMAGE`
-    /// names one that the cluster can pull instead.
+    /// Builds the image from the loader's binary and the records, and loads it onto every Kubernetes node. If
+    /// `DYNAMO_LOADER_IMAGE` is set, uses that image instead, which the cluster must be able to pull.
     ///
     /// # Errors
-    /// If that fails.
+    /// If the build or the load fails.
     pub async fn build(cluster: &Cluster, binary: &str, records: &str) -> anyhow::Result<Self> {
         if let Ok(image) = std::env::var("DYNAMO_LOADER_IMAGE") {
             return Ok(Self(image));
@@ -50,10 +50,11 @@ pub struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    /// Starts it with these arguments, after the endpoint; in `zone` if that is not empty.
+    /// Starts the Job with `args` after the `--endpoint` argument. A non-empty `zone` pins the pod to that
+    /// zone.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// If the API server rejects the Job.
     pub async fn start(
         cluster: &'a Cluster,
         image: &Image,
@@ -87,7 +88,7 @@ impl<'a> Loader<'a> {
             }}},
         }))?;
         let jobs: Api<Job> = Api::namespaced(cluster.client.clone(), cluster.namespace);
-        // Left over from a run that failed.
+        // Delete a Job left over from a failed run.
         if jobs.get_opt(name).await?.is_some() {
             let delete = [
                 "-n",
@@ -108,10 +109,10 @@ impl<'a> Loader<'a> {
         })
     }
 
-    /// What it has printed up to now.
+    /// Returns the loader's output so far.
     ///
     /// # Errors
-    /// If its pod does not run yet, or the API server does not answer.
+    /// If its pod is not running yet, or an API request fails.
     pub async fn lines(&self) -> anyhow::Result<Vec<Line>> {
         let pods = self.pods();
         let params = ListParams::default().labels(&format!("job-name={}", self.name));
@@ -122,10 +123,10 @@ impl<'a> Loader<'a> {
         ))
     }
 
-    /// Waits until its lines are as asked.
+    /// Waits until the loader's output satisfies `enough`, and returns the output.
     ///
     /// # Errors
-    /// If they are not within `limit`.
+    /// If `limit` elapses first.
     pub async fn seen(
         &self,
         what: &str,
@@ -143,10 +144,10 @@ impl<'a> Loader<'a> {
         .await
     }
 
-    /// Waits until operations have ended in so many of its seconds.
+    /// Waits until the loader has reported `busy_s` seconds with at least one completed operation.
     ///
     /// # Errors
-    /// If they have not within `limit`.
+    /// If `limit` elapses first.
     pub async fn has_worked(&self, busy_s: usize, limit: Duration) -> anyhow::Result<()> {
         let what = format!("the load has worked for {busy_s} s");
         let busy = |line: &&Line| matches!(line, Line::Second { ops: 1.., .. });
@@ -155,10 +156,10 @@ impl<'a> Loader<'a> {
             .map(drop)
     }
 
-    /// Waits until it ends, and returns its lines.
+    /// Waits for the Job to finish, and returns its output.
     ///
     /// # Errors
-    /// If it fails, or not within `limit`.
+    /// If the Job fails, or `limit` elapses first.
     pub async fn finished(&self, limit: Duration) -> anyhow::Result<Vec<Line>> {
         let jobs: Api<Job> = Api::namespaced(self.cluster.client.clone(), self.cluster.namespace);
         let what = format!("the Job {} is done", self.name);
@@ -182,10 +183,10 @@ impl<'a> Loader<'a> {
         Ok(lines)
     }
 
-    /// Tells it by the signal in its bucket to stop, and waits until it ends; its lines.
+    /// Writes the stop signal to `bucket`, waits for the Job to finish, and returns its output.
     ///
     /// # Errors
-    /// As [`Self::finished`], or if no member takes the signal.
+    /// As for [`Self::finished`], or if the signal cannot be written.
     pub async fn stopped(&self, bucket: &str, limit: Duration) -> anyhow::Result<Vec<Line>> {
         let pods = self.cluster.members().await?;
         let ready = pods.iter().find(|pod| cluster::is_ready(pod));
@@ -200,7 +201,7 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// The last lines, for messages.
+/// Returns the last lines, for error messages.
 fn tail(lines: &[Line]) -> &[Line] {
     &lines[lines.len().saturating_sub(5)..]
 }

@@ -1,4 +1,5 @@
-//! Random faults of the lab: chosen by a seed, done for a while, healed.
+//! Random fault injection for the lab cluster. Faults are chosen from a seed, held for a while, and then
+//! healed.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -6,36 +7,36 @@ use crate::writers::Chance;
 
 mod act;
 
-/// Something that goes wrong.
+/// An injectable fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A pod is deleted without grace.
+    /// The pod is force-deleted.
     Kill(String),
-    /// A process ends as if killed; its pod stays.
+    /// The process exits as if killed. Its pod remains.
     Crash(String),
-    /// A process stands still (SIGSTOP).
+    /// The process is paused with SIGSTOP.
     Pause(String),
-    /// What the first sends to the second is lost.
+    /// Messages from the first member to the second are dropped.
     CutOneWay(String, String),
-    /// Neither hears the other.
+    /// Messages between the two members are dropped in both directions.
     Cut(String, String),
-    /// A member hears nobody, and nobody hears it.
+    /// The member is partitioned from all its peers.
     Isolate(String),
-    /// Each request of a member to its peers takes longer, by so many milliseconds.
+    /// The member's requests to its peers are delayed by this many milliseconds.
     Slow(String, u32),
-    /// A member's clock is wrong, by so many milliseconds.
+    /// The member's clock is skewed by this many milliseconds.
     Skew(String, i64),
-    /// All pods of a zone are deleted without grace.
+    /// All pods of the zone are force-deleted.
     KillZone(String),
-    /// A zone's k8s node is cut off from the network.
+    /// The zone's Kubernetes node is disconnected from the network.
     CutZone(String),
 }
 
 impl Fault {
-    /// Kinds there are.
+    /// Number of fault kinds.
     pub const KINDS: u64 = 10;
 
-    /// The fault of a kind, on members and zones chosen by chance. Zones are of those that may be lost.
+    /// Returns a fault of the given kind with randomly chosen members or zone. `safe_zone` is never chosen.
     pub fn choose(
         kind: u64,
         members: &BTreeMap<String, String>,
@@ -65,8 +66,8 @@ impl Fault {
         }
     }
 
-    /// Another fault that may be there at the same time: of another member, and of no zone. `None`: this one is of a zone, whose
-    /// members may be out of reach.
+    /// Returns a second fault that can run concurrently with this one and targets another member, never a
+    /// zone. Returns `None` if this is a zone fault, because the zone's members may be unreachable.
     #[must_use]
     pub fn beside(&self, members: &BTreeMap<String, String>, chance: &mut Chance) -> Option<Self> {
         let subject = self.member()?;
@@ -78,7 +79,7 @@ impl Fault {
         Some(Self::choose(chance.below(8), &others, "", chance))
     }
 
-    /// The member that it is done to; `None`: a zone.
+    /// Returns the targeted member, or `None` for a zone fault.
     fn member(&self) -> Option<&String> {
         match self {
             Self::Kill(one)
@@ -93,7 +94,7 @@ impl Fault {
         }
     }
 
-    /// What it is, without whom.
+    /// Returns the name of the fault's kind.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill(_) => "kill",

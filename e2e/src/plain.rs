@@ -1,8 +1,9 @@
-//! Plain gRPC clients: generated code, a connection each, no retry. They see what programs in any language
-//! see.
+//! A workload of plain gRPC clients: generated code, one connection each, and no retries. It shows what
+//! applications in any language experience.
 //!
-//! What no server has seen is sent again, as other gRPC libraries do by themselves ("transparent
-//! retries" in <https://github.com/grpc/proposal/blob/master/A6-client-retries.md>), and tonic does not.
+//! The exception is a call that no server has processed, which is resent. Other gRPC libraries do this
+//! automatically ("transparent retries" in
+//! <https://github.com/grpc/proposal/blob/master/A6-client-retries.md>), but tonic does not.
 
 use std::{error::Error as _, sync::Arc, time::Duration};
 
@@ -23,21 +24,22 @@ use crate::{
     workload,
 };
 
-/// So many that some are connected to each member.
+/// Enough clients that every member has some connected to it.
 const CREW: Crew = Crew {
     workers: 12,
     rate: 60,
 };
-/// Of a call. Longer than a node takes to say that it cannot serve one.
+/// Deadline of a call. It is longer than a node takes to report that it cannot serve the call.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Of a new connection, as other gRPC libraries have it.
+/// Connection timeout, as in other gRPC libraries:
 /// <https://github.com/grpc/grpc/blob/master/doc/connection-backoff.md>
 const CONNECT: Duration = Duration::from_secs(20);
 
-/// Puts and gets until told to stop, then looks for every acknowledged write. Returns the last line.
+/// Runs puts and gets until the stop signal, then verifies every acknowledged write. Returns the summary
+/// line.
 ///
 /// # Errors
-/// If the endpoint is none.
+/// If the endpoint is invalid.
 pub async fn run(
     endpoint: &str,
     ping: Option<Duration>,
@@ -70,7 +72,8 @@ struct Caller {
 }
 
 impl Caller {
-    /// In turn puts a new key, and gets the one that was put last. Returns what was acknowledged.
+    /// Alternates between putting a new key and getting the last key written. Returns the acknowledged
+    /// records.
     async fn call(mut self, id: u32, mut pace: Pace, tally: Arc<Tally>) -> Vec<Record> {
         let mut unanswered = None;
         let mut turn = 0_u64;
@@ -96,7 +99,7 @@ impl Caller {
                 reason: format!("{:?}", status.code()),
                 message: causes(&status),
             });
-            // How long a program waits that tries again by itself.
+            // Record how long an application with its own retries would have waited.
             tally.waited(*unanswered.get_or_insert(began));
             if failure.is_none() {
                 unanswered = None;
@@ -145,16 +148,17 @@ impl Caller {
     }
 }
 
-/// The transparent retries of one call, whose server had said goodbye when it was to begin.
+/// The transparent-retry state of one call that raced with the server's GOAWAY.
 #[derive(Default)]
 struct Retries {
     refused: bool,
 }
 
 impl Retries {
-    /// A call that never left the client is sent again until its deadline: hyper gives it back from the queue
-    /// of a connection that closes (`Envelope` in its `src/client/dispatch.rs`), and the next try can meet
-    /// the same connection. A call that the server refused unseen (GOAWAY with NO_ERROR) is sent again once.
+    /// Returns true if the call may be resent. A call that never left the client is resent until its
+    /// deadline: hyper returns it from the queue of a closing connection (`Envelope` in its
+    /// `src/client/dispatch.rs`), and the next attempt can hit the same connection. A call that the server
+    /// refused without processing it (GOAWAY with NO_ERROR) is resent once.
     fn allow(&mut self, status: &Status) -> bool {
         let causes = causes(status);
         causes.contains("operation was canceled")
@@ -162,7 +166,7 @@ impl Retries {
     }
 }
 
-/// The message, and what stands behind it.
+/// Formats the status message with its chain of causes.
 fn causes(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = status.source();
@@ -173,7 +177,7 @@ fn causes(status: &Status) -> String {
     text
 }
 
-/// The library's own deadline does not hold while it connects.
+/// Enforces [`DEADLINE`], because tonic's own deadline does not cover connecting.
 async fn within(call: impl Future<Output = Result<(), Status>>) -> Result<(), Status> {
     let ended = tokio::time::timeout(DEADLINE, call).await;
     ended.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))

@@ -1,4 +1,4 @@
-//! Real records that a Debian machine has: its package index, or what its packages have installed.
+//! Real test data from the Debian host: its package index, or the checksums of its installed files.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -6,24 +6,25 @@ use anyhow::{Context as _, bail};
 
 use crate::command;
 
-/// Records that the tests load.
+/// Number of records that the tests load.
 pub const COUNT: usize = 12_000;
-/// A source that has fewer is not taken.
+/// A source with fewer records is skipped.
 const COUNT_MIN: usize = 10_000;
 
 /// A key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Name of a package, or path of a file; no tabs, no line ends.
+    /// A package name or a file path, without tabs or newlines.
     pub key: String,
-    /// Version and summary, or checksum.
+    /// The package's version and summary, or the file's checksum.
     pub value: String,
 }
 
-/// [`COUNT`] records or a little fewer, and where they are from. The same machine gives the same ones.
+/// Returns a description of the source and up to [`COUNT`] records. The result is deterministic on a given
+/// host.
 ///
 /// # Errors
-/// If no source has enough.
+/// If no source has enough records.
 pub async fn collect() -> anyhow::Result<(&'static str, Vec<Record>)> {
     let index = package_index().await.unwrap_or_default();
     if index.len() >= COUNT_MIN {
@@ -41,7 +42,7 @@ pub async fn collect() -> anyhow::Result<(&'static str, Vec<Record>)> {
     );
 }
 
-/// One record per line: key, tab, value.
+/// Encodes one record per line: key, tab, value.
 pub fn encode(records: &[Record]) -> String {
     let lines = records
         .iter()
@@ -49,7 +50,7 @@ pub fn encode(records: &[Record]) -> String {
     lines.collect()
 }
 
-/// What [`encode`] made.
+/// Parses the output of [`encode`].
 ///
 /// # Errors
 /// If a line has no tab.
@@ -66,7 +67,7 @@ pub fn decode(text: &str) -> anyhow::Result<Vec<Record>> {
     text.lines().map(record).collect()
 }
 
-/// Package, version and summary of every package that apt knows.
+/// Returns the version and summary of every package in apt's index.
 async fn package_index() -> anyhow::Result<BTreeMap<String, String>> {
     let limit = Duration::from_mins(1);
     let here = Path::new("/");
@@ -94,7 +95,7 @@ fn packages(text: &str) -> BTreeMap<String, String> {
     packages
 }
 
-/// Path and checksum of every file that packages have installed.
+/// Returns the checksum of every file installed by a package, by path.
 fn installed_files(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(folder)? {
@@ -108,7 +109,7 @@ fn installed_files(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(files)
 }
 
-/// Evenly chosen, so that all letters occur.
+/// Samples up to [`COUNT`] records evenly across the sorted keys.
 fn thin(all: BTreeMap<String, String>) -> Vec<Record> {
     let step = all.len().div_ceil(COUNT).max(1);
     let records: Vec<Record> = all
@@ -116,7 +117,7 @@ fn thin(all: BTreeMap<String, String>) -> Vec<Record> {
         .map(|(key, value)| Record { key, value })
         .collect();
     let mut kept: Vec<Record> = records.iter().step_by(step).cloned().collect();
-    // Between one and two times COUNT a step of two would leave too few.
+    // The rounded-up step can select too few records, so top up with skipped ones.
     let missing = COUNT.saturating_sub(kept.len());
     kept.extend(
         records

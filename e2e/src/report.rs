@@ -1,53 +1,53 @@
-//! The lines that the loader prints, one JSON object each, and what the tests read from them.
+//! The loader's output format, which the tests parse: one JSON object per line.
 
 use serde::{Deserialize, Serialize};
 
-/// A line.
+/// One line of the loader's output.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Line {
     /// The steady load begins.
     Started {
-        /// Wall clock, ms since 1970.
+        /// Start time, in Unix milliseconds.
         at_ms: u64,
     },
-    /// One second of the steady load.
+    /// Statistics for one second of the steady load.
     Second {
-        /// Its end.
+        /// End of the second, in Unix milliseconds.
         at_ms: u64,
-        /// Operations that ended in it.
+        /// Operations that completed in this second.
         ops: u64,
-        /// Of those, the failed ones.
+        /// Operations that failed, included in `ops`.
         failures: u64,
-        /// The slowest, in ms, retries included.
+        /// Highest latency in milliseconds, including retries.
         slowest_ms: u64,
     },
     /// An operation that failed after all its retries.
     Failure {
-        /// Its end.
+        /// Time of the failure, in Unix milliseconds.
         at_ms: u64,
-        /// How long it took.
+        /// Duration of the operation, in milliseconds.
         took_ms: u64,
-        /// What it was: write, read or update.
+        /// The kind of operation, such as write, read or update.
         op: String,
-        /// Its key.
+        /// The operation's key.
         key: String,
-        /// The client's reason.
+        /// The client's error reason.
         reason: String,
-        /// The client's error.
+        /// The client's error message.
         message: String,
     },
-    /// A look at acknowledged writes.
+    /// The result of verifying the acknowledged writes.
     Verified {
-        /// Its end.
+        /// End of the verification, in Unix milliseconds.
         at_ms: u64,
-        /// Values that were looked for.
+        /// Values that were checked.
         checked: u64,
-        /// Values that are not there.
+        /// Values that were not found.
         missing: u64,
         /// Keys that could not be read.
         unreadable: u64,
-        /// Some of those.
+        /// A sample of the missing or unreadable keys.
         examples: Vec<String>,
     },
     /// Records were written and read back.
@@ -56,44 +56,44 @@ pub enum Line {
         written: u64,
         /// Writes that failed.
         failed: u64,
-        /// Milliseconds for the writes.
+        /// Duration of the writes, in milliseconds.
         took_ms: u64,
     },
-    /// Writers have stopped, as they were told.
+    /// The writers have stopped after the stop signal.
     Stopped {
-        /// Their end.
+        /// Stop time, in Unix milliseconds.
         at_ms: u64,
         /// Writes and increments that were acknowledged.
         acknowledged: u64,
-        /// Those of which nobody knows whether they were applied.
+        /// Operations with an unknown outcome.
         unknown: u64,
-        /// Those that were not applied.
+        /// Operations that were definitely not applied.
         not_applied: u64,
     },
-    /// What writers did was judged.
+    /// The result of checking the writers' history.
     Judged {
         /// Keys that were read.
         keys: u64,
         /// Counters that were read.
         counters: u64,
-        /// Acknowledged puts that were looked for.
+        /// Acknowledged puts that were checked.
         acknowledged: u64,
-        /// Acknowledged values that are neither there nor covered.
+        /// Acknowledged values that are neither present nor superseded.
         lost: u64,
-        /// Values that nobody wrote.
+        /// Values that no writer wrote.
         invented: u64,
-        /// Values beside one that replaced them.
+        /// Superseded values that are still present as siblings of their successors.
         ancestors: u64,
-        /// Counters out of their bounds.
+        /// Counters outside their expected bounds.
         miscounted: u64,
         /// Keys and counters that could not be read.
         unreadable: u64,
-        /// Some of these.
+        /// A sample of the violations.
         examples: Vec<String>,
     },
     /// The end of the steady load.
     Done {
-        /// Operations.
+        /// Total number of operations.
         ops: u64,
         /// Acknowledged writes.
         acknowledged: u64,
@@ -103,7 +103,7 @@ pub enum Line {
 }
 
 impl Line {
-    /// Prints it.
+    /// Prints the line to stdout as JSON.
     pub fn print(&self) {
         match serde_json::to_string(self) {
             Ok(text) => println!("{text}"),
@@ -112,14 +112,14 @@ impl Line {
     }
 }
 
-/// The lines of a loader's log; what is not one of them is left out.
+/// Parses a loader's log, skipping lines that are not a [`Line`].
 pub fn parse(log: &str) -> Vec<Line> {
     log.lines()
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect()
 }
 
-/// Milliseconds since 1970.
+/// Returns the current time in Unix milliseconds.
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

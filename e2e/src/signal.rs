@@ -1,23 +1,23 @@
-//! Loaders go on until they are told otherwise, by a key of the cluster itself: whoever makes the faults
-//! knows when they are over.
+//! Controls loaders through a key in the Dynamo cluster itself. A loader runs until the test, which knows
+//! when its faults are over, sets the stop signal.
 
 use std::time::Duration;
 
 use dynamo_client::{Client, Context};
 use tokio::time::MissedTickBehavior;
 
-/// The key.
+/// The key that holds the signal.
 const KEY: &str = "signal";
-/// Its value: go on.
+/// Signal to keep running.
 pub const GO: &str = "go";
-/// Its value: stop.
+/// Signal to stop the load.
 pub const STOP: &str = "stop";
-/// Its value: judge.
+/// Signal to check the history.
 pub const JUDGE: &str = "judge";
-/// Between two looks.
+/// Polling interval.
 const POLL: Duration = Duration::from_secs(1);
 
-/// Waits until the signal in the client's bucket is one of these.
+/// Waits until the signal in the client's bucket is one of `signals`.
 pub async fn heard(client: &Client, signals: &[&str]) {
     let mut tick = tokio::time::interval(POLL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -32,10 +32,10 @@ pub async fn heard(client: &Client, signals: &[&str]) {
     }
 }
 
-/// Gives the signal to whoever uses the client's bucket.
+/// Sets the signal for all loaders that use the client's bucket.
 ///
 /// # Errors
-/// If it cannot be written.
+/// If the key cannot be read or written.
 pub async fn give(client: &Client, signal: &'static str) -> anyhow::Result<()> {
     let context = match client.get(KEY).await {
         Ok(found) => found.context,

@@ -1,4 +1,4 @@
-//! Counts operations; prints a line for every second, and for every failure.
+//! Counts operations, and prints a line for every second and every failure.
 
 use std::{
     sync::{
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::report::{Line, now_ms};
 
-/// What loaders share to count.
+/// Operation counters, shared by a loader's workers.
 #[derive(Default)]
 pub struct Tally {
     second: Mutex<Second>,
@@ -29,9 +29,9 @@ struct Second {
 
 /// Why an operation failed.
 pub struct Failure {
-    /// In a word.
+    /// The error reason, a single word.
     pub reason: String,
-    /// In many.
+    /// The full error message.
     pub message: String,
 }
 
@@ -46,7 +46,7 @@ impl Tally {
         second.failures += u64::from(failed);
     }
 
-    /// Counts an operation, and tells of its failure.
+    /// Counts an operation, and prints a line if it failed.
     pub fn ended(&self, op: &str, key: &str, began: Instant, failure: Option<Failure>) {
         self.count(began, failure.is_some());
         if let Some(Failure { reason, message }) = failure {
@@ -62,13 +62,13 @@ impl Tally {
         }
     }
 
-    /// Somebody has waited for an answer since then.
+    /// Records that a client has been waiting for a response since `since`.
     pub fn waited(&self, since: Instant) {
         let mut second = self.second();
         second.slowest_ms = second.slowest_ms.max(milliseconds(since));
     }
 
-    /// Prints a line for every second until the work has ended.
+    /// Runs `work`, and prints a line of statistics every second until it completes.
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let length = Duration::from_secs(1);
         let mut tick = tokio::time::interval_at(Instant::now() + length, length);
@@ -89,7 +89,7 @@ impl Tally {
         }
     }
 
-    /// The last line.
+    /// Returns the summary line.
     pub fn done(&self, acknowledged: usize) -> Line {
         Line::Done {
             ops: self.ops.load(Ordering::Relaxed),

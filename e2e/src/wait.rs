@@ -1,31 +1,31 @@
-//! Waiting for conditions, each with a deadline. Nothing else in the tests sleeps.
+//! Polls conditions with a deadline. Tests use these helpers instead of sleeping.
 
 use std::time::Duration;
 
 use anyhow::bail;
 use tokio::time::Instant;
 
-/// Between two looks at a condition.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(500);
 
-/// So many seconds.
+/// Returns a duration of `count` seconds.
 pub const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// What one look showed.
+/// The result of one poll.
 pub enum Look<T> {
     /// The condition holds.
     Done(T),
-    /// Not yet; the text says what is, for the message when time runs out.
+    /// The condition does not hold yet. The text describes the current state, for the timeout error.
     NotYet(String),
 }
 
-/// Looks until the condition holds, and returns what it found. An error of a look counts as "not yet": API servers and
-/// nodes may be away for a while.
+/// Polls until the condition holds, and returns its value. Errors are retried, because API servers and nodes
+/// may be temporarily unavailable.
 ///
 /// # Errors
-/// With the last thing seen, if the condition does not hold within `limit`.
+/// With the last observed state, if the condition does not hold within `limit`.
 pub async fn until<T, F>(what: &str, limit: Duration, mut look: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<Look<T>>>,
@@ -45,10 +45,10 @@ where
     }
 }
 
-/// Looks until `end`, and fails as soon as a look does.
+/// Checks repeatedly that a condition holds until `end`.
 ///
 /// # Errors
-/// With the first failed look.
+/// With the first failed check.
 pub async fn hold<F>(what: &str, end: Instant, mut look: impl FnMut() -> F) -> anyhow::Result<()>
 where
     F: Future<Output = anyhow::Result<()>>,

@@ -1,7 +1,8 @@
-//! What the loader does: load records and read them back; keep a steady load, remember every acknowledged write, and look
-//! for each of them.
+//! The loader's basic workloads: loading records and reading them back, and a steady load that records every
+//! acknowledged write and verifies it.
 //!
-//! An acknowledged write must be found for ever; a failed one may be found or not, and is not looked for.
+//! An acknowledged write must always remain readable. A failed write may or may not have been applied, and is
+//! not verified.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,13 +26,14 @@ use crate::{
     tally::{Failure, Tally},
 };
 
-/// Requests at once while loading and verifying.
+/// Concurrent requests while loading and verifying.
 const AT_ONCE: usize = 32;
-/// Updates of a cart until the next one is begun, so that values stay small.
+/// Number of updates after which new carts are started, so that values stay small.
 const UPDATES_PER_CART: u64 = 400;
-/// Carts that are updated at the same time; fewer than workers, so that they meet and make siblings.
+/// Number of carts in use at a time. There are fewer carts than workers, so that updates conflict and create
+/// siblings.
 const CARTS: u64 = 3;
-/// Missing or unreadable keys that a line names.
+/// Maximum number of missing or unreadable keys listed in a line.
 const EXAMPLES: usize = 5;
 
 const READ: ReadOptions = ReadOptions {
@@ -73,7 +75,7 @@ pub async fn load(client: &Client, records: &[Record]) -> Line {
     }
 }
 
-/// Reads every record, and looks whether it has its value.
+/// Reads every record and checks its value.
 pub async fn verify(client: &Client, records: &[Record]) -> Line {
     let expected = records
         .iter()
@@ -81,8 +83,8 @@ pub async fn verify(client: &Client, records: &[Record]) -> Line {
     look_for(client, expected.collect(), is_value).await
 }
 
-/// Keeps a steady load until told to stop; prints a line for every second and every failure. Looks for all
-/// acknowledged writes so long after the start, and at the end. Returns the last line.
+/// Runs a steady load until the stop signal, and prints a line for every second and every failure. Verifies
+/// all acknowledged writes at each offset in `verify_at`, and at the end. Returns the summary line.
 pub async fn steady(client: Client, crew: Crew, verify_at: Vec<Duration>) -> Line {
     let shared = Arc::new(Shared {
         client,
@@ -118,9 +120,9 @@ struct Shared {
 
 #[derive(Clone, Default)]
 struct Acknowledged {
-    /// Keys that were written once; the value follows from the key.
+    /// Keys that were written once. The value is derived from the key.
     once: Vec<String>,
-    /// What was added to carts.
+    /// The items added to each cart.
     carts: BTreeMap<String, Vec<String>>,
 }
 
@@ -143,7 +145,7 @@ impl Shared {
         self.tally.ended(op, key, began, failure);
     }
 
-    /// Looks for what has been acknowledged until now.
+    /// Verifies all writes acknowledged so far.
     async fn verify(&self) {
         let acknowledged = self.acknowledged().clone();
         let once = acknowledged.once.into_iter().map(|key| {
@@ -158,7 +160,7 @@ impl Shared {
     }
 }
 
-/// One worker: writes, reads and updates in turn.
+/// Runs one worker, which cycles through a write, a read and an update.
 async fn work(shared: Arc<Shared>, id: u32, mut pace: Pace) {
     let mut turn = 0_u64;
     while pace.turn().await {
@@ -183,7 +185,7 @@ async fn write_once(shared: &Shared, key: String) {
     }
 }
 
-/// Reads something acknowledged; not the same again soon.
+/// Reads an acknowledged key, varying the key from call to call.
 async fn read_once(shared: &Shared, turn: u64) {
     let key = {
         let acknowledged = shared.acknowledged();
@@ -214,7 +216,7 @@ async fn read_once(shared: &Shared, turn: u64) {
     }
 }
 
-/// Get, merge, put with the context: as the paper's shopping cart (§4.4).
+/// Gets a cart, merges its siblings, and puts it with the context, like the paper's shopping cart (§4.4).
 async fn update_cart(shared: &Shared, item: String) {
     let count = shared.updates.fetch_add(1, Ordering::Relaxed);
     let key = format!("cart/{}/{}", count / UPDATES_PER_CART, count % CARTS);
@@ -233,7 +235,7 @@ async fn update_cart(shared: &Shared, item: String) {
     }
 }
 
-/// Reads keys, and looks whether `holds(values found, values expected)`.
+/// Reads each key and checks `holds(found values, expected values)`.
 async fn look_for(
     client: &Client,
     expected: Vec<(String, Vec<String>)>,
@@ -276,12 +278,13 @@ fn value_of(key: &str) -> String {
     format!("the value of {key}")
 }
 
-/// Every sibling is the value: a write that was repeated without its context may have made two of it.
+/// Returns true if every sibling is the expected value. A write retried without its context may have created
+/// duplicates.
 pub(crate) fn is_value(found: &[String], expected: &[String]) -> bool {
     !found.is_empty() && found.iter().all(|value| expected.contains(value))
 }
 
-/// The siblings together hold all items.
+/// Returns true if the union of the siblings contains all expected items.
 fn holds_items(found: &[String], expected: &[String]) -> bool {
     let items = items(found);
     expected.iter().all(|item| items.contains(item))

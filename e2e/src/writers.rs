@@ -1,6 +1,7 @@
-//! Writers whose history is judged: gets, puts and deletes with contexts, blind puts, increments, on keys that they share.
+//! A workload whose history is checked for consistency. Writers run gets, puts and deletes with contexts,
+//! blind puts, and increments on shared keys.
 //!
-//! They go on until told to stop, and judge when told to, by the signal in their bucket.
+//! The signal in their bucket stops the writers, and later starts the check.
 
 use std::{
     collections::BTreeSet,
@@ -20,30 +21,30 @@ use crate::{
     tally::Tally,
 };
 
-/// The bucket of counters; its policy must say so.
+/// The bucket for counters. It must have the counter policy.
 pub const COUNTERS: &str = "soak-counters";
-/// The bucket of all else.
+/// The bucket for all other keys.
 pub const KEYS: &str = "soak-keys";
 
-/// Gets at once while judging.
+/// Concurrent gets during the check.
 const AT_ONCE: usize = 16;
-/// A key that cannot be read is tried again for so long.
+/// Time for which an unreadable key is retried.
 const READABLE: Duration = Duration::from_mins(1);
-/// Between two of these tries.
+/// Delay between retries of an unreadable key.
 const POLL: Duration = Duration::from_secs(1);
 
-/// What writers do.
+/// The parameters of the workload.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Same seed, same choices.
+    /// Seed of the random choices.
     pub seed: u64,
-    /// Keys, and a tenth as many counters.
+    /// Number of keys. A tenth as many counters are used in addition.
     pub keys: u64,
-    /// Writers, and their operations per second.
+    /// Number of writers and their total rate.
     pub crew: Crew,
 }
 
-/// Writes until told to stop, and judges when told to; returns the verdict.
+/// Writes until the stop signal, checks the history on the judge signal, and returns the result.
 pub async fn run(client: &Client, plan: &Plan) -> Line {
     Line::Started { at_ms: now_ms() }.print();
     let shared = Arc::new(Shared {
@@ -85,11 +86,12 @@ impl Shared {
     }
 }
 
-/// Random numbers from a seed (SplitMix64): the choices are part of the seed, so they must not change with a library.
+/// A seeded random number generator (SplitMix64). It is implemented here so that a library update cannot
+/// change the choices that a seed produces.
 pub struct Chance(pub u64);
 
 impl Chance {
-    /// The next one.
+    /// Returns the next random number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -98,18 +100,18 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// One of `0..count`.
+    /// Returns a random number in `0..count`.
     pub fn below(&mut self, count: u64) -> u64 {
         self.number() % count.max(1)
     }
 }
 
-/// One writer.
+/// Runs one writer.
 async fn write(shared: Arc<Shared>, mut chance: Chance, keys: u64, (id, mut pace): (u32, Pace)) {
     let mut turn = 0_u64;
     while pace.turn().await {
         let began = Instant::now();
-        // Unique over writers and turns.
+        // The value is unique across writers and operations.
         let value = (u64::from(id) << 40) | turn;
         let key = format!("key/{}", chance.below(keys));
         let outcome = match chance.below(100) {
@@ -132,7 +134,7 @@ async fn increment(shared: &Shared, chance: &mut Chance, keys: u64) -> Outcome {
     outcome
 }
 
-/// Gets, and puts or deletes with the context.
+/// Gets the key, then puts `value` or deletes the key with the returned context.
 async fn replace(shared: &Shared, key: &str, value: Option<ValueId>) -> Outcome {
     match shared.keys.get(key).await {
         Ok(found) => put(shared, key, value, Some((ids(&found), found.context))).await,
@@ -141,7 +143,7 @@ async fn replace(shared: &Shared, key: &str, value: Option<ValueId>) -> Outcome 
     }
 }
 
-/// Puts, or deletes without a value; blind without what was seen.
+/// Puts `value`, or deletes the key if it is `None`. The write is blind if `seen` is `None`.
 async fn put(
     shared: &Shared,
     key: &str,
@@ -151,7 +153,7 @@ async fn put(
     let (saw, context) = seen.unwrap_or_else(|| (Vec::new(), Context::none()));
     let result = match value {
         Some(value) => shared.keys.put(key, value.to_string(), &context).await,
-        // Nothing was ever there, so there is nothing to delete.
+        // The read found no value, so there is nothing to delete.
         None if context.is_none() || saw.is_empty() => return Outcome::Acknowledged,
         None => shared.keys.delete(key, &context).await,
     };
@@ -168,7 +170,7 @@ fn outcome(error: Option<&Error>) -> Outcome {
     }
 }
 
-/// The ids of all siblings; a value that is none counts as one that nobody wrote.
+/// Returns the IDs of all siblings. An unparsable value maps to an ID that no writer uses.
 fn ids(found: &Found) -> Vec<ValueId> {
     let text = |value: &bytes::Bytes| String::from_utf8_lossy(value).parse();
     found
@@ -177,7 +179,7 @@ fn ids(found: &Found) -> Vec<ValueId> {
         .collect()
 }
 
-/// Reads every key and counter, and judges them.
+/// Reads every key and counter, and checks them against the history.
 async fn judge(shared: &Shared) -> Line {
     let history = shared.history().clone();
     let (mut findings, mut unreadable) = (Findings::default(), 0);
@@ -222,7 +224,7 @@ async fn judge(shared: &Shared) -> Line {
     }
 }
 
-/// What a key holds, tried again while it cannot be read.
+/// Gets a key, retrying errors for up to [`READABLE`].
 async fn readable(client: &Client, key: &str) -> Result<Option<Found>, Error> {
     let deadline = Instant::now() + READABLE;
     loop {

@@ -1,4 +1,4 @@
-//! Checks of the repository itself, where the compiler and the lints cannot look. They need no cluster.
+//! Repository checks that the compiler and lints cannot make. They need no cluster.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
 
@@ -9,16 +9,17 @@ use std::{
     process::Command,
 };
 
-/// Lines of a Rust file; a longer one has more than one subject.
+/// Maximum number of lines in a Rust file. A longer file should be split by subject.
 const LINES_MAX: usize = 700;
-/// A reason stands at most so many lines above what it explains.
+/// Maximum distance, in lines, between a `sleep` and the comment that justifies it.
 const REASON_LINES_MAX: usize = 2;
-/// Characters of a line in a document, but for tables, links and code.
+/// Maximum line length in Markdown files, except for tables, links and code.
 const DOCUMENT_LINE_MAX: usize = 110;
-/// Files larger than this are not read for words.
+/// Larger files are not searched.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// D56 and the rest of the core are pure because nothing else can be: no runtime, no network, no disk, no clock, no chance.
+/// Keeps the core pure by denying it any dependency with a runtime, network, disk, clock or random number
+/// generator.
 #[test]
 fn the_core_depends_on_nothing_that_does_io() {
     let allowed = ["bytes", "crc32c", "sha2", "thiserror", "xxhash-rust"];
@@ -34,7 +35,7 @@ fn the_core_depends_on_nothing_that_does_io() {
     );
 }
 
-/// Whoever depends on the client compiles all that it depends on.
+/// Every application that uses the client has to compile all of the client's dependencies.
 #[test]
 fn the_client_needs_no_code_generator_and_no_web_server() {
     let tree = Command::new(env!("CARGO"))
@@ -46,7 +47,7 @@ fn the_client_needs_no_code_generator_and_no_web_server() {
     let problem = String::from_utf8_lossy(&tree.stderr);
     let tree = String::from_utf8_lossy(&tree.stdout);
     assert!(tree.contains("\ntonic v"), "cargo tree names no tonic: {problem}");
-    // Names of crates, and of features.
+    // Crate names and feature names.
     let unwanted = ["axum", "prost-build", "protox", "router", "server", "tonic-build"];
     let found: BTreeSet<&str> = tree
         .lines()
@@ -57,7 +58,7 @@ fn the_client_needs_no_code_generator_and_no_web_server() {
 
 #[test]
 fn crates_depend_on_each_other_in_one_direction() {
-    // What each may depend on, of ours; in brackets for its tests only.
+    // The workspace crates that each crate may depend on: (dependencies, dev-dependencies).
     let allowed: BTreeMap<&str, (&[&str], &[&str])> = BTreeMap::from([
         (
             "benches",
@@ -189,10 +190,11 @@ fn crates_depend_on_each_other_in_one_direction() {
     }
 }
 
-/// Only what a clone has, and places that every machine has, may be named.
+/// Files may refer only to paths in the repository or paths that exist on every machine.
 #[test]
 fn no_file_names_a_place_outside_the_repository() {
-    // Put together, so that this file does not name them. The home of an image's user is no developer's.
+    // The paths are concatenated so that this file does not match itself. The image user's home directory is
+    // allowed.
     let known = ["/ho", "me/nonroot"].concat();
     let words = [
         ["..", "/shared"].concat(),
@@ -262,7 +264,8 @@ fn lines_of_documents_are_short() {
     );
 }
 
-/// `docs/testing.md` names the tests whose names lack the number of what they show; each of them must be there.
+/// `docs/testing.md` lists the tests whose names lack the ID of the feature that they cover. Each of them
+/// must exist.
 #[test]
 fn every_test_that_the_documents_name_exists() {
     let testing = fs::read_to_string(root().join("docs/testing.md")).expect("there is docs/testing.md");
@@ -334,7 +337,7 @@ fn no_rust_file_is_too_long() {
     );
 }
 
-/// A reader who meets a type of the node can search for its name, and finds one definition.
+/// Searching for the name of one of the node's types must find exactly one definition.
 #[test]
 fn no_two_types_of_the_node_have_the_same_name() {
     let crates = ["node/src", "node/core/src", "proto/lane/src", "proto/tls/src"];
@@ -350,7 +353,8 @@ fn no_two_types_of_the_node_have_the_same_name() {
     assert!(places.is_empty(), "defined more than once: {places:#?}");
 }
 
-/// A skipped test looks like a passed one: what needs more than this machine is a target that runs only if it is named.
+/// An ignored test looks like a passed one. Tests that need external infrastructure belong in a target that
+/// runs only when named.
 #[test]
 fn no_test_is_ignored() {
     let ignore = ["#[ign", "ore"].concat();
@@ -361,9 +365,9 @@ fn no_test_is_ignored() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// A test that waits for time instead of for what it wants is slow on good days and wrong on bad ones. Sleeping is for the
-/// named helpers that look at a condition, and for tests whose time is paused or simulated; for anything else, such as a random moment,
-/// a comment shortly above gives the reason.
+/// A test that sleeps instead of waiting for a condition is slow or flaky. Sleeping is allowed in polling
+/// helpers and in tests with paused or simulated time. Any other sleep, such as a random pause, needs a
+/// comment just above it that gives the reason.
 #[test]
 fn tests_wait_for_conditions() {
     let mut found = Vec::new();
@@ -397,20 +401,21 @@ fn is_test(path: &Path) -> bool {
     path.components().any(|part| part.as_os_str() == "tests") || path.ends_with("tests.rs")
 }
 
-/// Helpers are named after what they do.
+/// Recognizes polling helpers by name.
 fn is_wait_helper(function: &str) -> bool {
     ["until", "eventually", "wait", "hold", "poll"]
         .iter()
         .any(|word| function.split('_').any(|part| part.starts_with(word)))
 }
 
-// --- What the checks stand on
+// --- Helpers
 
 fn root() -> PathBuf {
     dynamo_e2e::cluster::root()
 }
 
-/// The files of the repository: those that git knows or would add; all but hidden and built ones without git.
+/// Returns the repository's tracked and untracked, non-ignored files. Without git, returns all files except
+/// hidden ones and build output.
 fn files() -> Vec<PathBuf> {
     let args = ["ls-files", "--cached", "--others", "--exclude-standard"];
     let git = Command::new("git").args(args).current_dir(root()).output();
@@ -445,7 +450,7 @@ fn walk(folder: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Path and text of the files that are wanted; other than texts are left out.
+/// Returns the path and content of each text file that matches `wanted`.
 fn texts(wanted: impl Fn(&Path) -> bool) -> Vec<(PathBuf, String)> {
     files()
         .into_iter()
@@ -476,7 +481,7 @@ fn manifest(path: &str) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// The names of the dependencies in a section of a crate's manifest, targets' sections included.
+/// Returns the dependency names in a section of a crate's manifest, including target-specific sections.
 fn dependencies(folder: &str, section: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut inside = false;
@@ -485,7 +490,7 @@ fn dependencies(folder: &str, section: &str) -> BTreeSet<String> {
             .strip_prefix('[')
             .and_then(|rest| rest.trim_end().strip_suffix(']'))
         {
-            // [dependencies.name] names one itself.
+            // A [dependencies.name] header declares a dependency by itself.
             let (parent, child) = header.rsplit_once('.').unwrap_or(("", header));
             inside = child == section;
             if parent == section || parent.ends_with(&format!(".{section}")) {
@@ -504,7 +509,7 @@ fn dependencies(folder: &str, section: &str) -> BTreeSet<String> {
     names
 }
 
-/// Targets of `[text](target)`, outside of code.
+/// Returns the targets of `[text](target)` links outside code.
 fn link_targets(text: &str) -> Vec<String> {
     let mut targets = Vec::new();
     let mut code = false;
@@ -527,7 +532,7 @@ fn link_targets(text: &str) -> Vec<String> {
     targets
 }
 
-/// The anchors that headings get: lower case, words joined by dashes, other signs left out.
+/// Returns the headings' anchors: lower case, with words joined by dashes and other punctuation removed.
 fn anchors(path: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let headings = text.lines().filter(|line| line.starts_with('#'));
@@ -547,7 +552,7 @@ fn anchors(path: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Names of the functions that a text defines.
+/// Returns the names of the functions defined in `text`.
 fn functions(text: &str) -> Vec<String> {
     text.lines()
         .filter_map(|line| {
@@ -564,7 +569,8 @@ fn functions(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Indented definitions do not count: they are associated types, or belong to a function or to tests.
+/// Returns the name of the type that a line defines. Ignores indented definitions, which are associated types
+/// or belong to a function or to tests.
 fn type_defined_by(line: &str) -> Option<&str> {
     let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
     let (keyword, rest) = (words.next()?, words.next()?);
@@ -574,7 +580,7 @@ fn type_defined_by(line: &str) -> Option<&str> {
         .then_some(name)
 }
 
-/// The feature that a row of a table in `docs/testing.md` begins with: `| D19 |`, `| **K4** |`, `| X |`.
+/// Returns the feature ID that starts a table row in `docs/testing.md`: `| D19 |`, `| **K4** |`, `| X |`.
 fn row_of(line: &str) -> Option<&str> {
     let cell = line
         .strip_prefix('|')?
@@ -592,7 +598,7 @@ fn backticked(line: &str) -> Vec<String> {
     line.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// A function's name, and not a file, a command or a type.
+/// Returns true if `word` looks like a function name rather than a file, a command or a type.
 fn looks_like_a_test(word: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == ':';
     word.contains('_') && word.chars().all(plain)

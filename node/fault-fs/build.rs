@@ -1,4 +1,5 @@
-//! Compiles the shim against the headers of the RocksDB that is linked, and makes the tests find its library.
+//! Compiles the shim against the headers of the linked RocksDB, and sets the rpath so that tests find the
+//! library.
 
 use std::{env, path::PathBuf};
 
@@ -10,7 +11,7 @@ fn main() {
     let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR")
         .map(|crate_dir| PathBuf::from(crate_dir).join("rocksdb"))
         .expect("librocksdb-sys says where it is");
-    // Whatever decides about the layout of a class has to be as in the build of RocksDB itself.
+    // All flags that affect class layouts must match RocksDB's own build.
     cc::Build::new()
         .cpp(true)
         .file("src/shim.cc")

@@ -1,8 +1,10 @@
-//! Finds RocksDB's own release, or leaves it to `librocksdb-sys` to compile RocksDB where `ROCKSDB_COMPILE=1` says so.
+//! Locates the official prebuilt RocksDB library, or lets `librocksdb-sys` compile RocksDB if
+//! `ROCKSDB_COMPILE=1`.
 //!
-//! `.cargo/config.toml` sets `ROCKSDB_LIB_DIR`, so that `librocksdb-sys` compiles nothing and links what is in the search
-//! path (its `build.rs`, `try_to_find_and_link_lib`). This script adds that path. So the variable is the same in every
-//! checkout, and Cargo has no reason to build `librocksdb-sys` again.
+//! `.cargo/config.toml` sets `ROCKSDB_LIB_DIR`, so that `librocksdb-sys` compiles nothing and links the
+//! library in the search path (`try_to_find_and_link_lib` in its `build.rs`). This script adds the real
+//! directory to that path. The variable is therefore the same in every checkout, and Cargo does not rebuild
+//! `librocksdb-sys`.
 
 use std::{
     env,
@@ -11,7 +13,7 @@ use std::{
     process::Command,
 };
 
-/// What `fetch` ends with where RocksDB has no release for the platform.
+/// Exit code of `fetch` if there is no prebuilt RocksDB for the target.
 const NO_RELEASE: i32 = 3;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -20,10 +22,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     println!("cargo:rerun-if-changed=fetch");
     println!("cargo:rerun-if-changed=releases.tsv");
-    // The folder of `librocksdb-sys` ends with `+VERSION`.
+    // The directory name of `librocksdb-sys` ends with `+VERSION`.
     let headers = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?;
     let version = headers.rsplit('+').next().unwrap_or_default();
-    // As `librocksdb-sys` reads it.
+    // Parse the variable the same way as `librocksdb-sys`.
     let compiled =
         env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
     let build = if compiled {
@@ -36,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     replace("without_disk", &[])
 }
 
-/// Links a file of C whose functions take the place of others that RocksDB calls.
+/// Compiles and links a C file whose functions override functions that RocksDB calls.
 fn replace(name: &str, flags: &[&str]) -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={name}.c");
     cc::Build::new()
@@ -46,12 +48,12 @@ fn replace(name: &str, flags: &[&str]) -> Result<(), Box<dyn Error>> {
         .cargo_metadata(false)
         .compile(&format!("dynamo_{name}"));
     println!("cargo:rustc-link-search=native={}", env::var("OUT_DIR")?);
-    // Whole, since nothing in Rust names these functions.
+    // Link the whole archive, because no Rust code references the overriding functions.
     println!("cargo:rustc-link-lib=static:+whole-archive=dynamo_{name}");
     Ok(())
 }
 
-/// Lets programs link and find the library of RocksDB's release.
+/// Fetches the prebuilt RocksDB library, and sets the link-time and run-time search paths.
 fn link(version: &str) -> Result<(), Box<dyn Error>> {
     let target = env::var("TARGET")?;
     let fetched = Command::new("./fetch").arg(&target).output()?;
@@ -70,7 +72,7 @@ fn link(version: &str) -> Result<(), Box<dyn Error>> {
     }
 
     println!("cargo:rustc-link-search=native={}", folder.display());
-    // For the build scripts of crates with programs, which make them find the library.
+    // The build scripts of crates with binaries read this to set their rpath.
     println!("cargo:folder={}", folder.display());
     println!("cargo:rustc-link-arg=-Wl,-rpath,{}", folder.display());
     if env::var("CARGO_CFG_TARGET_ARCH")? == "x86_64" {
@@ -84,7 +86,7 @@ fn names(folder: &Path, version: &str) -> bool {
     name.is_some_and(|name| name.starts_with(&format!("{version}-")))
 }
 
-/// The oldest processor that the code is compiled for.
+/// Returns the oldest CPU that the build targets: the `target-cpu` flag, or else the architecture.
 fn processor() -> Result<String, env::VarError> {
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
     let named = flags

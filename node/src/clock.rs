@@ -1,4 +1,5 @@
-//! The only file of the node that reads the wall clock or draws a random number.
+//! Clocks and random numbers. No other module of the node reads the wall clock or generates random numbers,
+//! so a simulation can replace both.
 
 use std::{
     sync::OnceLock,
@@ -9,12 +10,12 @@ use tokio::time::Instant;
 
 use crate::faults;
 
-/// What a simulation puts in the place of clocks and chance.
+/// The clocks and random number generator that a simulation substitutes for the real ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Simulated {
-    /// Time since any fixed moment; never goes back.
+    /// Monotonic time since an arbitrary fixed point.
     pub monotonic: fn() -> Duration,
-    /// Time since 1970.
+    /// Time since the Unix epoch.
     pub wall: fn() -> Duration,
     /// 64 random bits.
     pub random: fn() -> u64,
@@ -22,12 +23,14 @@ pub struct Simulated {
 
 static SIMULATED: OnceLock<Simulated> = OnceLock::new();
 
-/// Has every node of this process ask `simulated` from now on. Only the first call counts; it comes before any node starts.
+/// Makes every node in this process use `simulated`. Must be called before any node starts; later calls have
+/// no effect.
 pub fn simulate(simulated: Simulated) {
     SIMULATED.get_or_init(|| simulated);
 }
 
-/// Milliseconds since the process first asked, from a clock that never goes back. Orders causes and time-outs.
+/// Returns monotonic milliseconds since the first call in this process. Used to order local events and for
+/// timeouts.
 pub(crate) fn monotonic_ms() -> u64 {
     static START: OnceLock<Instant> = OnceLock::new();
     let elapsed = match SIMULATED.get() {
@@ -37,14 +40,15 @@ pub(crate) fn monotonic_ms() -> u64 {
     elapsed.as_millis() as u64
 }
 
-/// Time until the next of the moments that all waits of this length end at, in this process: who looks from time to time whether
-/// there is something to do is woken together with the others.
+/// Returns the time until the next multiple of `period` on the monotonic clock. This aligns the timers of
+/// polling tasks in the process, so that they wake up together.
 pub(crate) fn until_next(period: Duration) -> Duration {
     let period_ms = (period.as_millis() as u64).max(1);
     Duration::from_millis(period_ms - monotonic_ms() % period_ms)
 }
 
-/// Milliseconds since 1970, from a clock that people and time servers move. Orders `lww` writes and expiry, and dates copies of volumes.
+/// Returns the wall-clock time in Unix milliseconds, which can jump when an administrator or NTP adjusts the
+/// clock. Used to order `lww` writes, for expiry, and to date volume snapshots.
 pub(crate) fn wall_ms() -> u64 {
     let since_1970 = match SIMULATED.get() {
         None => SystemTime::now()
@@ -55,7 +59,7 @@ pub(crate) fn wall_ms() -> u64 {
     faults::skewed(since_1970.as_millis() as u64)
 }
 
-/// 64 random bits.
+/// Returns 64 random bits.
 pub(crate) fn random_u64() -> u64 {
     SIMULATED
         .get()

@@ -1,5 +1,4 @@
-//! The configuration. A flag overrides its environment variable, which overrides the file, which overrides
-//! the default.
+//! The node's configuration. Precedence: flags, environment variables, the file, defaults.
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -19,22 +18,22 @@ pub use ui::{UiConfig, UiMode};
 
 /// A Dynamo storage node.
 ///
-/// A node with an empty data directory waits on its admin port until it is told which member it is: by
-/// `dynamoctl bootstrap` if it is the first node of a new cluster, by `dynamoctl join` if not. It then keeps
-/// its identity in the data directory.
+/// A node with an empty data directory waits on its admin port until it is assigned a member ID: by
+/// `dynamoctl bootstrap` for the first node of a new cluster, by `dynamoctl join` otherwise. The node then
+/// stores its identity in the data directory.
 #[derive(Debug, Default, Parser)]
 #[command(name = "dynamo-node", version, after_help = EXAMPLES)]
 pub struct Flags {
-    /// YAML file with settings, in the form that --print-config prints; unknown keys are refused.
+    /// YAML configuration file, in the format that --print-config prints; unknown keys are rejected.
     #[arg(long, env = "DYNAMO_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory for everything that must survive a restart [default: /var/lib/dynamo].
+    /// Directory for all persistent state [default: /var/lib/dynamo].
     #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// DNS name or IPv4 address by which other nodes and clients reach this node [default: 127.0.0.1].
     #[arg(long, env = "DYNAMO_ADVERTISE_HOST", value_name = "HOST")]
     pub advertise_host: Option<String>,
-    /// Address to listen on for clients (gRPC); `[::]` is every address, of IPv4 too [default: `[::]:7700`].
+    /// Address to listen on for clients (gRPC); `[::]` is all IPv4 and IPv6 addresses [default: `[::]:7700`].
     #[arg(long, env = "DYNAMO_CLIENT_LISTEN", value_name = "IP:PORT")]
     pub client_listen: Option<SocketAddr>,
     /// Address to listen on for other nodes (gRPC) [default: `[::]:7701`].
@@ -46,7 +45,7 @@ pub struct Flags {
     /// Address to listen on for probes and metrics (HTTP) [default: `[::]:9700`].
     #[arg(long, env = "DYNAMO_HTTP_LISTEN", value_name = "IP:PORT")]
     pub http_listen: Option<SocketAddr>,
-    /// Seed: the peer address of a node to contact first; repeatable, at most 100.
+    /// Peer address of a seed node, which is contacted to discover the cluster; repeatable, at most 100.
     #[arg(
         long = "seed",
         env = "DYNAMO_SEEDS",
@@ -54,22 +53,22 @@ pub struct Flags {
         value_delimiter = ','
     )]
     pub seeds: Vec<String>,
-    /// R: replicas that must answer a get, if neither request nor bucket says it [default: a majority of N].
+    /// R: replicas that must respond to a get, unless set by request or bucket [default: a majority of N].
     #[arg(long, env = "DYNAMO_READ_QUORUM", value_name = "R")]
     pub read_quorum: Option<u32>,
-    /// W: replicas that must accept a put, if neither request nor bucket says it [default: a majority of N].
+    /// W: replicas that must acknowledge a put, unless set by request or bucket [default: a majority of N].
     #[arg(long, env = "DYNAMO_WRITE_QUORUM", value_name = "W")]
     pub write_quorum: Option<u32>,
-    /// When a replica counts a write as accepted [default: every].
+    /// When a replica acknowledges a write [default: every].
     #[arg(long, env = "DYNAMO_DURABILITY")]
     pub durability: Option<DurabilityMode>,
-    /// Milliseconds between two syncs to disk, 1..=60000; not used with `--durability every` [default: 1000].
+    /// Milliseconds between disk syncs, 1..=60000; ignored with `--durability every` [default: 1000].
     #[arg(long, env = "DYNAMO_DURABILITY_INTERVAL_MS", value_name = "MS")]
     pub durability_interval_ms: Option<u64>,
-    /// Number of threads that serve requests, 1..=1024 [default: one for each processor it may use].
+    /// Number of threads that serve requests, 1..=1024 [default: one per available CPU].
     #[arg(long, env = "DYNAMO_THREADS", value_name = "COUNT")]
     pub threads: Option<usize>,
-    /// Number of nodes that share this memory, 1..=1024; each takes so much less for its caches [default: 1].
+    /// Number of nodes sharing this memory, 1..=1024; each shrinks its caches accordingly [default: 1].
     #[arg(long, env = "DYNAMO_NODES_SHARING_MEMORY", value_name = "COUNT")]
     pub nodes_sharing_memory: Option<u32>,
     /// Format of the log on standard error [default: json].
@@ -78,22 +77,22 @@ pub struct Flags {
     /// Log filter: a level, or `target=level,...` [default: info].
     #[arg(long, env = "DYNAMO_LOG_LEVEL", value_name = "FILTER")]
     pub log_level: Option<String>,
-    /// Seconds that running requests get to finish after SIGTERM, 0..=600 [default: 20].
+    /// Grace period in seconds for in-flight requests to finish after SIGTERM, 0..=600 [default: 20].
     #[arg(long, env = "DYNAMO_SHUTDOWN_GRACE_S", value_name = "S")]
     pub shutdown_grace_s: Option<u64>,
-    /// Seconds after SIGTERM in which the node says that it is not ready, but still takes connections and
+    /// Seconds after SIGTERM during which the node reports not ready but still accepts connections and
     /// requests, 0..=600 [default: 0].
     #[arg(long, env = "DYNAMO_DRAIN_S", value_name = "S")]
     pub drain_s: Option<u64>,
-    /// Seconds in which a node that leaves the ring says that it is not ready, but still takes connections
+    /// Seconds during which a node that is leaving the ring reports not ready but still accepts connections
     /// and requests, 0..=600 [default: 8].
     #[arg(long, env = "DYNAMO_LEAVE_S", value_name = "S")]
     pub leave_s: Option<u64>,
-    /// Directory with certificates and grants [default: none; everybody who reaches the node may do
-    /// everything].
+    /// Directory with certificates and grants [default: none; anyone who can reach the node has full access].
     #[arg(long, env = "DYNAMO_SECURITY_DIR", value_name = "DIR")]
     pub security_dir: Option<PathBuf>,
-    /// Origin whose pages may use the HTTP API, such as `https://app.example.net`; repeatable [default: none].
+    /// CORS origin allowed to use the HTTP API, such as `https://app.example.net`; repeatable [default:
+    /// none].
     #[arg(
         long = "cors-origin",
         env = "DYNAMO_CORS_ORIGINS",
@@ -101,7 +100,7 @@ pub struct Flags {
         value_delimiter = ','
     )]
     pub cors_origins: Vec<String>,
-    /// Prints the configuration in effect as YAML, and exits.
+    /// Prints the effective configuration as YAML and exits.
     #[arg(long)]
     pub print_config: bool,
 }
@@ -118,22 +117,21 @@ Examples:
 Ports: 7700 clients, 7701 peers, 7702 administrators, 9700 probes (/livez, /readyz) and /metrics.
 Exit codes: 0 clean stop, 1 configuration or start error, 75 storage failure (start the node again).";
 
-/// When a replica counts a write as accepted. A write that asks for synced replicas (DW) gets them in every
-/// mode.
+/// When a replica acknowledges a write. A durable write quorum (DW) is honored in every mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DurabilityMode {
-    /// Once it is synced to disk; many writes share a sync. A power failure of all nodes loses nothing.
+    /// After the write is synced to disk (group commit). A power failure of all nodes loses no data.
     Every,
-    /// Once it is in the write-ahead log, which is synced on a timer. A killed process loses nothing. A power
-    /// failure can lose the last interval.
+    /// After the write is in the write-ahead log, which is synced on a timer. A killed process loses no data.
+    /// A power failure can lose the last interval.
     Interval,
-    /// The node that coordinates the write syncs it; the others do as with `interval`. A power failure of all
-    /// nodes loses nothing, unless the disk of that one node is lost too, before the next sync of the others.
+    /// The coordinator syncs the write; the other replicas behave as with `interval`. A power failure of all
+    /// nodes loses no data, unless the coordinator's disk is also lost before the other replicas have synced.
     OneOfN,
-    /// Once it is in memory, from where it is written to the log and synced on a timer. A killed process or a
-    /// power failure loses the last interval on that node. If W nodes fail within one interval, acknowledged
-    /// writes are lost.
+    /// After the write is in a memory buffer, which is written to the log and synced on a timer. A killed
+    /// process or a power failure loses the last interval on that node. If W nodes fail within one interval,
+    /// acknowledged writes are lost.
     Buffered,
 }
 
@@ -143,53 +141,54 @@ pub enum DurabilityMode {
 pub enum LogFormat {
     /// One JSON object per line.
     Json,
-    /// Lines of text, for people.
+    /// Human-readable text.
     Text,
 }
 
-/// The configuration in effect; also the shape of the YAML file.
+/// The effective configuration, and the schema of the YAML file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Config {
-    /// Where everything durable lives.
+    /// The directory for all persistent state.
     pub data_dir: PathBuf,
-    /// DNS name or IP address by which others reach this node.
+    /// DNS name or IP address by which other nodes and clients reach this node.
     pub advertise_host: String,
     /// Addresses to listen on.
     pub listen: ListenConfig,
     /// Peer addresses of seeds, at most 100.
     pub seeds: Vec<String>,
-    /// Quorums of requests that name none.
+    /// Default quorums.
     pub replication: ReplicationConfig,
-    /// When a write counts as accepted.
+    /// When a replica acknowledges a write.
     pub durability: DurabilityConfig,
-    /// The disk.
+    /// Disk space settings.
     pub storage: StorageConfig,
-    /// What is kept for other nodes.
+    /// Hinted handoff settings.
     pub hints: HintsConfig,
-    /// Work behind the foreground.
+    /// Background maintenance settings.
     pub background: BackgroundConfig,
-    /// Bounds.
+    /// Resource limits and timeouts.
     pub limits: LimitsConfig,
     /// Logging.
     pub log: LogConfig,
-    /// The page for people.
+    /// The web UI.
     pub ui: UiConfig,
     /// Cross-origin requests from browsers.
     pub cors: CorsConfig,
-    /// Seconds that requests in flight get at the end.
+    /// Grace period in seconds for in-flight requests to finish at shutdown.
     pub shutdown_grace_s: u64,
-    /// Seconds before that in which the node is not ready, but still takes connections and requests.
+    /// Seconds before the grace period in which the node reports not ready but still accepts requests.
     pub drain_s: u64,
-    /// The same before a member leaves the ring: afterwards it can serve nobody.
+    /// Like `drain_s`, but before the member leaves the ring and can no longer serve requests.
     pub leave_s: u64,
-    /// Certificates and grants; none: everybody may do everything. Not part of the file: older releases stop
-    /// at a key that they do not know, and pass over a variable of the environment.
+    /// The directory with certificates and grants. `None` gives every caller full access. Not part of the
+    /// configuration file, because older releases fail on an unknown key but ignore an unknown environment
+    /// variable.
     #[serde(skip)]
     pub security_dir: Option<PathBuf>,
 }
 
-/// Addresses to listen on; port 0 takes a free one, and `[::]` is every address of the machine, of IPv4 too.
+/// Addresses to listen on. Port 0 selects a free port, and `[::]` means all IPv4 and IPv6 addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ListenConfig {
@@ -203,7 +202,7 @@ pub struct ListenConfig {
     pub http: SocketAddr,
 }
 
-/// Quorums of requests that name none; left out: a majority of N.
+/// Default quorums for requests that specify none. An unset quorum is a majority of N.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ReplicationConfig {
@@ -213,65 +212,71 @@ pub struct ReplicationConfig {
     pub write_quorum: Option<u32>,
 }
 
-/// When a write counts as accepted.
+/// Settings that control when a replica acknowledges a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct DurabilityConfig {
-    /// The mode.
+    /// The point at which a write is acknowledged.
     pub mode: DurabilityMode,
-    /// Milliseconds between syncs in every mode but `every`, 1..=60000: what may be lost.
+    /// Milliseconds between syncs in all modes except `every`, 1..=60000. This bounds the window of data
+    /// loss.
     pub interval_ms: u64,
-    /// Bytes that wait in memory at most in mode `buffered`, 64 KiB..=1 GiB; beyond, they are written to the log earlier.
+    /// Maximum size of the memory buffer in mode `buffered`, 64 KiB..=1 GiB. A full buffer is written to the
+    /// log early.
     pub buffer_bytes_max: usize,
 }
 
-/// The disk.
+/// Disk space settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct StorageConfig {
-    /// Free bytes of the disk below which writes are refused with RESOURCE_EXHAUSTED, until there are more again; 0: never. Deletes
-    /// may use half of them.
-    /// Left out: 5 % of the disk; 64 MiB at least, but never more than a quarter of the disk; 1 GiB at most.
+    /// Minimum free disk space in bytes. Below it, writes are rejected with RESOURCE_EXHAUSTED; deletes may
+    /// use half of this reserve. 0 disables the check. The default is 5% of the disk, at least 64 MiB, but
+    /// never more than a quarter of the disk or 1 GiB.
     pub free_bytes_min: Option<u64>,
 }
 
-/// What is kept for other nodes.
+/// Settings for hinted handoff: writes that this node stores for unreachable nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct HintsConfig {
-    /// Bytes of hints on this node, 0..=1 TiB; beyond, hints are declined and anti-entropy brings what they would have.
-    /// 0: this node keeps none.
+    /// Maximum bytes of hints on this node, 0..=1 TiB. Further hints are declined, and anti-entropy delivers
+    /// those writes instead. 0 disables hints on this node.
     pub bytes_max: u64,
 }
 
-/// Bounds; each has a range that [`Config::validate`] holds to.
+/// Resource limits and timeouts. [`Config::validate`] enforces their ranges.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Bytes of a value, 1..=16 MiB.
+    /// Maximum size of a value in bytes, 1..=16 MiB.
     pub value_bytes_max: usize,
-    /// Open connections per port, 1..=100000; fewer where the process may open few files.
+    /// Maximum open connections per port, 1..=100000. Reduced if the process has a low file descriptor limit.
     pub connections_max: usize,
-    /// Client requests served at once at most, 1..=100000; more are refused with RESOURCE_EXHAUSTED. Fewer, but at least 64,
-    /// while they take longer than a quarter of `peer_timeout_ms` in the mean.
+    /// Maximum concurrent client requests, 1..=100000; further requests are rejected with RESOURCE_EXHAUSTED.
+    /// The node lowers the limit, to no less than 64, while the mean latency exceeds a quarter of
+    /// `peer_timeout_ms`.
     pub requests_in_flight_max: usize,
-    /// Bytes of clients' requests that are taken in and not yet answered, 1 MiB..=1 TiB, and the same again of peers'; others wait in
-    /// the network. Those below 64 KiB do not count, and one that is larger than all of it is taken in alone. Each takes
-    /// several times its bytes while it is served.
+    /// Maximum total bytes of in-flight client requests, 1 MiB..=1 TiB. Peer requests have a separate budget
+    /// of the same size. Requests beyond the budget are delayed by backpressure. Requests below 64 KiB do not
+    /// count, and a request larger than the whole budget is admitted alone. Serving a request takes several
+    /// times its size in memory.
     pub request_bytes_in_flight_max: usize,
-    /// Milliseconds that a request may take when its client names no deadline, 1..=30000.
+    /// Request timeout in milliseconds when the client sets no deadline, 1..=30000.
     pub request_timeout_ms: u64,
-    /// Seconds after which a client's connection takes no more requests, 0..=86400, a tenth more or less. What is under way on it ends
-    /// first. Many clients look for new nodes only when they lose a connection. 0: connections stay.
+    /// Maximum age of a client connection in seconds, 0..=86400, with 10% jitter. An older connection accepts
+    /// no new requests and closes once its in-flight requests finish. Many clients discover new nodes only
+    /// when they reconnect. 0 disables the limit.
     pub connection_age_s: u64,
-    /// Milliseconds that one call to a peer may take, 1..=30000.
+    /// Timeout of one call to a peer in milliseconds, 1..=30000.
     pub peer_timeout_ms: u64,
-    /// Threads that serve requests, 1..=1024; the disk has its own. Left out: one for each processor that the process may use.
+    /// Number of threads that serve requests, 1..=1024; disk I/O has separate threads. The default is one per
+    /// available CPU.
     pub threads: Option<usize>,
-    /// Bytes of memory for what is read often, 1 MiB..=1 TiB; never more than a quarter of the memory limit of the process. Left out:
-    /// it grows with the memory.
+    /// Size of the read caches in bytes, 1 MiB..=1 TiB, capped at a quarter of the process's memory limit.
+    /// The default scales with the available memory.
     pub block_cache_bytes: Option<usize>,
-    /// Nodes that share the memory of the container or the machine, this one included, 1..=1024.
+    /// Number of nodes, including this one, that share the memory of the container or machine, 1..=1024.
     pub nodes_sharing_memory: u32,
 }
 
@@ -279,21 +284,21 @@ pub struct LimitsConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
-    /// Form.
+    /// The output format.
     pub format: LogFormat,
-    /// Filter.
+    /// The log filter: a level, or `target=level,...`.
     pub level: String,
 }
 
-/// Keys are at most this long, in bytes.
+/// Maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// The longest deadline that a client's request gets, in milliseconds.
+/// Maximum timeout of a client request in milliseconds.
 pub const REQUEST_TIMEOUT_MS_MAX: u64 = 30_000;
-/// Siblings beyond which a put that would add one is refused.
+/// Maximum number of siblings of a key. A put that would add more is rejected.
 pub const SIBLINGS_MAX: usize = 100;
-/// Keys of one batch request.
+/// Maximum number of keys in a batch request.
 pub const BATCH_KEYS_MAX: usize = 100;
-/// Keys of one page of a listing.
+/// Maximum number of keys in one page of a listing.
 pub const PAGE_KEYS_MAX: u32 = 1000;
 
 impl Default for Config {
@@ -374,32 +379,32 @@ impl Default for LogConfig {
     }
 }
 
-/// Why there is no usable configuration.
+/// An error in loading or validating the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration file {path}: {source}")]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The file is not what it should be.
+    /// The file is not valid YAML or does not match the schema.
     #[error("the configuration file {path} is not valid: {source}")]
     Parse {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why, with line and column.
+        /// The parse error, with line and column.
         source: serde_yaml::Error,
     },
-    /// Settings out of range, all of them.
+    /// One message for each invalid setting.
     #[error("invalid configuration: {}", .0.join("; "))]
     Invalid(Vec<String>),
 }
 
 impl Config {
-    /// Reads the file if one is named, lays the flags over it and checks the result.
+    /// Reads the configuration file, if any, applies the flags on top of it and validates the result.
     ///
     /// # Errors
     /// If the file cannot be read or parsed, or a setting is out of range.
@@ -460,7 +465,7 @@ impl Config {
         }
     }
 
-    /// Checks every range and names every fault, not only the first.
+    /// Validates all settings and reports every invalid setting, not only the first.
     ///
     /// # Errors
     /// If a setting is out of range.
@@ -565,18 +570,19 @@ impl Config {
         }
     }
 
-    /// A bound on one gRPC message from a client: a batch of many values has to be split.
+    /// Returns the maximum size of a gRPC message from a client. Clients must split larger batches.
     pub fn client_message_bytes_max(&self) -> usize {
         self.limits.value_bytes_max * 4 + (1 << 20)
     }
 
-    /// A bound on one gRPC message between nodes or to a client. A record stays below [`Self::record_bytes_max`] unless
-    /// several coordinators grow it at once, for which there is room.
+    /// Returns the maximum size of a gRPC message between nodes or to a client. It includes headroom because
+    /// a record can exceed [`Self::record_bytes_max`] when several coordinators write to it concurrently.
     pub fn peer_message_bytes_max(&self) -> usize {
         self.record_bytes_max() * 4 + (1 << 20)
     }
 
-    /// Bytes of a key's values beyond which a put that would add a sibling is refused: eight values of full size.
+    /// Returns the limit on the total size of a key's values: eight values of the maximum size. Beyond it, a
+    /// put that would add a sibling is rejected.
     pub fn record_bytes_max(&self) -> usize {
         self.limits.value_bytes_max * 8
     }
@@ -642,7 +648,7 @@ mod tests {
         );
     }
 
-    /// Of a tree of settings, each with its path.
+    /// Collects the path and the formatted default of every leaf in a tree of settings.
     fn leaves(path: &str, value: &serde_yaml::Value, found: &mut Vec<(String, String)>) {
         match value {
             serde_yaml::Value::Mapping(settings) => {
@@ -652,7 +658,7 @@ mod tests {
                     leaves(&format!("{path}{dot}{name}"), value, found);
                 }
             }
-            // What is left out by default is described in words.
+            // The docs describe the defaults of optional and list settings in prose.
             serde_yaml::Value::Null | serde_yaml::Value::Sequence(_) => {
                 found.push((path.to_owned(), String::new()));
             }

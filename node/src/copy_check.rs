@@ -1,6 +1,8 @@
-//! Keeps apart two nodes that run on copies of one volume. The node at home keeps the member's name, and a
-//! copy speaks for no member. The core has the rules ([`dynamo_core::membership::copy_check`]); this module asks
-//! which node is where. Paper: §4.8.1.
+//! Prevents two nodes that run on copies of the same volume from acting as the same member. Paper: §4.8.1.
+//!
+//! A store's *home* is the peer address that its member announced last. The node at the home address keeps
+//! the member ID, and a node on a copy stays inactive. The rules are in
+//! [`dynamo_core::membership::copy_check`]; this module probes the addresses.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,14 +22,15 @@ use crate::{
     rollback::copies,
 };
 
-/// Until a node that may have moved asks again.
+/// Delay between probes while the node determines whether its member has moved.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two looks at where a member lived before.
+/// Interval between probes of the member's previous address.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
-/// Other members that it asks at most.
+/// Maximum number of other members to probe. The same limit applies to seeds.
 const ASKED_MAX: usize = 16;
 
-/// Completes once this node speaks for its member: at once where its store is at home.
+/// Waits until this node may act as its member. Returns immediately if the node runs at the store's home
+/// address.
 pub(crate) async fn settle(node: &Arc<Node>) {
     let mut question: Option<Move> = None;
     while let Some(away) = node.membership.away() {
@@ -57,8 +60,8 @@ pub(crate) async fn settle(node: &Arc<Node>) {
     }
 }
 
-/// Looks now and then whether somebody speaks for this member where it lived before: then one of the two has
-/// a copy, which nobody could know as long as the other did not run.
+/// Periodically checks whether another node acts as this member at the member's previous address. If so, one
+/// of the two runs on a copy, which was undetectable while the other node was down.
 pub(crate) async fn watch(node: &Arc<Node>) {
     loop {
         let membership = &node.membership;
@@ -79,7 +82,8 @@ pub(crate) async fn watch(node: &Arc<Node>) {
     }
 }
 
-/// Asks its home, the other members where they were, and the seeds, all at once.
+/// Concurrently probes the home address, the other members' last known addresses and the seeds, and returns
+/// the verdict.
 async fn asked(node: &Node, away: &AwayStore, question: &mut Move) -> MoveVerdict {
     let find = |address: &String| {
         let address = address.clone();
@@ -104,10 +108,11 @@ async fn found_copy(node: &Node, away: &AwayStore) {
     }
 }
 
-/// Takes an administrator's word that the member has moved here. False if this node speaks for it already.
+/// Handles `dynamoctl moved`: makes this node the member's new home. Returns false if the node already acts
+/// as the member.
 ///
 /// # Errors
-/// FAILED_PRECONDITION if it still answers at home.
+/// FAILED_PRECONDITION if the member still responds at its home address.
 pub(crate) async fn take_place(node: &Node) -> Result<bool, Failure> {
     let Some(away) = node.membership.away() else {
         return Ok(false);
@@ -127,19 +132,21 @@ pub(crate) async fn take_place(node: &Node) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Takes an administrator's word that the copies are a cluster of their own; by default of a name that is the
-/// same for all. False if this node speaks for its member, and nobody else does.
+/// Handles `dynamoctl new-cluster`: moves this copy into a separate cluster. The default cluster ID is the
+/// same on all copies. Returns the cluster ID and whether it changed. Nothing but the seeds changes if this
+/// node is the only one that acts as its member.
 ///
 /// # Errors
-/// FAILED_PRECONDITION if it was asked for another cluster then; or if it cannot be kept.
+/// FAILED_PRECONDITION if the node is not a copy and `asked` names a different cluster. Also fails if the
+/// change cannot be persisted.
 pub(crate) async fn begin_cluster(
     node: &Node,
     asked: Option<ClusterId>,
     seeds: Vec<String>,
 ) -> Result<(ClusterId, bool), Failure> {
     let membership = &node.membership;
-    // It has followed the other copies, perhaps; and nobody loses anything who asks an original for nothing
-    // else.
+    // The node may already have followed the other copies into the new cluster. If it is an original, the
+    // request is harmless unless it names a different cluster.
     if let Some(known) = membership
         .cluster_id()
         .filter(|_| node.trust.names.warning().is_none())
@@ -149,7 +156,8 @@ pub(crate) async fn begin_cluster(
             return Err(Failure::new(Reason::AlreadyAssigned, message));
         }
         membership.add_seeds(&node.records.writer, seeds).await?;
-        // The administrator who asked for this reads the status next.
+        // The administrator reads the status next, which should include any warning about the snapshot
+        // timestamps.
         copies::heard(node).await;
         return Ok((known, false));
     }
@@ -168,8 +176,8 @@ pub(crate) async fn begin_cluster(
     Ok((cluster, true))
 }
 
-/// Takes up the name of the cluster that other copies of the same data have begun: one word is enough for all
-/// that reach each other.
+/// Moves this copy into the new cluster if `header` comes from another copy that has formed it. One
+/// `dynamoctl new-cluster` thus suffices for all copies that can reach each other.
 pub(crate) async fn follow(node: &Node, header: Option<&Header>) {
     let Some(away) = node.membership.away().filter(|away| away.copy) else {
         return;
@@ -185,11 +193,11 @@ pub(crate) async fn follow(node: &Node, header: Option<&Header>) {
     }
 }
 
-/// Refuses who speaks for a member that still answers where it is known to be, before anything that it says
-/// is believed.
+/// Rejects a sender that claims a member ID while another incarnation of that member still responds at its
+/// known address. Must be called before the sender's message is processed.
 ///
 /// # Errors
-/// FAILED_PRECONDITION.
+/// FAILED_PRECONDITION if the sender is a copy; UNAVAILABLE if the probe of the known address timed out.
 pub(crate) async fn admit(node: &Node, header: &Header) -> Result<(), Failure> {
     let (Ok(member), Some(life)) = (MemberId::new(&header.member_id), header.incarnation) else {
         return Ok(());
@@ -221,7 +229,8 @@ pub(crate) async fn admit(node: &Node, header: &Header) -> Result<(), Failure> {
     }
 }
 
-/// Whether news come from those who go with another node of this one's name, which runs somewhere else.
+/// Returns true if a gossip delta must be ignored because its sender treats another node, at a different
+/// address, as this member.
 pub(crate) async fn is_for_another(node: &Node, cluster: ClusterId, delta: &Delta) -> bool {
     let membership = &node.membership;
     let Some((me, address)) = membership.me().zip(membership.said_to_live(delta)) else {
@@ -234,7 +243,7 @@ pub(crate) async fn is_for_another(node: &Node, cluster: ClusterId, delta: &Delt
                 .meets_namesake(format!("another node runs as {} at {address}", me.member));
             true
         }
-        // It may be slow: these news come again.
+        // The other node may just be slow. Ignoring the delta is safe because gossip resends it.
         ProbeResult::Silent => {
             node.trust.names.is_silent_for(&address) < Duration::from_millis(HOME_DELAY_MS)
         }

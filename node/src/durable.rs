@@ -1,35 +1,36 @@
-//! What survives a restart besides user data: the identity of this node, the life of its data, and the
-//! members that it knew.
+//! Persistent node metadata: the node's identity, its incarnation, and its gossip view of the members.
 //!
 //! ```text
-//!   start   marker of a clean stop, consistent, at home?
-//!             yes ─▶ the same incarnation goes on, at the epoch in the marker
-//!             no ──▶ a new incarnation: one generation more, a random id
-//!           starts + 1, marker removed, all in one batch, synced; only then may anything be served
+//!   start   valid clean-stop marker, and peer address unchanged?
+//!             yes ─▶ keep the incarnation, and continue at the marker's epoch
+//!             no ──▶ new incarnation: generation + 1, random id
+//!           starts + 1 and marker deleted, in one synced batch; only then may the node serve
 //!   stop    writer drained and synced ─▶ marker{incarnation, starts, next epoch}, synced
 //! ```
 //!
-//! A dot may leave the node before its own sync and then be lost with the power. It is never given again,
-//! because a node that loses a dot goes on as another incarnation. A life also ends if the node starts
-//! elsewhere than at [home](dynamo_core::membership::copy_check), because another copy of its data may exist.
+//! A dot may be sent to peers before it is synced locally, and then be lost in a power failure. It is never
+//! reissued, because any stop that can lose a dot leads to a new incarnation. The node also starts a new
+//! incarnation if its peer address differs from the last announced one (its
+//! [home](dynamo_core::membership::copy_check)), because another copy of its data may exist.
 //!
-//! A volume that was put back to an older state can have the marker of a clean stop, too. Peers notice it,
-//! because they remember the starts and the generation. Then [`supersede`] begins another life. Paper: §4.4,
-//! §4.8.1.
+//! A rolled-back volume can contain a valid clean-stop marker too. Peers detect the rollback because they
+//! remember the member's start count and generation, and [`supersede`] then creates a new incarnation. Paper:
+//! §4.4, §4.8.1.
 //!
 //! ```text
 //!   identity     cluster id, 16 bytes ‖ member id ‖ zone ‖ weight
 //!   incarnation  generation ‖ id, 8 bytes big-endian
 //!   starts       number
 //!   clean-stop   incarnation ‖ starts ‖ next epoch
-//!   past         incarnation ‖ sequence number ‖ incarnations since
+//!   past         incarnation ‖ sequence number ‖ later incarnations
 //!   confirmed    empty
-//!   listed       starts ‖ 1, or 0 ‖ the last data key whose entry is in the index of listings
+//!   listed       starts ‖ 1, or 0 ‖ the last data key covered by the listing index
 //!   restored     number of the restore
 //!   view, excess-policies, seeds, suspect, copy, moved: opaque
 //! ```
-//! Each record is in the envelope of [`format`](crate::storage::format). Numbers without a width are varints.
-//! A name is preceded by its length.
+//!
+//! Each record is wrapped in the envelope of [`format`](crate::storage::format). Numbers without a width are
+//! varints. Names are length-prefixed.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -44,104 +45,108 @@ pub use dynamo_core::trust::LifeOrigin;
 
 use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta, listed::IndexCoverage};
 
-/// Version of every record's layout.
+/// Format version of all records that this module writes.
 const RECORD_FORMAT: u8 = 1;
 
-/// This node's identity: given once, at bootstrap or join, kept whatever its address.
+/// This node's identity. It is assigned once, at bootstrap or join, and does not depend on the address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// Its name in it.
+    /// The node's member id within the cluster.
     pub member: MemberId,
     pub zone: Zone,
-    /// Its share of the ring, 1..=100.
+    /// Relative share of the ring, 1..=100.
     pub weight: u32,
 }
 
-/// What a start found and decided; it is on disk already.
+/// The metadata that [`start`] loaded, and the incarnation that it chose and has already persisted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
-    /// None: the node is unassigned.
+    /// `None` if the node has not bootstrapped or joined a cluster yet.
     pub identity: Option<Identity>,
-    /// The life of the data from now on.
+    /// The incarnation to use from now on.
     pub incarnation: Incarnation,
-    /// The first epoch that it may give.
+    /// The first epoch that this process may issue.
     pub next_epoch: u64,
-    /// Starts on this data, this one included.
+    /// Number of process starts on this store, including this one.
     pub starts: u64,
-    /// Whether the life is another one.
+    /// Whether the incarnation was kept or is new, and why.
     pub life: LifeOrigin,
-    /// The last life that no peer has yet compared with what it remembers, if it is not the present one.
+    /// The earlier incarnation that peers have yet to check for lost writes, if it is not the current one.
     pub previous: Option<Incarnation>,
-    /// Lives that began since then, oldest first: see [`SelfHistory::since`](dynamo_core::membership::SelfHistory::since).
+    /// Incarnations after `previous`, oldest first: see
+    /// [`SelfHistory::since`](dynamo_core::membership::SelfHistory::since).
     pub since: Vec<Incarnation>,
-    /// [`Store::sequence`] as the start after that life found it: peers who remember that `previous` had more synced know
-    /// that this disk lost some of it.
+    /// [`Store::sequence`] at the first start after `previous` ended. If peers remember a higher synced
+    /// sequence number for `previous`, this disk has lost writes.
     pub recovered: u64,
-    /// [`Store::sequence`] as this start found it. That is more if a life went on which not all peers had compared yet.
+    /// [`Store::sequence`] at this start. It exceeds `recovered` if the node has written more while the
+    /// peers' check of `previous` was still pending.
     pub found: u64,
-    /// No peer has ever confirmed this store: it began empty, and may have been emptied.
+    /// True if no peer has ever confirmed this store. It started empty, and may replace a wiped disk.
     pub fresh: bool,
-    /// There if the store is suspect, that is may lack what it once acknowledged: how far it has been filled again.
-    /// Empty right after a store was set aside.
+    /// The encoded recovery progress, present if the store is suspect (it may lack acknowledged writes).
+    /// Empty right after a store was quarantined.
     pub suspect: Option<Bytes>,
-    /// The gossip view, if one was kept.
+    /// The encoded gossip view, if one was persisted.
     pub view: Option<Bytes>,
     /// The bucket policies that are stored outside the view, if there ever were any.
     pub excess_policies: Option<Bytes>,
-    /// The peer address that the member announced last, if that is another one than it has now.
+    /// The peer address that the member last announced, if it differs from the current address.
     pub home: Option<String>,
-    /// There if the store was found to be a copy: where its member lives.
+    /// The address of the original node, present if this store was detected to be a copy.
     pub copy: Option<Bytes>,
-    /// There if the member has moved: where it lived before.
+    /// The member's previous address, present if the member has moved.
     pub moved: Option<Bytes>,
-    /// Seeds that an administrator named, if any, joined by commas.
+    /// Comma-separated seed addresses that an administrator supplied, if any.
     pub seeds: Option<Bytes>,
-    /// How far the index of listings has been made.
+    /// Build progress of the listing index.
     pub listed: IndexCoverage,
 }
 
-/// Another life of the data, to be given to [`Writer::renew`](crate::storage::Writer::renew).
+/// A switch to a new incarnation, to be passed to [`Writer::renew`](crate::storage::Writer::renew).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewal {
     /// The new incarnation.
     pub incarnation: Incarnation,
 }
 
-/// Why a start or a stop failed.
+/// An error while reading or writing the node's persistent metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurableError {
-    /// The store failed, or the record is damaged or of a newer release.
+    /// The store failed, or the record is corrupt or was written by a newer release.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The record is whole but not what this release writes.
+    /// The record's checksum is valid, but this release cannot decode its payload.
     #[error("reading the {record} record: {source}")]
     Invalid {
         record: &'static str,
-        /// What is wrong with it.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// Records that are only ever written together disagree.
+    /// Records that are always written together contradict each other.
     #[error(
         "{0}; the data directory was altered from outside: restore it, or empty it to start with nothing"
     )]
     Inconsistent(&'static str),
 }
 
-/// Whose data are in a store, by its identity record.
+/// Decodes a stored identity record.
 ///
 /// # Errors
-/// If the record is damaged or of a newer release.
+/// Fails if the record is corrupt or was written by a newer release.
 pub fn identity_in(record: &Bytes) -> Result<Identity, DurableError> {
     open(record, "identity", meta::IDENTITY, read_identity)
 }
 
-/// Begins to use an open store; see the module. `random_id` names the incarnation if there is to be a new
-/// one. `here`: the peer address that the member is to have now.
+/// Loads the metadata of an open store, chooses the incarnation and persists the start, as the module
+/// documentation describes. `random_id` is the id for a new incarnation, if one is needed. `here` is the
+/// node's current peer address.
 ///
 /// # Errors
-/// If a record cannot be read or written, or records contradict each other. Then nothing may be served.
+/// Fails if a record cannot be read or written, or if records contradict each other. The node must not serve
+/// requests in that case.
 pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, DurableError> {
     let recovered = store.sequence();
     let view = opaque(store, meta::VIEW, "reading the gossip view")?;
@@ -160,8 +165,9 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
             stopped: clean_stop(store, last)?,
         }),
     };
-    // A store that began empty and has not heard of a ring has never served, and begins again in the first generation.
-    // In a later one it would pass for the successor of a life whose disk it has replaced, and never be found suspect.
+    // A store that started empty and never received a ring has never served, so it restarts at the first
+    // generation. With a later generation it would look like the legitimate successor of the incarnation
+    // whose disk it replaced, and would never be marked suspect.
     let never_served = has_no_ring && !confirmed && suspect.is_none() && home.is_none();
     let left = left.filter(|left| left.stopped.is_ok() || !never_served);
     let Start {
@@ -186,7 +192,8 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         past,
         last.map(|last| last.incarnation),
         incarnation,
-        // At home its starts would show that it is old, however young it is. Here only the life before can.
+        // At the same address, the start count reveals a stale store even if no peer has confirmed it yet.
+        // After a move, only the previous incarnation can reveal that.
         confirmed || life == LifeOrigin::Moved,
         recovered,
     );
@@ -230,10 +237,12 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
     Ok(started)
 }
 
-/// Marks a clean stop. Only after the writer has stopped without an error and nothing will be served any more.
+/// Writes the clean-stop marker. Call this only after the writer has stopped without an error and the node no
+/// longer serves requests.
 ///
 /// # Errors
-/// If the minter is not that of the stored incarnation, or the store fails: then the next start begins a new life.
+/// Fails if the minter does not belong to the stored incarnation, or if the store fails. The next start then
+/// uses a new incarnation.
 pub fn stop(store: &dyn Store, minter: &Minter) -> Result<(), DurableError> {
     let Some(life) = last_life(store)? else {
         return Err(DurableError::Inconsistent("a node that never started is to stop"));
@@ -251,15 +260,16 @@ pub fn stop(store: &dyn Store, minter: &Minter) -> Result<(), DurableError> {
     Ok(store.write(batch, true)?)
 }
 
-/// The life that follows `current` when peers remember generation `remembered` of this member, or more starts than the
-/// node itself: its volume is older than what they have seen, so its epochs may have been given before.
+/// Returns the incarnation that replaces `current` after a detected rollback: peers remember generation
+/// `remembered` of this member, or a higher start count than the store has. The next epochs of `current` may
+/// already have been issued.
 pub fn supersede(current: Incarnation, remembered: u32, random_id: u64) -> Renewal {
     Renewal {
         incarnation: current.next(remembered, random_id),
     }
 }
 
-/// Stores who this node is.
+/// Returns a batch that stores the node's identity.
 pub fn identity(identity: &Identity) -> Batch {
     let mut bytes = identity.cluster.0.to_vec();
     put_bytes(&mut bytes, identity.member.as_str().as_bytes());
@@ -268,12 +278,12 @@ pub fn identity(identity: &Identity) -> Batch {
     meta_batch(meta::IDENTITY, &bytes)
 }
 
-/// Stores the gossip view.
+/// Returns a batch that stores an encoded gossip view.
 pub fn view(bytes: &[u8]) -> Batch {
     meta_batch(meta::VIEW, bytes)
 }
 
-/// Stores the gossip view together with the policies that its encoding leaves out.
+/// Returns a batch that stores the gossip view and the bucket policies that its encoding omits.
 pub fn whole_view(view: &View) -> Batch {
     let mut batch = self::view(&view.encode());
     if let Some(excess) = view.encode_excess_policies() {
@@ -282,25 +292,25 @@ pub fn whole_view(view: &View) -> Batch {
     batch
 }
 
-/// Stores the addresses of seeds, joined by commas.
+/// Returns a batch that stores the comma-separated seed addresses.
 pub fn seeds(bytes: &[u8]) -> Batch {
     meta_batch(meta::SEEDS, bytes)
 }
 
-/// Stores that this store is suspect, and how far it has been filled again. It survives every restart until
-/// [`trusted`] is stored.
+/// Returns a batch that marks the store as suspect and records its recovery progress. The mark survives
+/// restarts until the [`trusted`] batch is written.
 pub fn suspect(progress: &[u8]) -> Batch {
     meta_batch(meta::SUSPECT, progress)
 }
 
-/// Stores that this store is a copy, whose member lives at that address. It survives every restart until
-/// [`original`] is stored.
+/// Returns a batch that marks the store as a copy of the node at address `home`. The mark survives restarts
+/// until the [`original`] batch is written.
 pub fn copy(home: &str) -> Batch {
     meta_batch(meta::COPY, home.as_bytes())
 }
 
-/// Stores that this store is its member's, which lived at that address before; or, without one, that it
-/// belongs to another member than the one there.
+/// Returns a batch that clears the copy mark. `moved` is the member's previous address if the member has
+/// moved here, or `None` if the store now belongs to a different member than the original.
 pub fn original(moved: Option<&str>) -> Batch {
     let mut batch = Batch::new();
     batch.delete(Space::Meta, meta::COPY);
@@ -311,14 +321,15 @@ pub fn original(moved: Option<&str>) -> Batch {
     batch
 }
 
-/// Stores that a peer has compared what it remembers of this member with what this store holds, and found nothing amiss.
+/// Returns a batch that records that a peer has checked this store against the member's history and found no
+/// rollback.
 pub fn confirmed() -> Batch {
     let mut batch = meta_batch(meta::CONFIRMED, &[]);
     batch.delete(Space::Meta, meta::PAST);
     batch
 }
 
-/// Stores how far the index of listings has been made in this start.
+/// Returns a batch that stores the listing index's build progress, tagged with the current start count.
 pub fn listed(starts: u64, listed: &IndexCoverage) -> Batch {
     let mut bytes = varint(starts);
     match listed {
@@ -331,20 +342,21 @@ pub fn listed(starts: u64, listed: &IndexCoverage) -> Batch {
     meta_batch(meta::LISTED, &bytes)
 }
 
-/// Stores which restore this store began with, once that is over.
+/// Returns a batch that records the completed backup restore that initialized this store.
 pub fn restored(restore: u64) -> Batch {
     meta_batch(meta::RESTORED, &varint(restore))
 }
 
-/// Which restore the store began with, if any.
+/// Returns the number of the backup restore that initialized the store, if any.
 ///
 /// # Errors
-/// If the record cannot be read.
+/// Fails if the record cannot be read.
 pub fn restored_in(store: &dyn Store) -> Result<Option<u64>, DurableError> {
     read(store, "restored", meta::RESTORED, Reader::varint)
 }
 
-/// How far the index has been made; not at all, if another release that does not keep it has been started since.
+/// Reads the listing index's build progress. Returns no coverage if a release that does not maintain the
+/// index has run since the progress was written.
 fn read_listed(store: &dyn Store, last: Option<LastLife>) -> Result<IndexCoverage, DurableError> {
     let noted = read(store, "listed", meta::LISTED, |reader| {
         let starts = reader.varint()?;
@@ -358,7 +370,7 @@ fn read_listed(store: &dyn Store, last: Option<LastLife>) -> Result<IndexCoverag
     Ok(noted.map_or_else(|| IndexCoverage::UpTo(Bytes::new()), |(_, listed)| listed))
 }
 
-/// Stores that this store lacks nothing any more that it once acknowledged.
+/// Returns a batch that clears the suspect mark, once the store has recovered all acknowledged writes.
 pub fn trusted() -> Batch {
     let mut batch = Batch::new();
     batch.delete(Space::Meta, meta::SUSPECT);
@@ -366,25 +378,25 @@ pub fn trusted() -> Batch {
 }
 
 impl Started {
-    /// Gives the epochs of this life.
+    /// Returns the epoch allocator for this incarnation.
     pub fn minter(&self) -> Minter {
         Minter::new(self.incarnation, self.next_epoch)
     }
 }
 
 impl Renewal {
-    /// Gives the epochs of the new life.
+    /// Returns the epoch allocator for the new incarnation.
     pub fn minter(&self) -> Minter {
         Minter::new(self.incarnation, EPOCH_FIRST)
     }
 
-    /// Stores the new life.
+    /// Returns a batch that stores the new incarnation.
     pub fn batch(&self) -> Batch {
         meta_batch(meta::INCARNATION, &incarnation_bytes(self.incarnation))
     }
 }
 
-/// What the last start wrote.
+/// The incarnation and start count that the previous process persisted.
 #[derive(Clone, Copy)]
 struct LastLife {
     incarnation: Incarnation,
@@ -403,7 +415,8 @@ fn last_life(store: &dyn Store) -> Result<Option<LastLife>, DurableError> {
     }
 }
 
-/// The next epoch, if the marker proves that nothing was coordinated after it; else why it does not.
+/// Returns the next epoch if the clean-stop marker proves that no write was coordinated after it. Otherwise
+/// the inner error is the reason, for the log.
 fn clean_stop(store: &dyn Store, last: LastLife) -> Result<Result<u64, &'static str>, DurableError> {
     let marker = read(store, "clean-stop", meta::CLEAN_STOP, |reader| {
         Ok((read_incarnation(reader)?, reader.varint()?, reader.varint()?))
@@ -417,7 +430,7 @@ fn clean_stop(store: &dyn Store, last: LastLife) -> Result<Result<u64, &'static 
             }
         }
         Ok(None) => Err("the last stop was not clean"),
-        // A new life is always safe; only the marker itself was lost.
+        // Only the marker was lost, and starting a new incarnation is always safe.
         Err(DurableError::Store(StoreError::Damaged { .. } | StoreError::NewerFormat { .. })) => {
             Err("the marker of the last stop cannot be read")
         }

@@ -1,8 +1,9 @@
-//! How errors are sent: a gRPC status with machine-readable details.
+//! Encodes errors as gRPC statuses with machine-readable details.
 //!
-//! `google.rpc.ErrorInfo` carries a [`Reason`]. A failed write adds its `dynamo.v1.WriteOutcome`, and a get
-//! that found nothing its `dynamo.v1.NotFound`. Reason and outcome are also sent as plain trailers, for
-//! clients without the types of `google.rpc`. Messages name the key's hash, never the key or its value.
+//! `google.rpc.ErrorInfo` carries a [`Reason`]. A failed write adds a `dynamo.v1.WriteOutcome`, and a get
+//! that found no value adds a `dynamo.v1.NotFound`. The reason and the outcome are also sent as plain
+//! trailers, for clients without the `google.rpc` types. Error messages contain the key's hash, never the key
+//! or its value.
 
 use bytes::Bytes;
 use dynamo_core::crdt::{OperationError, TypedRefused};
@@ -16,89 +17,93 @@ use tonic_types::pb;
 
 use crate::{limit::Limit, storage::writer::WriteError};
 
-/// Why, for programs. Each belongs to one gRPC code.
+/// The machine-readable cause of a failure. Each reason maps to one gRPC code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// NOT_FOUND: no live value.
+    /// NOT_FOUND: the key has no live value.
     KeyNotFound,
-    /// INVALID_ARGUMENT: a field out of its range.
+    /// INVALID_ARGUMENT: a request field is out of range.
     InvalidArgument,
-    /// INVALID_ARGUMENT: a context that is damaged or of another key or cluster.
+    /// INVALID_ARGUMENT: the context is corrupt, or belongs to another key or cluster.
     InvalidContext,
     /// INVALID_ARGUMENT: a delete without a context.
     ContextRequired,
-    /// INVALID_ARGUMENT: more bytes in a message than this node takes.
+    /// INVALID_ARGUMENT: the request exceeds this node's message size limit.
     RequestTooLarge,
-    /// INVALID_ARGUMENT: a value that is larger than this node stores. By its code released clients know that another try is in vain.
+    /// INVALID_ARGUMENT: the value exceeds this node's value size limit. Released clients rely on this gRPC
+    /// code to recognize that a retry cannot succeed.
     PutTooLarge,
     /// INVALID_ARGUMENT: the bucket holds values of another kind.
     WrongKind,
-    /// UNAVAILABLE: too few replicas could be asked or answered.
+    /// UNAVAILABLE: too few replicas were reachable or responded.
     QuorumNotMet,
     /// DEADLINE_EXCEEDED.
     ReadTimedOut,
-    /// DEADLINE_EXCEEDED; the outcome says what may have been applied.
+    /// DEADLINE_EXCEEDED: the attached outcome reports whether the write may have been applied.
     WriteTimedOut,
-    /// DEADLINE_EXCEEDED: this node stood still, and does not know what became of the request.
+    /// DEADLINE_EXCEEDED: this node stalled past the deadline, and the outcome of the request is unknown.
     DeadlineExceeded,
     /// RESOURCE_EXHAUSTED: the put would add a sibling to a key that has too many.
     TooManySiblings,
-    /// RESOURCE_EXHAUSTED: too much is in flight here; another node may have room.
+    /// RESOURCE_EXHAUSTED: this node has too many requests in flight; another node may have capacity.
     Overloaded,
-    /// RESOURCE_EXHAUSTED: this node's disk is nearly full; other nodes may have room.
+    /// RESOURCE_EXHAUSTED: this node's disk is nearly full; other nodes may have free space.
     DiskFull,
-    /// RESOURCE_EXHAUSTED, between nodes: the room for hints is spent.
+    /// RESOURCE_EXHAUSTED, between nodes: the storage budget for hints is exhausted.
     HintDeclined,
-    /// UNAVAILABLE: unassigned, joining or draining; another node serves.
+    /// UNAVAILABLE: this node is unassigned, joining or draining; the client should try another node.
     NotReady,
-    /// FAILED_PRECONDITION: a message of another cluster.
+    /// FAILED_PRECONDITION: the message belongs to another cluster.
     ForeignCluster,
-    /// FAILED_PRECONDITION: a message for another member.
+    /// FAILED_PRECONDITION: the message is addressed to another member.
     WrongRecipient,
-    /// FAILED_PRECONDITION: a message about data from a member that the ring does not list.
+    /// FAILED_PRECONDITION: the sender of a data request is not a member of the ring.
     NotAMember,
-    /// FAILED_PRECONDITION: two nodes go by one name, and this is about the one that has a copy of the
-    /// other's data.
+    /// FAILED_PRECONDITION: two nodes use the same member ID, and the request involves the node that runs on
+    /// a copy of the other node's data.
     Namesake,
-    /// FAILED_PRECONDITION: no protocol version in common.
+    /// FAILED_PRECONDITION: the two nodes have no protocol version in common.
     UnsupportedProtocol,
-    /// ALREADY_EXISTS: this node belongs to another cluster, or to this one with another first ring.
+    /// ALREADY_EXISTS: this node belongs to another cluster, or was bootstrapped with a different initial
+    /// ring.
     AlreadyBootstrapped,
-    /// FAILED_PRECONDITION: this node has another identity.
+    /// FAILED_PRECONDITION: this node already has a different identity.
     AlreadyAssigned,
     /// FAILED_PRECONDITION: this node has no ring yet.
     NoRing,
-    /// FAILED_PRECONDITION, between nodes: the sender goes by a ring that was retired. It catches up, then asks again.
+    /// FAILED_PRECONDITION, between nodes: the sender uses a retired ring. The sender updates its ring and
+    /// retries.
     StaleRing,
-    /// FAILED_PRECONDITION: a change of the ring cannot be proposed as it was planned, or not by this node now.
+    /// FAILED_PRECONDITION: the planned ring change is out of date, or this node cannot propose it now.
     StalePlan,
-    /// FAILED_PRECONDITION: a client cannot coordinate the read; a node can.
+    /// FAILED_PRECONDITION: this read must be coordinated by a node, not by the client.
     NodesOnly,
-    /// FAILED_PRECONDITION: a member runs an older release, or nobody knows what it runs.
+    /// FAILED_PRECONDITION: a member runs an older release, or its release is unknown.
     OlderRelease,
-    /// UNAVAILABLE: the request names a newer policy of its bucket than this node can hear of; another one may know it.
+    /// UNAVAILABLE: the request requires a newer bucket policy than this node can fetch; another node may
+    /// have it.
     StaleBucket,
-    /// ABORTED: somebody else has set the same bucket at the same time.
+    /// ABORTED: the bucket's policy was changed concurrently.
     BucketChanged,
-    /// FAILED_PRECONDITION: the bucket has another policy than the one asked for.
+    /// FAILED_PRECONDITION: the bucket's policy differs from the requested policy.
     OtherPolicy,
-    /// FAILED_PRECONDITION: the policy of a bucket that still has keys is deleted only by force.
+    /// FAILED_PRECONDITION: the bucket still has keys, so deleting its policy requires `force`.
     BucketNotEmpty,
-    /// RESOURCE_EXHAUSTED: a value is larger than the reply that the client takes.
+    /// RESOURCE_EXHAUSTED: a value exceeds the client's reply size limit.
     ValueTooLarge,
-    /// RESOURCE_EXHAUSTED: the reply to a batch has no room for this key; it is to be asked for again.
+    /// RESOURCE_EXHAUSTED: this key does not fit in the batch reply; the client should request it again.
     ReplyFull,
-    /// UNAVAILABLE: a watch ends here; the client begins another one.
+    /// UNAVAILABLE: this node has ended the watch; the client should open a new watch.
     WatchAgain,
-    /// RESOURCE_EXHAUSTED: the keys and values under a prefix are more than a node keeps for watches.
+    /// RESOURCE_EXHAUSTED: the keys and values under the prefix exceed the node's memory limit for watches.
     WatchTooLarge,
-    /// FAILED_PRECONDITION: the cluster takes no requests in plaintext.
+    /// FAILED_PRECONDITION: the cluster rejects plaintext requests.
     TlsRequired,
-    /// UNAUTHENTICATED: the caller has not identified itself, and anonymous callers may not do this.
+    /// UNAUTHENTICATED: the caller is anonymous, and the operation is not allowed for anonymous callers.
     NoIdentity,
-    /// UNAUTHENTICATED: a token that has expired, or was not made for this cluster.
+    /// UNAUTHENTICATED: the token has expired, or was not issued for this cluster.
     InvalidToken,
-    /// PERMISSION_DENIED: no grant allows it.
+    /// PERMISSION_DENIED: no grant allows the operation.
     NotGranted,
     /// INTERNAL: the store failed.
     Storage,
@@ -193,7 +198,7 @@ impl Reason {
         }
     }
 
-    /// Returns the limit that this reason always stands for. `Overloaded` and `InvalidArgument` stand for several
+    /// Returns the limit that this reason always implies. `Overloaded` and `InvalidArgument` cover several
     /// limits, so their callers use [`Failure::at_limit`].
     fn limit(self) -> Option<Limit> {
         match self {
@@ -208,7 +213,7 @@ impl Reason {
         }
     }
 
-    /// The word on the wire and in metrics.
+    /// Returns the reason's name on the wire and in metric labels.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::KeyNotFound => "KEY_NOT_FOUND",
@@ -256,7 +261,8 @@ impl Reason {
     }
 }
 
-/// The node has no ring, or it stops: another one serves.
+/// Returns a NOT_READY failure, for example while the node has no ring or is shutting down. The caller should
+/// try another node.
 pub(crate) fn not_ready(reason: &str) -> Failure {
     Failure::new(
         Reason::NotReady,
@@ -293,7 +299,7 @@ impl From<WriteError> for Failure {
     }
 }
 
-/// A request that failed: what a client is told.
+/// A failed request, as reported to the client.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) reason: Reason,
@@ -304,7 +310,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Creates a failure. If the reason [stands for a limit](Reason::limit), also records that limit.
+    /// Creates a failure. If the reason [implies a limit](Reason::limit), also records that limit.
     pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
         if let Some(limit) = reason.limit() {
             limit.record();
@@ -332,7 +338,7 @@ impl Failure {
         self
     }
 
-    /// Nothing was sent or stored.
+    /// Marks the failure as a write that was neither sent to a replica nor stored.
     pub(crate) fn not_applied(self) -> Self {
         let outcome = v1::WriteOutcome {
             state: v1::write_outcome::State::NotApplied.into(),
@@ -393,14 +399,15 @@ impl From<Failure> for Status {
     }
 }
 
-/// Why a request failed: the name of a [`Reason`].
+/// The trailer that carries the name of the [`Reason`].
 const REASON: &str = "dynamo-reason";
-/// What became of a write that failed.
+/// The trailer that carries the outcome of a failed write.
 const OUTCOME: &str = "dynamo-outcome";
 const PARTIAL: &str = "partial";
 
-/// Keeps gRPC's libraries from sending a write again that may be applied, and has no name by which a second one is known for the
-/// same: <https://github.com/grpc/proposal/blob/master/A6-client-retries.md> (pushback).
+/// Disables automatic retries by gRPC libraries if the write may have been applied. Used for writes without
+/// an op ID, whose retries cannot be deduplicated:
+/// <https://github.com/grpc/proposal/blob/master/A6-client-retries.md> (pushback).
 pub(crate) fn not_again(status: &mut Status) {
     if status
         .metadata()
@@ -424,7 +431,7 @@ impl From<Failure> for v1::Error {
     }
 }
 
-/// The reason that a peer's status carries, if it is one of ours.
+/// Returns the reason in the `ErrorInfo` details of a peer's status, if there is one.
 pub(crate) fn reason_name(status: &Status) -> Option<String> {
     let rich = pb::Status::decode(status.details()).ok()?;
     let info = rich
@@ -434,7 +441,7 @@ pub(crate) fn reason_name(status: &Status) -> Option<String> {
     Some(pb::ErrorInfo::decode(info.value.as_slice()).ok()?.reason)
 }
 
-/// The reason of a status as a word for a metric's label: one of a fixed set.
+/// Returns the status's reason as a metric label: the name of a [`Reason`], or `UNKNOWN`.
 pub(crate) fn reason_word(status: &Status) -> &'static str {
     let name = reason_name(status).unwrap_or_default();
     Reason::ALL
@@ -444,7 +451,7 @@ pub(crate) fn reason_word(status: &Status) -> &'static str {
         .unwrap_or("UNKNOWN")
 }
 
-/// A status as an entry of a batch's answer.
+/// Converts a status to the error entry of a batch response.
 pub(crate) fn to_error(status: &Status) -> v1::Error {
     let rich = pb::Status::decode(status.details()).unwrap_or_default();
     let outcome = rich
@@ -460,7 +467,8 @@ pub(crate) fn to_error(status: &Status) -> v1::Error {
     }
 }
 
-/// A status that a coordinator answered, as this node, which forwarded the request, passes it on.
+/// Copies a coordinator's status so that the forwarding node can return it to the client. Of the metadata,
+/// only the reason and outcome trailers are kept.
 pub(crate) fn relay(status: &Status) -> Status {
     let mut trailers = MetadataMap::new();
     for name in [REASON, OUTCOME] {

@@ -1,4 +1,5 @@
-//! What a node runs on: sockets and stores. [`Machine`] is the real computer; tests may use a simulated one.
+//! Abstracts the node's environment: sockets and stores. [`Machine`] is the real implementation. Tests may
+//! use a simulated host.
 
 use std::{
     future::Future,
@@ -29,17 +30,18 @@ pub(crate) mod memory;
 
 use memory::{MemoryBudget, MemoryLimit};
 
-/// Connections that wait for the node to take them.
+/// The length of the listen backlog.
 const BACKLOG: u32 = 1024;
 /// Unsent bytes that the kernel buffers for an accepted connection. By default a client that stops reading
 /// pins up to 4 MiB, which counts against the cgroup: `tcp_notsent_lowat` and `tcp_wmem` in
 /// <https://docs.kernel.org/networking/ip-sysctl.html>.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
-/// A terabyte of files. A get from one that is not open has to be made by another thread.
+/// The maximum number of open SST files, enough for a terabyte. A read from a file that is not open must be
+/// offloaded to another thread.
 const OPEN_TABLES_MAX: usize = 16_384;
 
-/// Where sockets and stores come from.
+/// The provider of a node's sockets and stores.
 pub trait Host: Send + Sync + 'static {
     /// A listening socket.
     type Listener: Listener<Addr = SocketAddr>;
@@ -53,7 +55,7 @@ pub trait Host: Send + Sync + 'static {
         address: &str,
     ) -> impl Future<Output = io::Result<<Self::Listener as Listener>::Io>> + Send + 'static;
 
-    /// Opens what the node keeps.
+    /// Opens the node's data store and hint store.
     fn open(&self, config: &Config) -> impl Future<Output = anyhow::Result<Stores>> + Send;
 
     /// Returns the memory limit of the process in bytes, from which the node derives its budget.
@@ -61,21 +63,22 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// The newest generation of formats that the node says it reads. A simulated host may pose as an older release.
+    /// Returns the newest format generation that the node advertises as readable. A simulated host can
+    /// override it to emulate an older release.
     fn formats(&self) -> u32 {
         FORMATS
     }
 }
 
-/// What a node keeps: its own data, and hints for others.
+/// A node's two stores.
 pub struct Stores {
-    /// Records of which it is a primary.
+    /// The records for which this node is a primary.
     pub data: Arc<dyn Store>,
-    /// Records that it keeps for others.
+    /// The hints that this node stores for other nodes (hinted handoff).
     pub hints: Arc<dyn Store>,
 }
 
-/// The computer that this process runs on.
+/// The real host, with TCP sockets and RocksDB.
 pub struct Machine;
 
 impl Host for Machine {
@@ -116,7 +119,7 @@ impl Host for Machine {
     }
 }
 
-/// On every address of the machine, of IPv4 too, whatever `net.ipv6.bindv6only` says.
+/// Listens on all IPv6 and IPv4 addresses, regardless of `net.ipv6.bindv6only`.
 fn listen_on_every(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     socket.set_reuseaddr(true)?;
@@ -125,8 +128,8 @@ fn listen_on_every(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The address by which clients on this machine reach a listener. Some know only IPv4, and `[::]` leads
-/// nowhere where no interface has an address of IPv6.
+/// Returns the address at which local clients can reach a listener. Maps `[::]` to `0.0.0.0`, because some
+/// clients support only IPv4, and `[::]` is unreachable if no interface has an IPv6 address.
 pub(crate) fn reached_at(listener: &impl Listener<Addr = SocketAddr>) -> io::Result<SocketAddr> {
     Ok(match listener.local_addr()? {
         SocketAddr::V6(every) if every.ip().is_unspecified() => (Ipv4Addr::UNSPECIFIED, every.port()).into(),
@@ -142,7 +145,7 @@ fn configure_accepted(stream: &mut TcpStream) {
     }
 }
 
-/// Small messages must not wait for the acknowledgement of earlier ones.
+/// Disables Nagle's algorithm, so that small messages do not wait for earlier ones to be acknowledged.
 fn without_delay(stream: &mut TcpStream) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY");

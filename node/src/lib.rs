@@ -1,14 +1,14 @@
-//! A Dynamo storage node: tokio, tonic and RocksDB around the protocol of [`dynamo_core`].
+//! A Dynamo storage node: runs the protocol of [`dynamo_core`] on tokio, tonic and RocksDB.
 //!
 //! ```text
-//!   clients ─▶ grpc::kv ───▶ request (drives the core's machines) ─▶ peers ─▶ other nodes
+//!   clients ─▶ grpc::kv ───▶ request (drives the core's state machines) ─▶ peers ─▶ other nodes
 //!   peers ───▶ request::replica ─▶ storage::writer ─▶ RocksDB
-//!   peers ───▶ grpc::peer (gossip, exchanges, forwarded writes)
+//!   peers ───▶ grpc::peer (gossip, anti-entropy, forwarded writes)
 //!   admins ──▶ grpc::admin ▶ membership ◀─▶ tasks (gossip, probes)
 //!   kubelet ─▶ telemetry::http ◀── browsers: ui
 //! ```
 //!
-//! `docs/architecture.md` says what each module is for.
+//! `docs/architecture.md` describes each module.
 
 pub mod config;
 

@@ -1,4 +1,4 @@
-//! `dynamo-node`: reads the configuration, starts logging, runs the node, and reports how it ended.
+//! `dynamo-node`: loads the configuration, initializes logging, runs the node, and sets the exit code.
 
 use std::{num::NonZero, process::ExitCode};
 
@@ -9,13 +9,14 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-/// glibc's takes its long way for everything of more than a kilobyte, which is every record. This one takes minutes to compile, so
-/// only what is built for speed has it (profile `dist`).
+/// glibc's allocator takes its slow path for allocations above one kilobyte, which includes every record.
+/// jemalloc takes minutes to compile, so only performance builds (profile `dist`) use it.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// RocksDB holds its data; a supervisor starts the process again, and recovery reads what was synced.
+/// The exit code after a storage failure. A supervisor restarts the process, and RocksDB recovers the synced
+/// data.
 const EXIT_STORAGE: u8 = 75;
 
 fn main() -> ExitCode {
@@ -64,7 +65,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// One thread alone needs no locks between those that serve, and no waking up of others.
+/// Builds the tokio runtime, by default with one thread per CPU. With a single thread, the current-thread
+/// runtime avoids locking and cross-thread wakeups.
 fn runtime(threads: Option<usize>) -> std::io::Result<Runtime> {
     let processors = || std::thread::available_parallelism().map_or(1, NonZero::get);
     match threads.unwrap_or_else(processors) {
@@ -89,8 +91,8 @@ fn print_config(config: &Config) -> ExitCode {
     }
 }
 
-/// Completes on SIGTERM or SIGINT. Listens from the call on, not only once it is waited for: a signal that comes while the
-/// node starts must stop it cleanly, too.
+/// Returns a future that completes on SIGTERM or SIGINT. The handlers are installed by this call, not by the
+/// first poll, so that a signal during startup also stops the node cleanly.
 fn terminated() -> std::io::Result<impl Future<Output = ()>> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;

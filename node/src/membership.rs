@@ -1,8 +1,8 @@
-//! The identity of this node and the members that it knows: the core's gossip view, stored on disk. Paper:
+//! This node's identity and its view of the cluster: the core's gossip view, persisted on disk. Paper:
 //! §4.8.1.
 //!
-//! An assignment (bootstrap, join) is on disk before the call is answered. News from gossip is used at once
-//! and stored later; after a crash the node hears it again.
+//! An identity assignment (bootstrap, join) is persisted before the call returns. Gossip updates take effect
+//! immediately and are persisted afterwards; after a crash, the node receives them again.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -46,13 +46,13 @@ use away::HeldStore;
 
 mod settings;
 
-/// Where this node can be reached.
+/// This node's advertised addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Addresses {
     pub(crate) peer: String,
     pub(crate) client: String,
     pub(crate) admin: String,
-    /// Known to this node alone: gossip does not tell it.
+    /// Not gossiped, so peers do not know this address.
     pub(crate) http: String,
 }
 
@@ -61,32 +61,34 @@ pub(crate) struct Membership {
     addresses: Addresses,
     starts: u64,
     state: Mutex<MembershipState>,
-    /// Held over a change and its way to the disk, so that the disk never goes back.
+    /// Held while a change is applied and persisted, so that an older view never overwrites a newer one on
+    /// disk.
     change: tokio::sync::Mutex<()>,
-    /// An administrator has said what a copy is to be.
+    /// Notified when the node starts to act as its member, as when an administrator resolves a copy.
     word: Notify,
-    /// What is kept is for the next start, as a member of another cluster.
+    /// Set once the persisted state belongs to the next start, as a member of another cluster. Blocks further
+    /// membership writes.
     sealed: AtomicBool,
 }
 
 struct MembershipState {
     incarnation: Incarnation,
     view: ViewSnapshot,
-    /// In place of the view, while this node speaks for nobody.
+    /// Holds the view instead of `view` while this node does not act as its member.
     held: Option<HeldStore>,
-    /// Where this member lived before it moved here.
+    /// The member's previous peer address, if it has moved.
     before: Option<String>,
-    /// The view's policies, read.
+    /// The view's bucket policies, decoded.
     buckets: Buckets,
     seeds: Vec<String>,
     formats_read: u32,
 }
 
-/// The view, and what is worked out of it.
+/// The view and the values cached from it.
 #[derive(Default)]
 struct ViewSnapshot {
     view: Option<View>,
-    /// Asked for by every request to a peer.
+    /// Cached because every peer request needs a destination.
     destinations: HashMap<MemberId, Destination>,
 }
 
@@ -144,14 +146,14 @@ impl MembershipState {
     }
 }
 
-/// What came of a message of gossip.
+/// The result of merging a gossip message.
 #[derive(Debug, Default)]
 pub(crate) struct GossipOutcome {
-    /// The base ring is another one, or there is news of what follows it.
+    /// True if the base ring or the state of the ring transition changed.
     pub(crate) ring: bool,
-    /// Peers remember this life of the member, which the disk does not, or more of it.
+    /// An incarnation of this member that peers know and the local disk lacks, entirely or in part.
     pub(crate) exposed: Option<Incarnation>,
-    /// Of whom there are news.
+    /// The members whose entries changed.
     pub(crate) members: Vec<MemberId>,
 }
 
@@ -161,10 +163,10 @@ pub(crate) struct Bootstrapped {
 }
 
 impl Membership {
-    /// Takes up what the disk holds.
+    /// Restores the membership from the persisted state.
     ///
     /// # Errors
-    /// If the kept view cannot be read.
+    /// If the stored view cannot be decoded, or the cluster has finished an upgrade to a newer release.
     pub(crate) fn new(
         started: &Started,
         addresses: Addresses,
@@ -215,7 +217,8 @@ impl Membership {
             view.update_self(|me| {
                 *me = MemberEntry {
                     version: me.version,
-                    // Of this store, which is another one than the last statement was about if that was set aside.
+                    // Use the current store's position. The last announcement may describe a store that has
+                    // since been quarantined.
                     synced: started.found,
                     ..entry
                 }
@@ -232,7 +235,8 @@ impl Membership {
             });
             let mut view = view;
             if started.suspect.is_some() {
-                // The store was set aside, or emptied: what was kept of the view may be older than what others were told.
+                // The store was quarantined or emptied, so the stored view may be older than the one that
+                // this member gossiped.
                 view.forget();
             }
             let mut state = membership.state.lock();
@@ -274,22 +278,22 @@ impl Membership {
         }
     }
 
-    /// The base ring and this node's name, once it has both.
+    /// Returns this node's member ID and the base ring, once it has both.
     pub(crate) fn ring(&self) -> Option<(MemberId, Arc<Ring>)> {
         let state = self.state.lock();
         let view = state.view.as_ref()?;
         Some((view.me().member.clone(), Arc::clone(view.ring()?)))
     }
 
-    /// The base ring and what follows it.
+    /// Returns the base ring and the rings proposed to follow it.
     pub(crate) fn transition(&self) -> Option<Transition> {
         self.state.lock().view.as_ref()?.transition().cloned()
     }
 
-    /// Proposes that a ring follows the base; on disk before it is told to anybody.
+    /// Proposes a successor to the base ring. The proposal is persisted before it is gossiped.
     ///
     /// # Errors
-    /// As [`Transition::propose`]; FAILED_PRECONDITION.
+    /// FAILED_PRECONDITION if [`Transition::propose`] rejects the proposal.
     pub(crate) async fn propose(
         &self,
         writer: &Writer,
@@ -308,10 +312,11 @@ impl Membership {
         .await
     }
 
-    /// Takes an administrator's word that members are gone for good, as [`Transition::declare_dead`] has it. True if that is news.
+    /// Declares members permanently dead on an administrator's request; see [`Transition::declare_dead`].
+    /// Returns true if the view changed.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// If the change cannot be persisted.
     pub(crate) async fn declare_dead(
         &self,
         writer: &Writer,
@@ -320,12 +325,13 @@ impl Membership {
         self.change_view(writer, |view| Ok(view.declare_dead(dead))).await
     }
 
-    /// Gives the mark that is due, if one is; on disk before it is told to anybody.
+    /// Confirms the next ring transition step, if one is due, and returns its mark. The mark is persisted
+    /// before it is gossiped.
     pub(crate) async fn give_mark(&self, writer: &Writer, local: LocalProgress) -> Option<StepMark> {
         let due = self.state.lock().view.as_ref()?.due(local)?;
         let given = self
             .change_view(writer, |view| {
-                // News may have come in between.
+                // Gossip may have changed the view since `due` was computed.
                 if view.due(local).as_ref() == Some(&due) {
                     view.give(due.clone());
                     Ok(true)
@@ -343,7 +349,8 @@ impl Membership {
         }
     }
 
-    /// False while a ring is to follow and this node, which lost its memory, has not heard from all members since.
+    /// Returns false if this node lost its state, has not received gossip from every member since, and a ring
+    /// transition is in progress.
     pub(crate) fn remembers(&self) -> bool {
         let state = self.state.lock();
         let transition = state.view.as_ref().and_then(View::transition);
@@ -357,7 +364,7 @@ impl Membership {
         transition.is_some_and(|transition| transition.may_be_trusted(pulled))
     }
 
-    /// Whether this node's word counts that another one has lost nothing.
+    /// Returns true if this node's view is complete enough to confirm that another member has lost no data.
     pub(crate) fn vouches(&self) -> bool {
         self.state.lock().view.as_ref().is_some_and(View::vouches)
     }
@@ -368,20 +375,22 @@ impl Membership {
         transition.is_some_and(|transition| transition.next().is_some())
     }
 
-    /// Whether what the next ring makes this node hold may be pulled now.
+    /// Returns true if this node may start to pull the partitions that it gains in the next ring.
     pub(crate) fn may_sync(&self) -> bool {
         let state = self.state.lock();
         let transition = state.view.as_ref().and_then(View::transition);
         transition.is_some_and(Transition::may_sync)
     }
 
-    /// A member has answered by gossip. True if this node, which had lost its memory, has now heard from everybody.
+    /// Records a gossip response from `member`. Returns true if this node had lost its state and has now
+    /// received a response from every member.
     pub(crate) fn heard_from(&self, member: &MemberId) -> bool {
         let mut state = self.state.lock();
         state.view.as_mut().is_some_and(|view| view.heard_from(member))
     }
 
-    /// Makes a change of the view durable, then makes it. What gossip brings meanwhile stays.
+    /// Applies `change` to a copy of the view, persists the copy, then applies `change` to the live view.
+    /// Concurrent gossip updates are preserved.
     async fn change_view<T>(
         &self,
         writer: &Writer,
@@ -400,7 +409,7 @@ impl Membership {
         self.state.lock().view.as_ref().map(View::cluster_id)
     }
 
-    /// host:port of this node's probes, metrics and page.
+    /// Returns the host:port of this node's health probes, metrics and web UI.
     pub(crate) fn http_address(&self) -> &str {
         &self.addresses.http
     }
@@ -409,7 +418,7 @@ impl Membership {
         self.state.lock().incarnation
     }
 
-    /// What this node says about itself; none while it is unassigned.
+    /// Returns this node's own member entry, or `None` while the node is unassigned.
     pub(crate) fn me(&self) -> Option<MemberEntry> {
         self.state.lock().view.as_ref().map(|view| view.me().clone())
     }
@@ -436,7 +445,7 @@ impl Membership {
             .unwrap_or_default()
     }
 
-    /// Why this node serves nothing yet.
+    /// Returns the reason why this node has no ring to serve yet.
     pub(crate) fn not_ready_reason(&self) -> String {
         if let Some(away) = self.away() {
             return away.why();
@@ -451,12 +460,12 @@ impl Membership {
         reason.to_owned()
     }
 
-    /// What goes into a message to `recipient`.
+    /// Returns the header for a message to `recipient`.
     pub(crate) fn header(&self, recipient: &str) -> Option<Header> {
         self.state.lock().header(recipient)
     }
 
-    /// A member as a destination; none while its address is not known.
+    /// Returns the destination for calls to `member`, or `None` while its address is unknown.
     pub(crate) fn to(&self, member: &MemberId) -> Option<Destination> {
         let mut state = self.state.lock();
         if let Some(to) = state.view.destinations.get(member) {
@@ -481,7 +490,7 @@ impl Membership {
             .map_err(|error| Failure::new(Reason::Storage, format!("cannot store the membership: {error}")))
     }
 
-    /// With whom to gossip now.
+    /// Selects the partner for the next gossip round.
     pub(crate) fn gossip_target(&self, detector: &Detector) -> Option<GossipTarget> {
         let state = self.state.lock();
         let view = state.view.as_ref()?;
@@ -503,7 +512,7 @@ impl Membership {
         self.state.lock().view.as_ref().map(|view| view.delta_for(wanted))
     }
 
-    /// Takes what gossip brought and keeps it.
+    /// Merges a gossip delta into the view and persists the result.
     pub(crate) async fn merge(&self, writer: &Writer, delta: Delta) -> GossipOutcome {
         let changes = {
             let mut state = self.state.lock();
@@ -528,7 +537,7 @@ impl Membership {
             return GossipOutcome::default();
         }
         let _change = self.change.lock().await;
-        // The sender of a policy relies on its being in effect here.
+        // Sync ring and policy changes: the sender of a policy relies on it being in effect here.
         let told = changes.ring || !changes.policies.is_empty();
         self.keep(writer, told || self.in_transition()).await;
         GossipOutcome {
@@ -538,7 +547,8 @@ impl Membership {
         }
     }
 
-    /// Says how far this node's store is on its disk, now and then.
+    /// Publishes the store's synced position in the gossip view when `announcer` is due, and updates the
+    /// snapshot timestamp.
     pub(crate) async fn announce_synced(&self, writer: &Writer, announcer: &mut Announcer) {
         let announced = match self.state.lock().view.as_mut() {
             Some(view) => announcer.announce(view, writer.synced(), clock::monotonic_ms()),
@@ -556,7 +566,8 @@ impl Membership {
         }
     }
 
-    /// While the ring changes, what was heard is synced before it is answered: of whose life this node knows, that member counts on.
+    /// Persists the view. During a ring transition, callers must pass `sync` before they respond to gossip,
+    /// because a peer relies on this node not forgetting its incarnation.
     async fn keep(&self, writer: &Writer, sync: bool) {
         let batch = self.state.lock().view.as_ref().map(durable::whole_view);
         if let Some(batch) = batch.filter(|_| !self.sealed.load(Ordering::Relaxed))
@@ -566,19 +577,20 @@ impl Membership {
         }
     }
 
-    /// Peers remember a later life of this member than the disk does: the volume was emptied. Its counters may have been
-    /// given before, so it goes on as another incarnation.
+    /// Starts a new incarnation because peers know a later one than the disk does, which means that the
+    /// volume was emptied. The current incarnation's counters may already have been used.
     pub(crate) async fn supersede(&self, writer: &Writer, remembered: Incarnation) {
         self.begin_life(writer, remembered, false).await;
     }
 
-    /// As [`supersede`](Self::supersede). `always`: also if this life is a later one already, as on a volume that was put back in time.
-    /// Only of another life is what others remember of those before no proof any more.
+    /// Like [`supersede`](Self::supersede). With `always`, starts a new incarnation even if the current one
+    /// is already later than `remembered`. A rolled-back volume needs this: only under a new incarnation do
+    /// the peers' records of earlier ones stop indicating a rollback.
     pub(crate) async fn begin_life(&self, writer: &Writer, remembered: Incarnation, always: bool) {
         let _change = self.change.lock().await;
         let current = self.incarnation();
         if !always && current.generation > remembered.generation {
-            // Another peer was faster.
+            // Another peer's message has already triggered the new incarnation.
             return;
         }
         let renewal = durable::supersede(current, remembered.generation, clock::random_u64());
@@ -599,19 +611,19 @@ impl Membership {
     }
 }
 
-/// With whom to gossip.
+/// The partner of a gossip exchange.
 #[derive(Debug, Clone)]
 pub(crate) enum GossipTarget {
     /// A member whose address is known.
     Member(MemberId),
-    /// An address, whichever node answers there.
+    /// A seed address. The member at that address is not known in advance.
     Seed(String),
 }
 
-/// A zone's name from a request.
+/// Builds a ring member from the fields of an admin request. A weight of 0 means 1.
 ///
 /// # Errors
-/// INVALID_ARGUMENT with the rule.
+/// INVALID_ARGUMENT if the ID, zone or weight is invalid.
 pub(crate) fn member(id: &str, zone: &str, weight: u32) -> Result<Member, Failure> {
     let invalid = |error: dynamo_core::types::NameError| Failure::invalid(error.to_string());
     if weight > WEIGHT_MAX {

@@ -1,4 +1,4 @@
-//! Connections, with a bound on their number and on the time that they may stay silent.
+//! Accepts connections, limits their number per port, and closes those that stall.
 
 mod handshake;
 
@@ -37,16 +37,18 @@ use crate::{
 use handshake::{Handshaker, Transport};
 pub(crate) use info::ConnectionInfo;
 
-/// The least that a client says first, in bytes: as many as begin every HTTP/2 connection.
+/// The minimum number of bytes that a client must send first: the length of the HTTP/2 connection preface.
 const FIRST_BYTES: usize = 24;
-/// How long it may take to say that: pings find dead connections only after it. A node that stops waits as
-/// long for the answer to its farewell, which is GOAWAY with a ping: dead clients must not hold it up.
+/// The timeout for a client's first bytes, because pings detect dead connections only after the preface.
+/// During shutdown it is also the timeout for the reply to GOAWAY and its ping, so that dead clients cannot
+/// delay the shutdown.
 const WORD_WAIT: Duration = Duration::from_secs(5);
-/// How long the other end may take nothing of what is written. HTTP/1 has no pings that would find that out.
+/// The maximum time that a write may block because the remote end is not reading. HTTP/1 has no pings to
+/// detect this.
 const STUCK_MAX: Duration = Duration::from_secs(30);
 
-/// A port with a bound on its connections. Beyond it a new one is closed at once: its client sees a reset and goes
-/// elsewhere, where waiting in the backlog would look like a slow node.
+/// A listener with a connection limit. Excess connections are closed immediately, so that the client sees a
+/// reset and fails over. Leaving them in the backlog would look like a slow node.
 pub(crate) struct BoundedListener<L> {
     listener: L,
     permits: Arc<Semaphore>,
@@ -55,28 +57,30 @@ pub(crate) struct BoundedListener<L> {
     stops: CancellationToken,
 }
 
-/// A connection that holds its place under the bound while it lives.
+/// A connection that counts against the listener's limit until it is dropped.
 pub(crate) struct Connection<S> {
     stream: S,
-    /// Bytes that the client has to say, and until when; none once it has.
+    /// The number of bytes that the client must still send, and the deadline. `None` once they have arrived.
     due: Option<(usize, Pin<Box<Sleep>>)>,
-    /// Cancelled when the node says farewell; none once the answer to that is waited for.
+    /// Cancelled when the node starts shutting down and sends GOAWAY. `None` once the wait for the reply has
+    /// started.
     stops: Option<CancellationToken>,
-    /// What has been looked at and is still to be read.
+    /// Bytes that were peeked and must be returned by the next read.
     seen: Bytes,
-    /// The address of the other end.
+    /// The remote address.
     from: IpAddr,
     line: ConnectionInfo,
-    /// While a write waits: until when.
+    /// The deadline of the currently blocked write, if any.
     stuck: Option<Pin<Box<Sleep>>>,
-    /// None if what it goes over has one.
+    /// The slot in the connection limit. `None` for a TLS connection, whose underlying connection holds the
+    /// permit.
     permit: Option<OwnedSemaphorePermit>,
     /// True while closing the socket sends a TCP reset; see [`reset`].
     resets_on_close: bool,
 }
 
 impl<L> BoundedListener<L> {
-    /// `stops` is cancelled when the node says farewell.
+    /// Creates the listener. `stops` must be cancelled when the node starts shutting down and sends GOAWAY.
     pub(crate) fn new(
         listener: L,
         port_name: &'static str,
@@ -94,7 +98,7 @@ impl<L> BoundedListener<L> {
 }
 
 impl<L: Listener<Addr = SocketAddr>> BoundedListener<L> {
-    /// As tonic wants it: connections that have begun, with TLS or without.
+    /// Returns the stream of established connections, TLS or plaintext, in the form that tonic expects.
     pub(crate) fn incoming(
         self,
         security: Arc<Security>,
@@ -109,11 +113,11 @@ impl<L: Listener<Addr = SocketAddr>> BoundedListener<L> {
             let door = Arc::clone(&door);
             async move { door.pass(connection).await.map(Ok) }
         });
-        // No more than there may be connections.
+        // The connection limit already bounds the concurrency.
         begun.buffer_unordered(usize::MAX).filter_map(ready)
     }
 
-    /// The same without connections that begin with `preface`: `take` gets these.
+    /// Like [`Self::incoming`], but diverts connections that start with `preface` to `take`.
     pub(crate) fn incoming_but(
         self,
         security: Arc<Security>,
@@ -126,7 +130,7 @@ impl<L: Listener<Addr = SocketAddr>> BoundedListener<L> {
             let take = Arc::clone(&take);
             async move {
                 let mut connection = connection.ok()?;
-                // One that ends before is nobody's business.
+                // Silently drop a connection that closes before sending a full preface.
                 if connection.begins_with(preface).await.ok()? {
                     take(connection);
                     return None;
@@ -145,13 +149,13 @@ impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
         loop {
             let (stream, peer) = self.listener.accept().await;
-            // Without the prefix that IPv4 has on a socket of IPv6.
+            // Unmap IPv4-mapped addresses, which a dual-stack socket reports.
             let from = peer.ip().to_canonical();
             if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
                 let connection = Connection {
                     stream,
                     due: Some((FIRST_BYTES, Box::pin(sleep(WORD_WAIT)))),
-                    // One of its own, as every look at it takes a lock.
+                    // Use a child token per connection, because every check of a token takes its lock.
                     stops: Some(self.stops.child_token()),
                     seen: Bytes::new(),
                     from,
@@ -174,7 +178,8 @@ impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
 }
 
 impl<S: AsyncRead + Unpin> Connection<S> {
-    /// Whether these are its first bytes; if not, they are read again.
+    /// Consumes `preface` and returns true if the connection starts with it. Otherwise keeps the bytes for
+    /// the next read.
     async fn begins_with(&mut self, preface: &[u8; FIRST_BYTES]) -> io::Result<bool> {
         let mut first = [0; FIRST_BYTES];
         self.read_exact(&mut first).await?;
@@ -187,12 +192,12 @@ impl<S: AsyncRead + Unpin> Connection<S> {
 }
 
 impl<S> Connection<S> {
-    /// The other end; none without a security folder.
+    /// Returns the remote end, or `None` if the node has no security directory.
     pub(crate) fn other(&self) -> Option<Arc<RemoteEnd>> {
         self.line.other.clone()
     }
 
-    /// Ends a write that has waited for too long, or on a connection that was cut.
+    /// Fails a blocked write if it has exceeded `STUCK_MAX` or [`ConnectionInfo::cut`] was called.
     fn unless_stuck<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.stuck = None;

@@ -1,5 +1,5 @@
-//! Checks requests of peers. A peer is served if its message is meant for this node, and if both use rings
-//! that fit together.
+//! Validates peer requests. A request is served only if it is addressed to this node and the rings of sender
+//! and receiver are compatible.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -16,21 +16,21 @@ use crate::{
     node::{Node, RingsInUse},
 };
 
-/// Whose rings say where a request goes.
+/// The node whose rings determine the routing of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RoutedBy {
     Sender,
-    /// A forwarded write. Its sender may be behind without harm.
+    /// A forwarded write. The sender's ring may safely be outdated.
     Receiver,
 }
 
-/// Whether messages about data are served that have this header: a node that stops or waits for its ring serves none, and
-/// nobody is served who has no part in the rings or goes by one that was retired: its old data must not come back, and what
-/// it writes must not be lost.
+/// Validates the header of a data request. Rejects all requests while this node is stopping or has no ring.
+/// Also rejects a sender that no ring lists or that uses a retired ring: its stale data must not reappear,
+/// and its writes must not be lost.
 pub(crate) fn data(node: &Node, header: Option<&Header>, routed: RoutedBy) -> Result<(), Failure> {
     check(node, header)?;
     if node.awaits_ring() {
-        // It is well, and learns soon of the ring that the sender knows.
+        // This node is healthy and will soon receive the sender's ring by gossip.
         node.upkeep.catch_up();
         let message = "this node has joined, and has not heard yet of a ring that lists it";
         return Err(Failure::new(Reason::StaleRing, message));
@@ -39,7 +39,8 @@ pub(crate) fn data(node: &Node, header: Option<&Header>, routed: RoutedBy) -> Re
     header.map_or(Ok(()), |header| admit(node, &in_use, header, routed))
 }
 
-/// Checks who speaks, and that it is meant for this node. Gives the header of the answer.
+/// Checks the cluster ID, recipient and format compatibility of a request. Returns the header for the
+/// response.
 pub(crate) fn check(node: &Node, header: Option<&Header>) -> Result<Header, Failure> {
     let membership = &node.membership;
     let mine = membership
@@ -72,8 +73,8 @@ pub(crate) fn check(node: &Node, header: Option<&Header>) -> Result<Header, Fail
     Ok(mine)
 }
 
-/// As [`check`], for a peer that only wants to know which node this is: a node that speaks for nobody says
-/// whose data it has.
+/// Like [`check`], but for a handshake. A node that does not yet act as its member still responds, and
+/// reports which member's data it holds.
 pub(crate) fn greeted(node: &Node, header: Option<&Header>) -> Result<(Header, Standing), Failure> {
     let Some(away) = node.membership.away() else {
         return Ok((check(node, header)?, Standing::Speaks));
@@ -95,14 +96,14 @@ pub(crate) fn greeted(node: &Node, header: Option<&Header>) -> Result<(Header, S
     Err(not_ready(&away.why()))
 }
 
-/// Whether each of two nodes can read what the other may write.
+/// Returns true if each of the two nodes can read the formats that the other may write.
 pub(crate) fn understand(one: &Header, other: &Header) -> bool {
     let reads =
         |one: &Header, other: &Header| Formats::finished(other.formats_written).admits(one.formats_read);
     reads(one, other) && reads(other, one)
 }
 
-/// Whether a message about data is taken from its sender.
+/// Rejects a data request from a superseded incarnation, a non-member, or a sender with an outdated ring.
 fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) -> Result<(), Failure> {
     let member = MemberId::new(&header.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
     let (base, reads) = (header.ring_epoch, header.reads_epoch);
@@ -134,7 +135,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) ->
     })
 }
 
-/// The newest ring that a sender knows.
+/// Returns the newest ring version known to the sender.
 fn newest_of(header: &Header) -> membership::RingVersion {
     ring_version_from_proto(header.newest.unwrap_or(RingVersion {
         epoch: header.ring_epoch,
@@ -142,10 +143,11 @@ fn newest_of(header: &Header) -> membership::RingVersion {
     }))
 }
 
-/// A write to a node that is to join, and has not heard yet of the ring that lists it: it is taken, for it is going to be
-/// one of the key's primaries. So nobody has to wait until the news of a ring are everywhere.
+/// Returns true if a joining node should accept a write although it has not yet received the ring that lists
+/// it. The node is about to become one of the key's primaries, and accepting early means that writes need not
+/// wait for the ring to propagate.
 pub(crate) fn is_early(node: &Node, header: Option<&Header>) -> bool {
-    // Asked of every message, and nearly always no.
+    // Fast path: this runs for every message and is almost always false.
     if !node.awaits_ring() {
         return false;
     }

@@ -1,9 +1,9 @@
-//! Calls to other members. Each member has one channel, which begins with a handshake, and every call has a
-//! time-out.
+//! RPC client for other members. Each member has one channel, which starts with a handshake, and every call
+//! has a timeout.
 //!
-//! Addresses are reused, so the node checks who answers. Every message names its recipient, and the first
-//! message on a channel settles the versions of protocol and formats. Each outcome feeds the failure detector
-//! of this node. Other nodes are not told.
+//! Addresses can be reused, so the node verifies the responder's identity. Every message names its recipient,
+//! and the handshake negotiates the protocol and format versions. Call results feed the local failure
+//! detector, whose state is not gossiped.
 
 use std::{
     collections::BTreeMap,
@@ -62,31 +62,31 @@ use crate::{
     telemetry::traces,
 };
 
-/// The oldest and newest peer protocol that this release speaks.
+/// The oldest and newest peer protocol versions that this release supports.
 pub(crate) const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 
-/// A call that moves many records gets the time of this many others.
+/// Timeout of a bulk call, as a multiple of the peer timeout.
 const BULK_CALLS: u32 = 4;
-/// A connection that gives no answer for the time of this many calls is dead.
+/// A connection is considered dead after this many peer timeouts without a response.
 const SILENT_CALLS: u32 = 2;
 
-/// How a write to a replica is to be carried out.
+/// Options for a write to a replica.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplicaWriteOptions {
-    /// Answer only once it is on the disk.
+    /// Acknowledge the write only after it is synced to disk.
     pub(crate) sync: bool,
-    /// Keep it as a hint for this member.
+    /// Store the write as a hint for this member.
     pub(crate) hint_for: Option<MemberId>,
 }
 
-/// A record that a peer need not send if it holds the same.
+/// A record that the caller already has. A peer with the same digest omits the record from its response.
 #[derive(Debug)]
 pub(crate) struct KnownRecord {
     pub(crate) digest: RecordDigest,
     pub(crate) state: KeyState,
 }
 
-/// The other members, by name.
+/// Connections to the other members, and the failure detector that tracks them.
 pub(crate) struct Peers {
     connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
@@ -119,7 +119,7 @@ impl Peers {
         }
     }
 
-    /// Of connections on which replicas are asked, at either end.
+    /// Returns the limits for both ends of a replica connection.
     pub(crate) fn terms(&self) -> Terms {
         Terms {
             message_bytes_max: self.message_bytes_max,
@@ -127,7 +127,7 @@ impl Peers {
         }
     }
 
-    /// What goes over the streams to and from them.
+    /// Returns the traffic counters of the multiplexed streams to and from peers.
     pub(crate) fn traffic(&self) -> &Arc<Traffic> {
         &self.traffic
     }
@@ -144,7 +144,8 @@ impl Peers {
         self.detector.lock().probes_due(clock::monotonic_ms())
     }
 
-    /// These run, as they say themselves or others say.
+    /// Reports evidence to the failure detector that `members` are running, received directly or through
+    /// gossip.
     pub(crate) fn signs_of_life<'a>(&self, members: impl IntoIterator<Item = &'a MemberId>) {
         let (mut detector, now_ms) = (self.detector.lock(), clock::monotonic_ms());
         for member in members {
@@ -152,7 +153,7 @@ impl Peers {
         }
     }
 
-    /// Reads of these have waited longer than usual.
+    /// Reports to the failure detector that reads from `members` are taking longer than usual.
     pub(crate) fn late<'a>(&self, members: impl Iterator<Item = &'a MemberId>) {
         let mut detector = self.detector.lock();
         for member in members {
@@ -160,22 +161,22 @@ impl Peers {
         }
     }
 
-    /// Whom to gossip with, chosen by the core's rule.
+    /// Runs `read` with the failure detector locked.
     pub(crate) fn with_detector<T>(&self, read: impl FnOnce(&Detector) -> T) -> T {
         read(&self.detector.lock())
     }
 
-    /// Uses new connections from now on; what is under way ends on the old ones.
+    /// Makes future calls use new connections. In-flight calls finish on the old connections.
     pub(crate) fn connect_anew(&self) {
         self.channels.lock().clear();
     }
 
-    /// How long one call may take at most.
+    /// Returns the timeout of an ordinary peer call.
     pub(crate) fn call_timeout(&self) -> Duration {
         self.call_timeout
     }
 
-    /// A call that moves, or passes, many records.
+    /// Runs a call that transfers or scans many records, with the longer bulk timeout.
     async fn bulk_call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         to: &Destination,
@@ -223,7 +224,7 @@ impl Peers {
         let now_ms = clock::monotonic_ms();
         self.detector.lock().round_trip(&to.member, trip_us, now_ms);
         if response.same {
-            // Same as what? Never an absence.
+            // `same` without a known record is a protocol error, and must not be read as "not found".
             let known = known.ok_or_else(|| unfitting(to))?;
             let (state, suspect) = (Some(known.state.clone()), response.suspect);
             return Ok(ReplicaRead { state, suspect });
@@ -404,7 +405,7 @@ impl Peers {
         .await
     }
 
-    /// What a peer says about itself now, even if it has changed its identity.
+    /// Runs a handshake to fetch the peer's current identity, even if that identity has changed.
     pub(crate) async fn handshake(&self, to: &Destination) -> Result<HandshakeResponse, CallError> {
         let request = handshake(to.header.as_ref().clone());
         self.call(to, self.call_timeout, |mut client| async move {
@@ -413,7 +414,7 @@ impl Peers {
         .await
     }
 
-    /// Gossip with an address whose member is not known yet.
+    /// Sends a gossip message to a seed address, whose member ID is not known yet.
     pub(crate) async fn gossip_seed(
         &self,
         address: &str,
@@ -426,9 +427,9 @@ impl Peers {
         }
     }
 
-    /// Asks an unreachable or silent peer for a sign of life, on new connections: those there are may lead
-    /// nowhere. The answer reaches the failure detector. It waits longer than other calls: a slow peer is not
-    /// gone. True if the peer was unreachable, and answers.
+    /// Probes an unreachable or unresponsive peer and reports the result to the failure detector. Uses a new
+    /// connection, because the existing one may be dead, and a longer timeout, so that a slow peer is not
+    /// mistaken for a failed one. Returns true if the peer was unreachable and has now responded.
     pub(crate) async fn probe(&self, to: &Destination) -> bool {
         self.probe_within(to, self.call_timeout * BULK_CALLS).await
     }
@@ -460,7 +461,7 @@ impl Peers {
         .await
     }
 
-    /// Asks a replica, together with whatever else is asked of that peer now.
+    /// Sends a replica read or write on the peer's multiplexed stream, batched with concurrent requests.
     async fn replica(
         &self,
         to: &Destination,
@@ -504,7 +505,7 @@ impl Peers {
         .await
     }
 
-    /// Asks a peer, and tells the failure detector how it went.
+    /// Calls a peer and reports the result to the failure detector.
     async fn attempt<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         to: &Destination,
@@ -518,7 +519,8 @@ impl Peers {
         outcome
     }
 
-    /// Greets a peer if that is still to be done, and asks it.
+    /// Calls a peer within `timeout`, after a handshake if the channel needs one. Does not update the failure
+    /// detector.
     async fn ask<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         peer: &Arc<Peer>,
@@ -546,11 +548,12 @@ impl Peers {
         })
     }
 
-    /// Feeds the failure detector. A peer that refuses for lack of room is alive.
+    /// Reports a call result to the failure detector. A peer that rejects a call as overloaded counts as
+    /// alive.
     fn note(&self, member: &MemberId, peer: &Peer, started_ms: u64, error: Option<&CallError>) {
         let now_ms = clock::monotonic_ms();
         match error {
-            // It was not asked.
+            // The local queue was full, so the request was never sent.
             Some(CallError {
                 answered: false,
                 kind: FailureKind::Overloaded,
@@ -608,17 +611,17 @@ impl Peers {
     }
 }
 
-/// A member as a destination.
+/// The address and message header for calls to one member.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     pub(crate) member: MemberId,
     pub(crate) address: Arc<str>,
-    /// What goes into each message to it.
+    /// The header of every message to this member.
     pub(crate) header: Arc<Header>,
 }
 
 impl Destination {
-    /// For a message of its own.
+    /// Returns an owned copy of the header.
     pub(crate) fn header(&self) -> Header {
         Header::clone(&self.header)
     }

@@ -1,6 +1,8 @@
-//! How a new policy of a bucket takes effect. All nodes that can be reached get it at once, and the others
-//! with the first request that uses it. Gossip alone would take seconds, in which nodes would write values by
-//! the old policy.
+//! Propagates bucket policy changes.
+//!
+//! A change is pushed to all reachable nodes immediately. Any other node fetches it on the first request that
+//! names the new version. Gossip alone would take seconds, during which nodes would write values under the
+//! old policy.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,11 +27,12 @@ use crate::{
     tasks::{exchange, gossip_with},
 };
 
-/// How long members are waited for that neither answer nor are known to be away.
+/// How long to retry members that do not respond but are not yet marked unreachable.
 const TELL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two attempts to tell a member.
+/// Delay between attempts to push the policies to a member.
 const TELL_PAUSE: Duration = Duration::from_millis(50);
-/// Least time between two rounds in which all members are asked for news, whatever versions clients name.
+/// Minimum interval between rounds that fetch policies from all members, regardless of the versions that
+/// clients request.
 const NEWS_PAUSE: Duration = Duration::from_millis(100);
 
 /// Sets a bucket's policy and sends it to all members. Returns the policy and the unreachable members. With
@@ -143,11 +146,11 @@ pub(crate) async fn exists(node: &Arc<Node>, bucket: &str, deadline: Deadline) -
     has_policy()
 }
 
-/// What holds for a bucket by a request that names the version `at_least`. A node that knows only an older
-/// one asks the others.
+/// Returns the bucket's policy at version `at_least` or newer. If the local version is older, first queries
+/// the other members.
 ///
 /// # Errors
-/// UNAVAILABLE if none that can be reached knows it.
+/// UNAVAILABLE if no reachable member has that version.
 pub(crate) async fn of(
     node: &Arc<Node>,
     bucket: &str,
@@ -190,8 +193,8 @@ async fn fetch_until(node: &Arc<Node>, is_done: impl Fn() -> bool) {
     while !is_done() && rounds.next().await.is_some() {}
 }
 
-/// Tells all other members what holds for buckets, and how far upgrades are finished. Gives those that could
-/// not be reached: a member counts as away if it refuses connections, or does not answer for long.
+/// Pushes the bucket policies and the upgrade state to all other members. Returns the members that refused
+/// the connection or did not respond in time.
 pub(crate) async fn announce(node: &Arc<Node>) -> BTreeSet<MemberId> {
     let until = Instant::now() + TELL_TIMEOUT;
     let mut waiting = others(node);
@@ -208,8 +211,8 @@ pub(crate) async fn announce(node: &Arc<Node>) -> BTreeSet<MemberId> {
     }
 }
 
-/// True once the member serves by what this node knows, or by something newer, which this node then knows
-/// too.
+/// Pushes the policies to one member. Returns true once that member uses this node's policies or newer ones,
+/// which this node has then merged.
 async fn tell(node: &Arc<Node>, member: &MemberId) -> bool {
     let policies = DeltaRequest {
         policies: true,
@@ -227,7 +230,7 @@ async fn tell(node: &Arc<Node>, member: &MemberId) -> bool {
     exchange(node, &target, request).await.is_some()
 }
 
-/// The members that serve, or are about to.
+/// Returns the other members that serve requests or are joining.
 pub(crate) fn others(node: &Node) -> BTreeSet<MemberId> {
     let transition = node.membership.transition();
     transition

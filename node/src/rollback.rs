@@ -1,5 +1,5 @@
-//! What a node does once peers have told what they remember of its member. The rules are the core's
-//! ([`dynamo_core::trust`], [`dynamo_core::recovery`]).
+//! Detects and handles an emptied or rolled-back disk, from the incarnations and sync positions that peers
+//! have recorded for this member. The rules are in [`dynamo_core::trust`] and [`dynamo_core::recovery`].
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +24,8 @@ pub(crate) mod copies;
 
 pub(crate) mod kept;
 
-/// A peer has answered, and has told all that it remembers of this member. If its word counts, the store is compared from now on. A
-/// node that waits for its ring cannot tell.
+/// Handles a gossip response in which `peer` reported all its recorded state about this member. If the
+/// response is authoritative, durably marks the store as confirmed. Does nothing until the node has a ring.
 pub(crate) async fn heard_from_peer(node: &Node, peer: &MemberId, peer_is_forgetful: bool) {
     if node.rings.in_use().is_none() {
         return;
@@ -37,7 +37,8 @@ pub(crate) async fn heard_from_peer(node: &Node, peer: &MemberId, peer_is_forget
     if !(counts || completes) {
         return;
     }
-    // A peer that has not spoken yet may remember more than this one.
+    // Keep the record of the previous incarnation until the last peer has responded: another peer may have
+    // seen more of that incarnation.
     let batch = if last {
         durable::confirmed()
     } else {
@@ -49,7 +50,8 @@ pub(crate) async fn heard_from_peer(node: &Node, peer: &MemberId, peer_is_forget
     }
 }
 
-/// A member that shares partitions with this one, and has not told since this start what it remembers.
+/// Returns a member that shares partitions with this node and has not confirmed the store since startup.
+/// Ignores members that were declared dead.
 pub(crate) fn not_heard_from(node: &Node) -> Option<MemberId> {
     let in_use = node.rings.in_use()?;
     let dead = in_use.layouts().dead();
@@ -59,7 +61,7 @@ pub(crate) fn not_heard_from(node: &Node) -> Option<MemberId> {
     })
 }
 
-/// What this node's store is worth to one that was put back to an older state.
+/// Classifies the local store as a recovery source for a rolled-back peer.
 pub(crate) fn copy(node: &Node) -> Copy {
     let older = node.trust.recovery(|recovery| recovery.older());
     match older {
@@ -70,7 +72,8 @@ pub(crate) fn copy(node: &Node) -> Copy {
     }
 }
 
-/// Of which moment this node's data are for a copy that compares its own with them; 0: not known, or of the present.
+/// Returns the snapshot timestamp of the local data in Unix milliseconds, so that a peer can determine whose
+/// data is older. Returns 0 if the time is unknown or the data is current.
 pub(crate) fn as_of_ms(node: &Node) -> u64 {
     match node.trust.recovery(|recovery| recovery.older()) {
         Some(older) => older.map_or(0, |older| older.as_of_ms),
@@ -79,8 +82,9 @@ pub(crate) fn as_of_ms(node: &Node) -> u64 {
     }
 }
 
-/// This node is about to agree that deleted keys are removed for good. Its disk has to show that to an older copy that still
-/// holds them. False if it cannot.
+/// Persists the current time as the store's snapshot timestamp. Must be called before the node agrees to
+/// tombstone garbage collection, so that an older copy that still holds the deleted keys can be recognized as
+/// older. Returns false if the write fails.
 pub(crate) async fn removes(node: &Node) -> bool {
     node.trust.removes();
     let kept = node
@@ -92,13 +96,14 @@ pub(crate) async fn removes(node: &Node) -> bool {
         .is_ok()
 }
 
-/// Peers remember a life of this member that its disk does not, or more of it. A node whose volume was emptied goes on as
-/// another incarnation, and gets back what it lost. Otherwise the volume was put back in time: its store is suspect, and gives
-/// way or is merged.
+/// Handles the discovery that peers know an incarnation of this member, or synced writes, that the local disk
+/// lacks. The node continues under a new incarnation with a suspect store. An emptied store is refilled from
+/// the other primaries. A rolled-back store is later quarantined or merged (see [`decide`]).
 pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
     match node.trust.exposed(node.membership.incarnation(), remembered) {
         DataLoss::Emptied => {
-            // First: once the next life has begun, nobody finds this out again.
+            // Mark the store suspect first: the loss cannot be detected again once the new incarnation has
+            // started.
             if !node.trust.is_suspect_anywhere() {
                 let (now_ms, delay_ms) = times(node);
                 begin_recovery(node, Recovery::begin(now_ms, delay_ms)).await;
@@ -109,7 +114,7 @@ pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
         DataLoss::Old => {
             let older = node.trust.recovery(|recovery| recovery.older());
             if older.flatten().is_some() {
-                // It is known already; this peer had not heard.
+                // The rollback was already detected, and this peer's information is outdated.
                 let undecided = node.trust.recovery(|recovery| recovery.is_undecided());
                 node.trust.is_old(undecided == Some(true));
             } else {
@@ -147,7 +152,8 @@ async fn begin_recovery(node: &Node, recovery: Recovery) {
     }
 }
 
-/// Decides whether a store that was put back to an older state is set aside, which ends the process, or merged with the others.
+/// Decides whether a rolled-back store is quarantined, which ends the process, or merged with the other
+/// replicas. The decision may stay open until a later call.
 pub(crate) async fn decide(node: &Arc<Node>) {
     let others = node.trust.recovery(|recovery| recovery.others());
     let standings = others.unwrap_or_default().into_iter().map(|member| async {
@@ -182,7 +188,7 @@ pub(crate) async fn decide(node: &Arc<Node>) {
     }
 }
 
-/// How a member stands, by any partition that it shares with this one.
+/// Queries the condition of a member's store, using any partition that the member shares with this node.
 async fn standing(node: &Node, member: &MemberId) -> CopyCondition {
     let shared = node.upkeep.with_schedule(|schedule| {
         let mut pairs = schedule.pairs();
@@ -206,7 +212,8 @@ async fn standing(node: &Node, member: &MemberId) -> CopyCondition {
         as_of_ms: answer.as_of_ms,
     };
     match answer.copy() {
-        // An older release: it would have set its store aside at once.
+        // An older release does not set this field. It would have quarantined a rolled-back store
+        // immediately.
         Copy::Unspecified if answer.suspect => CopyCondition::Emptied,
         Copy::Unspecified | Copy::Whole => whole(true),
         Copy::Uncompared => whole(false),

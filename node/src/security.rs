@@ -1,11 +1,11 @@
-//! How a node proves who it is, whom it lets in, and what they may do. Without a security folder: nobody
-//! proves anything, and everybody may do everything.
+//! TLS configuration, authentication and authorization, loaded from the security directory
+//! (`--security-dir`). Without that directory, there is no authentication and every request is allowed.
 //!
 //! ```text
-//!   folder ─▶ look, every 2 s ─▶ Revision: certificates, grants, keys of tokens
-//!                                   ▲                ▲
-//!   net: who is at the other end? ──┘                │
-//!   grpc: may they do this? ─▶ Requester ────────────┘
+//!   directory ─▶ poll every 2 s ─▶ Revision: certificates, grants, token signing keys
+//!                                     ▲                ▲
+//!   net: TLS handshake ───────────────┘                │
+//!   grpc: authorization ─▶ Requester ──────────────────┘
 //! ```
 
 mod requester;
@@ -44,25 +44,25 @@ pub(crate) use requester::{RemoteEnd, Requester};
 use plaintext::PlaintextClients;
 use token::Tokens;
 
-/// How often the folder is read. Events of files can get lost:
+/// The polling interval of the security directory. File system notifications can get lost:
 /// <https://github.com/linkerd/linkerd2/issues/15109>.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Who may listen to whom, on one node.
+/// A node's TLS, authentication and authorization state.
 pub(crate) struct Security {
-    /// None: everything is allowed to everybody.
+    /// The security directory. If `None`, every request is allowed.
     folder: Option<PathBuf>,
     in_use: ArcSwapOption<Revision>,
-    /// Why it does not go by what the folder holds now.
+    /// The reason why the directory's current content was rejected. Empty if it is in use.
     rejected: Mutex<String>,
     revisions: AtomicU64,
     plaintext_clients: Arc<PlaintextClients>,
     pub(crate) metrics: SecurityMetrics,
 }
 
-/// One content of the folder, as a node goes by it.
+/// One parsed version of the security directory's content.
 struct Revision {
-    /// Counts them, since the start.
+    /// The sequence number of this revision since the process started.
     number: u64,
     loaded: Loaded,
     access: Access,
@@ -70,7 +70,7 @@ struct Revision {
     not_after_s: u64,
 }
 
-/// A port that takes TLS.
+/// A port that accepts TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Port {
     Clients,
@@ -79,7 +79,7 @@ pub(crate) enum Port {
 }
 
 impl Port {
-    /// In logs and metrics.
+    /// Returns the label for logs and metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Clients => "clients",
@@ -90,10 +90,11 @@ impl Port {
 }
 
 impl Security {
-    /// Goes by a folder, or by none.
+    /// Loads the security directory. With `None`, security is disabled.
     ///
     /// # Errors
-    /// If the folder cannot be used: then the node must not start, for it would let in everybody.
+    /// If the directory is unreadable or invalid. The node must not start in that case, because it would
+    /// accept every client.
     pub(crate) fn open(folder: Option<&Path>) -> anyhow::Result<Arc<Self>> {
         let security = Self {
             folder: folder.map(ToOwned::to_owned),
@@ -113,12 +114,12 @@ impl Security {
         Ok(Arc::new(security))
     }
 
-    /// Whether there is a folder.
+    /// Returns true if a security directory is configured.
     pub(crate) fn is_on(&self) -> bool {
         self.folder.is_some()
     }
 
-    /// Keeps up with the folder until the node stops.
+    /// Spawns the task that reloads the security directory until shutdown.
     pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &CancellationToken) {
         if !node.security.is_on() {
             return;
@@ -130,14 +131,14 @@ impl Security {
                 let security = Arc::clone(&node.security);
                 let looked = tokio::task::spawn_blocking(move || security.look());
                 if looked.await.unwrap_or(false) {
-                    // What is under way ends on the connections that there are.
+                    // Reconnect with the new configuration. Requests in flight finish on the old connections.
                     node.peers.connect_anew();
                 }
             }
         }));
     }
 
-    /// Reads the folder. True if the node goes by something new from now on.
+    /// Reloads the security directory. Returns true if a new revision took effect.
     fn look(&self) -> bool {
         let Some(folder) = &self.folder else {
             return false;
@@ -192,7 +193,7 @@ impl Security {
         })
     }
 
-    /// How to answer who begins TLS on a port; none without a folder.
+    /// Returns the TLS server configuration for `port`, or `None` if security is disabled.
     pub(crate) fn answers(&self, port: Port) -> Option<Arc<ServerConfig>> {
         let revision = self.in_use.load();
         let loaded = &revision.as_ref()?.loaded;
@@ -202,14 +203,14 @@ impl Security {
         }))
     }
 
-    /// How to speak to other nodes; none: in plaintext.
+    /// Returns the TLS client configuration for connecting to peers, or `None` if plaintext is to be used.
     pub(crate) fn dials(&self) -> Option<Arc<ClientConfig>> {
         let revision = self.in_use.load();
         let loaded = &revision.as_ref()?.loaded;
         (loaded.policy.step >= TlsStep::Dial).then(|| Arc::clone(&loaded.dial))
     }
 
-    /// What administrators are told.
+    /// Returns the status for the admin API, or `None` if security is disabled.
     pub(crate) fn status(&self) -> Option<SecurityStatus> {
         let revision = self.in_use.load();
         let revision = revision.as_ref()?;
@@ -224,10 +225,10 @@ impl Security {
         })
     }
 
-    /// For Prometheus; empty without a folder.
+    /// Returns the security metrics in Prometheus' text format, or an empty string if security is disabled.
     ///
     /// # Errors
-    /// If they cannot be encoded.
+    /// If the metrics cannot be encoded.
     pub(crate) fn encode_metrics(&self) -> anyhow::Result<String> {
         let revision = self.in_use.load();
         let Some(revision) = revision.as_ref() else {
@@ -239,7 +240,7 @@ impl Security {
     }
 }
 
-/// The grants as rights of callers.
+/// Builds the access control list from the policy's grants.
 fn access(policy: &Policy) -> anyhow::Result<Access> {
     let mut access = Access::default();
     for (index, grant) in policy.grants.iter().enumerate() {
@@ -285,7 +286,7 @@ fn access(policy: &Policy) -> anyhow::Result<Access> {
     Ok(access)
 }
 
-/// The node's clock, for certificates.
+/// Provides the node's clock to rustls for certificate validation.
 #[derive(Debug)]
 struct Clock;
 
@@ -303,7 +304,7 @@ fn now_s() -> u64 {
     now().as_secs()
 }
 
-/// What became of a handshake, as a word for a metric's label.
+/// Returns the metric label for a failed handshake: `refused` for a TLS error, `broken` for an I/O error.
 pub(crate) fn outcome(error: &std::io::Error) -> &'static str {
     let held = error
         .get_ref()

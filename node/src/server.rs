@@ -1,11 +1,10 @@
-//! The order of start and stop.
+//! Node startup and shutdown.
 //!
-//! Start: the node binds its sockets, opens the store and decides which life of its data this is. Then it
-//! begins to serve.
+//! Startup: the node binds its sockets, opens the store, determines its incarnation and starts to serve.
 //!
-//! Stop: the node reports that it is not ready, and serves on until load balancers have noticed. Then it
-//! takes no more connections, and requests in flight finish within the grace. The writer finishes its queue
-//! and syncs. Only then the node writes the marker of a clean stop.
+//! Shutdown: the node reports not ready and keeps serving until load balancers have noticed. It then stops
+//! accepting connections and lets in-flight requests finish within the grace period. The writer drains its
+//! queue and syncs. Only then is the clean-shutdown marker written.
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -69,35 +68,36 @@ use crate::{
     web::Web,
 };
 
-/// Streams that one connection may have open.
+/// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1024;
-/// Bytes of one request that wait unread at most.
+/// HTTP/2 flow-control window of one stream: the maximum unread bytes of a request.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same of all requests of one connection: what large ones that wait for room leave unread must not stop the others.
+/// HTTP/2 flow-control window of a connection. Covers all streams, so that large requests that wait for
+/// memory cannot block the others.
 const CONNECTION_WINDOW_BYTES: u32 = STREAMS_MAX * STREAM_WINDOW_BYTES;
-/// Bytes of the headers of one request.
+/// Maximum size of one request's headers.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// Silence after which a node pings the other end of a connection. So none stays forever that leads into a
-/// black hole, such as a cut link or a lost connection-tracking entry.
+/// Idle time before a keepalive ping. Pings close connections that are silently dropped, for example by a cut
+/// link or a lost connection-tracking entry.
 const PING_AFTER: Duration = Duration::from_secs(10);
-/// Clients may take this long to answer. A process may stand still for seconds, and some libraries look at an
-/// idle connection only every five.
+/// Keepalive timeout for clients. A client process may pause for seconds, and some libraries poll an idle
+/// connection only every five seconds.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(10);
-/// The same for other nodes, which notice by themselves when a connection is dead.
+/// Keepalive timeout for peers, which detect dead connections themselves.
 const PEER_PATIENCE: Duration = Duration::from_secs(2);
-/// How often the health service is brought up to date.
+/// Update interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum End {
-    /// Cleanly.
+    /// The node shut down cleanly.
     Stopped,
-    /// The store failed; nothing that was not on disk was acknowledged.
+    /// The store failed. No write was acknowledged without being on disk.
     StorageFailed(String),
 }
 
 pub struct RunningNode {
-    /// Bound addresses of clients, peers, administrators and HTTP.
+    /// The bound address of the client port. The next three fields are the peer, admin and HTTP ports.
     pub client: SocketAddr,
     pub peer: SocketAddr,
     pub admin: SocketAddr,
@@ -106,7 +106,7 @@ pub struct RunningNode {
     store: Arc<dyn Store>,
     failure: FailureSignal,
     hints_failure: FailureSignal,
-    /// Ends listening and background tasks.
+    /// Stops the listeners and background tasks.
     shutdown: CancellationToken,
     tracker: TaskTracker,
 }
@@ -119,16 +119,16 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Resu
     start(config).await?.until(stop).await
 }
 
-/// Starts a node on this computer and returns once it listens.
+/// Starts a node on the local machine and returns once it is listening.
 ///
 /// # Errors
-/// If an address is taken or the data directory cannot be used.
+/// If an address is in use or the data directory cannot be used.
 pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
     limits::fit(&mut config.limits);
     start_on(Machine, config).await
 }
 
-/// Starts a node on a host of one's own.
+/// Starts a node on a custom [`Host`], such as a simulated one.
 ///
 /// # Errors
 /// As [`start`].
@@ -206,7 +206,7 @@ struct OpenedParts {
     hints_failure: FailureSignal,
 }
 
-/// Decides on the life of the data, and starts the writers of both stores. Waits for the disk.
+/// Determines the incarnation and starts the writers of the data and hint stores. Blocks on disk I/O.
 fn open_storage(
     stores: Stores,
     config: &Config,
@@ -279,8 +279,9 @@ fn open_storage(
     })
 }
 
-/// A store that cannot be written for its damage, as when a compaction meets rotten blocks, would fail at every start: the
-/// next one sets it aside and begins with an empty one, which the other replicas fill.
+/// Schedules a corrupt store for quarantine. Corruption that blocks writes, such as bad blocks found by a
+/// compaction, would otherwise fail every start. The next start uses an empty store, which is refilled from
+/// the other replicas.
 fn set_aside_if_damaged(data_dir: &Path, error: &StoreError) {
     if !matches!(error, StoreError::Damaged { .. }) {
         return;
@@ -291,7 +292,8 @@ fn set_aside_if_damaged(data_dir: &Path, error: &StoreError) {
     }
 }
 
-/// A store that is suspect goes on getting back what it lost.
+/// Resumes the recovery of a suspect store from its persisted progress. Returns `None` if the store is not
+/// suspect.
 fn recovery(started: &Started, config: &Config) -> Option<Recovery> {
     let kept = started.suspect.clone()?;
     let (now_ms, delay_ms) = (clock::monotonic_ms(), config.background.recovery_delay_ms);
@@ -457,7 +459,7 @@ impl RunningNode {
         })
     }
 
-    /// Tells whether the node serves its ranges, until it stops.
+    /// Spawns a task that publishes the node's readiness to the gRPC health service until the node drains.
     fn keep_health_current(&self, told: watch::Sender<bool>) {
         let (node, shutdown) = (Arc::clone(&self.node), self.shutdown.clone());
         self.tracker.spawn(async move {
@@ -474,7 +476,8 @@ impl RunningNode {
         });
     }
 
-    /// Says where it listens, in the log and, for scripts that let it choose its ports, in the data directory.
+    /// Logs the bound addresses and writes them to `addresses.json` in the data directory, for scripts that
+    /// let the node choose its ports.
     fn announce(&self) -> anyhow::Result<()> {
         let Self {
             client,
@@ -490,8 +493,8 @@ impl RunningNode {
         write_whole(&self.node.config.data_dir.join("addresses.json"), &text)
     }
 
-    /// Serves until `stop` completes, and then for as long as the configuration says (`drainS`), so that
-    /// clients are sent to others before this node refuses them. Ends early if the store fails.
+    /// Serves until `stop` completes, then drains for `drainS` seconds so that clients are routed elsewhere
+    /// before this node rejects them. Returns early if the store fails.
     ///
     /// # Errors
     /// As [`RunningNode::stop`].
@@ -510,7 +513,7 @@ impl RunningNode {
         self.stop().await
     }
 
-    /// Completes if the store fails.
+    /// Waits until a store fails or the node requests a restart, and returns the reason.
     pub async fn storage_failed(&mut self) -> String {
         tokio::select! {
             error = self.failure.failed() => {
@@ -523,10 +526,10 @@ impl RunningNode {
         }
     }
 
-    /// Stops cleanly and at once: see the module.
+    /// Shuts down cleanly, without a drain period. The module documentation describes the sequence.
     ///
     /// # Errors
-    /// If the mark of a clean stop cannot be written; the next start is then another incarnation.
+    /// If the clean-shutdown marker cannot be written. The next start then uses a new incarnation.
     pub async fn stop(self) -> anyhow::Result<End> {
         let grace = Duration::from_secs(self.node.config.shutdown_grace_s);
         self.node.process.stop();
@@ -538,7 +541,7 @@ impl RunningNode {
                 "the grace is over; requests in flight are dropped"
             );
         }
-        // Hints first: their dots, too, must be on disk before the stop is called clean.
+        // Stop the hint store first: its dots must also be on disk before the shutdown is marked clean.
         if let Err(error) = self.node.records.hints.stop().await {
             return Ok(End::StorageFailed(format!("hints: {error}")));
         }
@@ -567,7 +570,7 @@ fn fault_service(_node: &Arc<Node>) -> Option<AdminServer<AdminService>> {
     None
 }
 
-/// What all ports have in common: pings that find dead connections, and bounds.
+/// Returns a server builder with the keepalive settings and limits that all gRPC ports share.
 fn server() -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(PING_AFTER))
@@ -578,10 +581,13 @@ fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
-/// For clients that look up names only when they lose a connection, as gRPC's libraries do, and so would never find a node that joins.
-/// After the age tonic lets hyper end the connection gracefully: streams that are open, also those of `Serve`, go on until they end by
-/// themselves, since there is no `max_connection_age_grace` (`serve_connection` in its `transport/server/mod.rs`). Each start of a node
-/// has another age, so that not all nodes lose the clients at once that they got at once.
+/// Returns a server builder with a maximum connection age of `age_s` seconds (0 disables it). gRPC libraries
+/// resolve DNS names only after losing a connection, and would otherwise never discover a new node.
+///
+/// At that age, tonic has hyper close the connection gracefully. Open streams, including `Serve` streams, run
+/// to completion because `max_connection_age_grace` is not set (`serve_connection` in tonic's
+/// `transport/server/mod.rs`). Each start jitters the age by ±10%, so that clients that connected together do
+/// not all disconnect together.
 fn ageing(age_s: u64) -> Server {
     if age_s == 0 {
         return server();

@@ -1,6 +1,6 @@
-//! Work on timers: gossip and probes. Paper: §4.8.
+//! Periodic tasks: gossip and failure detector probes. Paper: §4.8.
 //!
-//! Hinted handoff and anti-entropy are in `background`. They run only as fast as client requests allow.
+//! Hinted handoff and anti-entropy are in `background`, where they are throttled in favor of client requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,19 +22,20 @@ use crate::{
     storage::look,
 };
 
-/// Time between gossip exchanges that this node begins.
+/// Interval between gossip exchanges that this node initiates.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while it waits for its first ring, as seeds may still wait for theirs, and in its first rounds: who found it down
-/// shall hear soon that it runs. Also while the ring changes, which waits for everybody's steps.
+/// Shorter gossip interval. Used while the node waits for its first ring (the seeds may still be waiting
+/// too), in its first rounds (so that peers soon mark it as up), and during a ring transition (which waits
+/// for every member's steps).
 const QUICK_INTERVAL: Duration = Duration::from_millis(200);
-/// So many rounds after the start, or after the first ring, are quick.
+/// Number of rounds at `QUICK_INTERVAL` after startup or after receiving the first ring.
 const QUICK_ROUNDS: u32 = 10;
-/// So many members are told of a ring by its proposer, at most; they tell the others.
+/// Maximum number of members that a proposer notifies directly of a new ring. Gossip reaches the rest.
 const TOLD_MAX: usize = 64;
-/// Ticks between two questions about the store's condition.
+/// Ticks between store health checks.
 const HEALTH_TICKS: u32 = 4;
 
-/// Starts all tasks; they end with `shutdown`.
+/// Spawns the periodic tasks, which run until `shutdown` is cancelled.
 pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &CancellationToken) {
     let gossip_node = Arc::clone(node);
     tracker.spawn(shutdown.clone().run_until_cancelled_owned(async move {
@@ -54,13 +55,15 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
         loop {
             gossip_round(&gossip_node).await;
             gossip_node.trust.asked();
-            // Chance may take long to find the one that remembers more of this store than it holds.
+            // Random partner selection may take long to reach the one peer that can detect a rollback of this
+            // store.
             if let Some(member) =
                 rollback::not_heard_from(&gossip_node).filter(|member| gossip_node.peers.reachable(member))
             {
                 gossip_with(&gossip_node, GossipTarget::Member(member)).await;
             }
-            // What peers remember must be heard before it is overwritten.
+            // Announcing would overwrite the sync position that peers have recorded, so wait until it has
+            // been checked.
             if !gossip_node.trust.waits() {
                 let writer = &gossip_node.records.writer;
                 gossip_node
@@ -75,7 +78,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
             let pause = if quick {
                 QUICK_INTERVAL
             } else if gossip_node.is_idle() {
-                // Together with the other tasks.
+                // Align the wakeup with the other periodic tasks.
                 clock::until_next(GOSSIP_INTERVAL)
             } else {
                 GOSSIP_INTERVAL
@@ -99,7 +102,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     }));
 }
 
-/// Completes when the store says that it has failed behind the writer's back, as by a failed compaction.
+/// Waits until a store reports a background error, such as a failed compaction, and returns a description.
 pub(crate) async fn store_failed(node: &Arc<Node>) -> String {
     loop {
         tokio::time::sleep(clock::until_next(node.tick() * HEALTH_TICKS)).await;
@@ -118,7 +121,7 @@ pub(crate) async fn store_failed(node: &Arc<Node>) -> String {
     }
 }
 
-/// One exchange with one random peer or seed.
+/// Runs one gossip exchange with a random peer or seed.
 async fn gossip_round(node: &Arc<Node>) {
     let target = node
         .peers
@@ -128,8 +131,9 @@ async fn gossip_round(node: &Arc<Node>) {
     }
 }
 
-/// Tells all who are concerned by the rings what this node has put down of them, all at once: as long as one has not heard of a ring
-/// that it proposes, those who have refuse what that one writes.
+/// Gossips concurrently with the reachable members of all current rings, to spread the transition state that
+/// this node has persisted. Until a member has received a proposed ring, its writes are rejected by the
+/// members that have.
 pub(crate) async fn announce_rings(node: &Arc<Node>) {
     let Some(transition) = node.membership.transition() else {
         return;
@@ -143,7 +147,7 @@ pub(crate) async fn announce_rings(node: &Arc<Node>) {
     futures::future::join_all(told).await;
 }
 
-/// Tells a member, or whoever is at a seed's address, what this node knows, and hears what that one does.
+/// Runs a push-pull gossip exchange with a member or seed.
 pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
     let Some(digest) = node.membership.digest() else {
         return;
@@ -171,8 +175,9 @@ pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
         };
         told = exchange(node, &target, request).await.is_some() || !of_me;
     }
-    // Its word counts if it knew of this life when it gave it: from then on it counts no marks of an earlier one. What an old copy
-    // of its disk has forgotten it cannot tell.
+    // The response counts only if the peer knew this node's current incarnation, because from then on the
+    // peer ignores step marks of earlier incarnations. An unconfirmed peer does not count: its own disk may
+    // have been rolled back.
     if let Some(Ok(member)) = answered_by.as_ref().map(MemberId::new)
         && told
         && !peer_is_unconfirmed
@@ -184,7 +189,7 @@ pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
     if let Some(Ok(peer)) = answered_by.as_ref().map(MemberId::new)
         && Some(&peer) != me.as_ref()
     {
-        // Had it known of another life of this member, it would have said so.
+        // If the peer knew of a conflicting incarnation of this member, its response would have included it.
         rollback::heard_from_peer(node, &peer, peer_is_fresh).await;
     }
     node.metrics.gossip(sent);
@@ -201,7 +206,8 @@ fn wanted_from(response: GossipResponse) -> DeltaRequest {
     }
 }
 
-/// Sends one gossip message and merges what the answer brings.
+/// Sends one gossip message and merges the delta in the response. Returns `None` if the call failed or the
+/// delta was meant for another node.
 pub(crate) async fn exchange(
     node: &Arc<Node>,
     target: &GossipTarget,
@@ -246,9 +252,12 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Merges a delta from the wire and takes up a new ring. To the end, also if this future is dropped, as that of a call is whose caller
-/// has gone (who leaves tells its last step, and ends): what has been merged is no news when the next one
-/// tells it. False if it was for another node of this one's name.
+/// Merges a gossip delta and applies any ring change. Returns false if the delta was meant for another node
+/// with this member ID.
+///
+/// Runs in its own task, so that it completes even if the caller disconnects, as a leaving member does after
+/// sending its last step. A delta that was merged but not applied would not count as a change when it is
+/// received again.
 pub(crate) async fn merge(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -> bool {
     let node = Arc::clone(node);
     let merged = tokio::spawn(async move { merge_whole(&node, delta).await });
@@ -272,8 +281,8 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     if copy_check::is_for_another(node, cluster, &delta).await {
         return false;
     }
-    // What peers remember of this member goes first. An emptied store that crashed with a ring on its disk, and without
-    // the mark that it is suspect, would pass for whole in its next life.
+    // Merge the entry about this member first. An emptied store that crashed after persisting a ring, but
+    // before being marked suspect, would appear intact after the restart.
     if let Some(own) = node.membership.me().and_then(|me| delta.take_member(&me.member)) {
         let merged = node.membership.merge(&node.records.writer, own).await;
         if let Some(remembered) = merged.exposed {
@@ -291,8 +300,9 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     true
 }
 
-/// A leaving member ends when it takes up the retired ring. Others may not have heard of its last step, and would go on writing
-/// to it until its next start. Boxed, since gossip calls this and is called by it.
+/// Gossips a leaving member's last step before it applies the ring that removes it, which ends the process.
+/// Peers that missed the step would otherwise keep writing to the member until its next start. Boxed because
+/// it is mutually recursive with gossip.
 fn tell_before_leaving(node: &Arc<Node>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let leaves = node.rings.in_use().filter(|in_use| in_use.leaves());

@@ -1,4 +1,5 @@
-//! What the operator asks of nodes: a trait, so that tests can stand in for nodes, and its gRPC client.
+//! The operator's client for the nodes' admin API: the [`Admin`] trait, which tests can fake, and its gRPC
+//! implementation.
 
 use std::{future::Future, net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,71 +15,74 @@ pub use credentials::Credentials;
 
 /// Port of every node's admin service.
 pub const ADMIN_PORT: u16 = 7702;
-/// A call to a node may take this long, connecting included.
+/// Timeout of a call to a node, including connection setup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bootstrap, Join and Commit sync to disk, which a loaded disk does slowly; a plan of a large ring takes a while.
+/// Timeout of slow calls. Bootstrap, Join and Commit sync to disk, which is slow under load, and planning a
+/// large ring takes time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A ring of 16384 partitions and 100 members stays well below.
+/// Maximum response size. A ring with 16384 partitions and 100 members is well below this limit.
 const RING_BYTES_MAX: usize = 1 << 20;
 
-/// What a node says of itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeReport {
-    /// Where it is in its life.
+    /// Lifecycle state.
     pub state: NodeState,
-    /// Its cluster; `None` while unassigned.
+    /// Cluster ID, or `None` while unassigned.
     pub cluster_id: Option<ClusterId>,
-    /// Its identity; empty while unassigned.
+    /// Member ID. Empty while unassigned.
     pub member_id: String,
-    /// Its zone; empty while unassigned and without zones.
+    /// Zone. Empty while unassigned, or if the cluster has no zones.
     pub zone: String,
-    /// Epoch of its ring; 0 without one.
+    /// Epoch of the node's ring, or 0 if it has no ring.
     pub ring_epoch: u64,
-    /// Hash of its ring.
+    /// Hash of the node's ring.
     pub ring_hash: u64,
-    /// What it runs.
+    /// Software version.
     pub release: String,
-    /// Why it is not ready; empty if it is.
+    /// The reason that the node is not ready. Empty if it is ready.
     pub not_ready_reason: String,
-    /// Hints that it keeps for others.
+    /// Number of hints stored for other members.
     pub hints: u64,
-    /// Partitions that it holds but does not answer reads for.
+    /// Number of partitions that the node stores but does not serve reads for.
     pub partitions_suspect: u32,
-    /// Estimated bytes of its live data.
+    /// Estimated size of the live data in bytes.
     pub data_bytes: u64,
-    /// What it has taken over of its folder of certificates; `None` if it has none, or is too old for that.
+    /// The security configuration that the node has loaded from its certificate directory. `None` if it has
+    /// no such directory, or if its release is too old to report this.
     pub security: Option<pb::SecurityStatus>,
-    /// Which keys can be read and written now, as it sees all members; `None` while it has no ring.
+    /// Read and write availability of the key space, from this node's view of all members. `None` while the
+    /// node has no ring.
     pub availability: Option<pb::Availability>,
 }
 
-/// Where a node is in its life.
+/// The lifecycle state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// Waits for Bootstrap or Join.
+    /// Waiting for Bootstrap or Join.
     Unassigned,
-    /// Waits for a ring that lists it, or to be whole.
+    /// Waiting for a ring that includes the node, or for recovery to complete.
     Joining,
-    /// Serves its ranges.
+    /// Serving its key ranges.
     Valid,
-    /// Shuts down.
+    /// Shutting down.
     Draining,
 }
 
-/// Why a node did not do what it was asked.
+/// A failed admin call.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AdminError {
-    /// No answer: the node may be up, down or out of reach, and may have done what it was asked.
+    /// No response. The node may be up, down or unreachable, and may have executed the request.
     #[error("no answer from {address}: {why}")]
     Silent {
         address: IpAddr,
-        /// What the transport said.
+        /// The transport error.
         why: String,
     },
-    /// It speaks plaintext, and is not to.
+    /// The node serves only plaintext although TLS is required.
     #[error("{address} speaks no TLS: its image is older than spec.security")]
     NoTls { address: IpAddr },
-    /// It answered with an error.
+    /// The node returned an error.
     #[error("{address} refused {what}: {why}")]
     Refused {
         address: IpAddr,
@@ -86,38 +90,38 @@ pub enum AdminError {
         /// The gRPC code and message.
         why: String,
     },
-    /// Its answer makes no sense.
+    /// The response is malformed.
     #[error("{address} sent a bad answer: {why}")]
     Bad { address: IpAddr, why: String },
 }
 
-/// What the operator asks of nodes, each by the IP address of its pod.
+/// The admin calls that the operator makes. Each node is addressed by its pod IP.
 pub trait Admin: Send + Sync + 'static {
-    /// The same with other credentials.
+    /// Returns a copy of this client that uses `credentials`.
     #[must_use]
     fn with(&self, credentials: Option<Arc<Credentials>>) -> Self;
-    /// What the node is and how it is.
+    /// Returns the node's identity and health.
     fn status(&self, node: IpAddr) -> impl Future<Output = Result<NodeReport, AdminError>> + Send;
-    /// The ring that the node uses.
+    /// Returns the ring that the node uses.
     fn ring(&self, node: IpAddr) -> impl Future<Output = Result<Arc<Placement>, AdminError>> + Send;
-    /// Mints the first ring; true if this call did.
+    /// Creates the cluster's first ring. Returns true if this call created it.
     fn bootstrap(
         &self,
         node: IpAddr,
         request: pb::BootstrapRequest,
     ) -> impl Future<Output = Result<bool, AdminError>> + Send;
-    /// Gives a node its identity; true if this call did.
+    /// Assigns the node its identity. Returns true if this call assigned it.
     fn join(
         &self,
         node: IpAddr,
         request: pb::JoinRequest,
     ) -> impl Future<Output = Result<bool, AdminError>> + Send;
-    /// Where a change of the ring stands, as the node knows.
+    /// Returns the node's view of the current ring transition.
     fn transition(
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::TransitionResponse, AdminError>> + Send;
-    /// What a change would come to; changes nothing.
+    /// Previews a ring change without applying it.
     fn plan(
         &self,
         node: IpAddr,
@@ -129,7 +133,7 @@ pub trait Admin: Send + Sync + 'static {
         node: IpAddr,
         request: pb::CommitRequest,
     ) -> impl Future<Output = Result<pb::CommitResponse, AdminError>> + Send;
-    /// Every bucket with a policy of its own.
+    /// Lists the buckets that have an explicit policy.
     fn buckets(&self, node: IpAddr) -> impl Future<Output = Result<Vec<pb::Bucket>, AdminError>> + Send;
     /// Sets the policy of a bucket.
     fn set_bucket(
@@ -137,12 +141,14 @@ pub trait Admin: Send + Sync + 'static {
         node: IpAddr,
         bucket: pb::Bucket,
     ) -> impl Future<Output = Result<(), AdminError>> + Send;
-    /// All members whose partitions wait for each other go on with what all copies together have.
+    /// Accepts possible data loss on all members whose partitions are blocked waiting for each other's
+    /// recovery. These partitions continue with the merged data of all replicas.
     fn accept_loss(
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::AcceptLossResponse, AdminError>> + Send;
-    /// Ends the restore that the node is part of, if it is part of one. `everywhere`: all members have been told.
+    /// Cancels the node's restore, if it has one. Set `everywhere` once all members have received the
+    /// cancellation.
     fn call_off_restore(
         &self,
         node: IpAddr,
@@ -150,8 +156,8 @@ pub trait Admin: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), AdminError>> + Send;
 }
 
-/// Real nodes over gRPC. Each call makes its own connection: pods and their addresses come and go, and a call every few
-/// seconds is not worth a pool that remembers addresses of the dead.
+/// The gRPC implementation of [`Admin`]. Each call opens its own connection: pod IPs change often, and one
+/// call every few seconds does not justify a pool that would retain stale addresses.
 #[derive(Clone, Debug, Default)]
 pub struct GrpcAdmin {
     credentials: Option<Arc<Credentials>>,
@@ -251,7 +257,7 @@ impl Admin for GrpcAdmin {
 }
 
 impl GrpcAdmin {
-    /// The node has to speak TLS.
+    /// Returns true if the node must use TLS, with no plaintext fallback.
     fn insists(&self, node: IpAddr) -> bool {
         let credentials = self
             .credentials
@@ -284,7 +290,8 @@ impl GrpcAdmin {
     }
 }
 
-/// Only that counts: nothing is done upon what it says.
+/// Returns true if the node responds over plaintext. The response is unauthenticated, so its contents are
+/// ignored.
 async fn answers_in_plaintext(node: IpAddr) -> bool {
     let call = async {
         GrpcAdmin::default()
@@ -309,7 +316,7 @@ fn unreachable(error: &tonic::transport::Error) -> tonic::Status {
     tonic::Status::unavailable(chain(error))
 }
 
-/// An error with its causes: tonic's own text is only "transport error".
+/// Formats an error with its chain of causes. tonic's own message is only "transport error".
 fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -1,16 +1,17 @@
-//! The operator: makes `DynamoCluster` objects true on a Kubernetes cluster.
+//! The Kubernetes operator, which reconciles `DynamoCluster` objects.
 //!
 //! ```text
 //!   API server, nodes            plain values                      API server, nodes
 //!   observe (I/O) ──▶ validate ──▶ build ──▶ plan ──▶ apply (I/O) ──▶ status
 //! ```
 //!
-//! Only [`controller`]'s `observe` and `apply`, and [`admin`], hold a client; the steps between are pure. Everything is
-//! read back from the cluster on every pass: no workflow state is kept in memory. The operator never decides who owns
-//! what of the ring (nodes do); it only asks nodes to bootstrap, to join, and to propose a ring of certain members.
+//! Only [`controller`]'s `observe` and `apply`, and [`admin`], hold a client; the stages in between are pure.
+//! Every reconcile pass reads all state from the cluster, and no workflow state is kept in memory. Partition
+//! ownership is decided by the nodes, never by the operator, which only requests bootstraps, joins and ring
+//! proposals for a given set of members.
 //!
-//! Modules in reading order: [`crd`], the API; [`controller`], the loop; [`admin`] and [`ring`], what nodes say;
-//! [`run`], the process around it.
+//! Modules in reading order: [`crd`] (the API), [`controller`] (the reconcile loop), [`admin`] and [`ring`]
+//! (the client for the nodes), [`run`] (process startup and shutdown).
 
 pub mod crd;
 

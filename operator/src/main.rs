@@ -10,7 +10,7 @@ use dynamo_operator::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs Dynamo clusters on Kubernetes, as DynamoCluster objects describe them.
+/// Kubernetes operator that manages Dynamo clusters described by DynamoCluster objects.
 #[derive(Debug, Parser)]
 #[command(name = "dynamo-operator", version)]
 struct Cli {
@@ -24,13 +24,13 @@ enum Command {
     Run(Box<Settings>),
     /// Prints the CustomResourceDefinitions.
     Crd {
-        /// Writes it to crds/ and to the chart instead; run this in the top folder of the repository.
+        /// Writes the CRDs to crds/ and to the chart instead of printing them. Run it in the repository root.
         #[arg(long)]
         write: bool,
     },
 }
 
-/// Where `crd --write` writes.
+/// Output directories of `crd --write`.
 const CRD_FOLDERS: [&str; 2] = ["crds", "charts/dynamo-operator/files/crds"];
 
 fn main() -> ExitCode {

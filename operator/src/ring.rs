@@ -1,4 +1,5 @@
-//! The ring as a node told it, checked and walked by the core.
+//! Converts and validates the ring that a node reports, and computes partition availability from it with
+//! `dynamo_core`.
 
 use std::sync::Arc;
 
@@ -8,35 +9,35 @@ use dynamo_core::{
 };
 use dynamo_proto::{admin as pb, v1};
 
-/// What a node told is no ring.
+/// The reason that a node's ring is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum RingReadError {
-    /// The message lacks it.
+    /// The response contains no ring.
     #[error("the node's answer holds no ring")]
     Missing,
-    /// A name breaks its rule.
+    /// A member ID or zone name is invalid.
     #[error("the node's ring has a bad name: {0}")]
     Name(#[from] NameError),
-    /// The cluster id has another length than 16 bytes, or an owner does not fit 16 bits.
+    /// The cluster ID is not 16 bytes long, or an owner index does not fit in 16 bits.
     #[error("the node's ring has a field out of range: {0}")]
     Range(&'static str),
-    /// The parts fit no ring.
+    /// The fields violate a ring invariant.
     #[error("the node's ring breaks a rule: {0}")]
     Ring(#[from] RingError),
-    /// The hash is not that of the parts.
+    /// The reported hash does not match the ring's contents.
     #[error("the node says that its ring has the hash {said:016x}, but its parts have {found:016x}")]
     Hash {
-        /// In the message.
+        /// The hash in the response.
         said: u64,
-        /// Of the parts.
+        /// The hash computed from the ring's contents.
         found: u64,
     },
 }
 
-/// Reads a node's answer to `Admin.Ring`.
+/// Parses a node's response to `Admin.Ring`.
 ///
 /// # Errors
-/// If it is no valid ring, or its hash is not the one it claims.
+/// Fails if the ring is invalid or does not match the reported hash.
 pub fn read(response: pb::RingResponse) -> Result<Arc<Placement>, RingReadError> {
     let message = response.ring.ok_or(RingReadError::Missing)?;
     let said = message.hash;
@@ -74,7 +75,7 @@ fn parts(message: v1::Ring) -> Result<RingParts, RingReadError> {
     })
 }
 
-/// The message of a ring: what a node answers.
+/// Builds the `Admin.Ring` response that a node would send for `ring`.
 pub fn write(ring: &Ring) -> pb::RingResponse {
     let members = ring.members().iter().map(|member| v1::RingMember {
         member_id: member.id.as_str().into(),
@@ -95,7 +96,7 @@ pub fn write(ring: &Ring) -> pb::RingResponse {
     }
 }
 
-/// How many partitions have fewer than `needed` primaries among the members that `serves` names.
+/// Counts the partitions that have fewer than `needed` primaries for which `serves` returns true.
 pub fn partitions_without_quorum(placement: &Placement, needed: u32, serves: impl Fn(&str) -> bool) -> u32 {
     let ring = placement.ring();
     let serving: Vec<bool> = ring
@@ -114,8 +115,8 @@ pub fn partitions_without_quorum(placement: &Placement, needed: u32, serves: imp
     (0..ring.partitions()).filter(lacks).count() as u32
 }
 
-/// How many of the partitions that `member` has a replica of have fewer than `copies` others among the members that `whole`
-/// names.
+/// Counts the partitions that depend on `member`: it is one of their primaries, and `whole` (has intact data)
+/// returns true for fewer than `copies` of their other primaries.
 pub fn partitions_that_need(
     placement: &Placement,
     member: &str,
@@ -163,7 +164,8 @@ mod tests {
         assert_eq!(partitions_without_quorum(&three, 3, |id| id != "a-0"), 64);
         assert_eq!(partitions_without_quorum(&three, 2, |id| id == "a-0"), 64);
 
-        // Six members in three zones: a whole zone lost costs no partition its quorum, for none has two replicas there.
+        // Six members in three zones. No partition has two replicas in one zone, so losing a zone breaks no
+        // quorum.
         let members = [
             ("a-0", "a"),
             ("a-1", "a"),
@@ -176,7 +178,8 @@ mod tests {
         assert_eq!(partitions_without_quorum(&six, 2, |id| !id.starts_with('b')), 0);
         let two_gone = partitions_without_quorum(&six, 2, |id| id != "a-0" && id != "b-0");
         assert!((1..64).contains(&two_gone), "{two_gone}");
-        // The others have two copies of all that a-0 has, unless one of them that shares its data is gone.
+        // Every partition of a-0 has two other replicas, unless a member that shares partitions with a-0 is
+        // down.
         assert_eq!(partitions_that_need(&six, "a-0", 2, |_| true), 0);
         assert_eq!(partitions_that_need(&six, "a-0", 2, |id| id != "a-1"), 0);
         let shared = partitions_that_need(&six, "a-0", 2, |id| id != "b-0");

@@ -1,4 +1,5 @@
-//! The process: wait for the CRD, become leader, run the loop, stop cleanly.
+//! The operator process: waits for the CRD, acquires leadership, runs the controllers and shuts down
+//! gracefully.
 
 use std::{
     fmt::Debug,
@@ -53,13 +54,13 @@ use crate::{
     telemetry::{self, LogFormat, Metrics, Readiness},
 };
 
-/// Clusters worked on at once.
+/// Maximum number of clusters reconciled concurrently.
 const CLUSTERS_AT_ONCE: u16 = 16;
-/// Events within this time make one pass.
+/// Watch events within this window are coalesced into one reconcile pass.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Connections that wait to be accepted at most.
+/// Listen backlog of the HTTP port.
 const BACKLOG: u32 = 128;
-/// Between looks for the CRD.
+/// Polling interval while waiting for the CRD.
 const CRD_POLL: Duration = Duration::from_secs(2);
 /// The pause after a failed watch of a cluster or its resources.
 const WATCH_RETRY: Duration = Duration::from_secs(2);
@@ -93,7 +94,7 @@ pub struct Settings {
         value_name = "NAMESPACE"
     )]
     pub watch_namespaces: Vec<String>,
-    /// Node image for clusters that do not name one.
+    /// Node image for clusters that do not specify one.
     #[arg(
         long,
         env = "DYNAMO_OPERATOR_NODE_IMAGE",
@@ -101,7 +102,7 @@ pub struct Settings {
         default_value = concat!("dynamo-node:", env!("CARGO_PKG_VERSION"))
     )]
     pub node_image: String,
-    /// Image of dynamoctl, which makes and restores backups.
+    /// Image of dynamoctl, which creates and restores backups.
     #[arg(
         long,
         env = "DYNAMO_OPERATOR_DYNAMOCTL_IMAGE",
@@ -109,7 +110,7 @@ pub struct Settings {
         default_value = concat!("dynamoctl:", env!("CARGO_PKG_VERSION"))
     )]
     pub dynamoctl_image: String,
-    /// Address for probes and metrics (HTTP). `[::]` is every address, IPv4 and IPv6.
+    /// Listen address for probes and metrics (HTTP). `[::]` listens on all IPv4 and IPv6 addresses.
     #[arg(
         long,
         env = "DYNAMO_OPERATOR_HTTP_LISTEN",
@@ -117,7 +118,7 @@ pub struct Settings {
         default_value = "[::]:9700"
     )]
     pub http_listen: SocketAddr,
-    /// Whether the operator acts only while it holds a Lease; if false, never run two operators.
+    /// Whether the operator acts only while it holds a Lease; if false, never run more than one operator.
     #[arg(
         long,
         env = "DYNAMO_OPERATOR_LEADER_ELECTION",
@@ -146,7 +147,7 @@ pub struct Settings {
         value_parser = clap::value_parser!(u64).range(6..=300)
     )]
     pub lease_duration_s: u64,
-    /// Name of this operator in the Lease; each operator needs its own [default: a random name].
+    /// Holder identity in the Lease; must be unique per operator instance [default: a random name].
     #[arg(long, env = "POD_NAME", value_name = "NAME")]
     pub identity: Option<String>,
     /// Format of the log on standard error.
@@ -162,10 +163,11 @@ pub struct Settings {
     pub log_level: String,
 }
 
-/// Runs until `shutdown` completes.
+/// Runs the operator until `shutdown` completes.
 ///
 /// # Errors
-/// If it cannot start, or lost the lease: then another operator may act already.
+/// Fails if the operator cannot start or loses the lease. In the latter case another operator may already be
+/// active.
 pub async fn run(
     settings: Settings,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -204,8 +206,8 @@ pub async fn run(
     result
 }
 
-/// On every address of both families, whatever `net.ipv6.bindv6only` says, or of IPv4 alone where the system
-/// has no IPv6.
+/// Binds the HTTP listener. For `[::]`, listens on both IPv4 and IPv6 regardless of `net.ipv6.bindv6only`,
+/// and falls back to IPv4 if the system has no IPv6.
 async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     if address.ip() != Ipv6Addr::UNSPECIFIED {
         return TcpListener::bind(address).await;
@@ -223,15 +225,17 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     }
 }
 
-/// It tries nothing twice by itself, as kube does by default (`Config::default_retry`): it would ask for an
-/// eviction that a budget forbids for minutes. Another pass asks again, and knows more.
+/// Creates a Kubernetes client without kube's default retries (`Config::default_retry`), which would retry
+/// for minutes an eviction that a disruption budget blocks. The next reconcile pass retries with fresher
+/// state instead.
 async fn client() -> kube::Result<Client> {
     let mut config = kube::Config::infer().await.map_err(kube::Error::InferConfig)?;
     config.default_retry = false;
     Client::try_from(config)
 }
 
-/// Without its CRD the operator waits and says so; crashing would only hide why.
+/// Waits until DynamoClusters can be listed, reporting the cause in the log and on `/readyz`. Crashing would
+/// hide the cause.
 async fn wait_for_crd(client: &Client, namespaces: &[String], readiness: &Readiness) {
     let mut told = false;
     loop {
@@ -242,7 +246,7 @@ async fn wait_for_crd(client: &Client, namespaces: &[String], readiness: &Readin
         let Err(error) = api.list(&ListParams::default().limit(1)).await else {
             break;
         };
-        // Not `is_not_found()`: an unknown group is answered with plain text, which has no reason.
+        // Not `is_not_found()`: for an unknown API group the server returns plain text without a reason.
         let missing = matches!(&error, kube::Error::Api(status) if status.code == 404);
         let why = if missing {
             "WaitingForCRD: install crds/dynamoclusters.yaml, or the chart with crds.install=true".to_owned()
@@ -256,7 +260,7 @@ async fn wait_for_crd(client: &Client, namespaces: &[String], readiness: &Readin
         readiness.set(Some(&why));
         tokio::time::sleep(CRD_POLL).await;
     }
-    // A standby is as ready as a leader: it takes over within the lease's duration.
+    // A standby also reports ready, because it takes over within the lease duration.
     readiness.set(None);
 }
 
@@ -311,14 +315,14 @@ async fn lease(client: &Client, settings: &Settings) -> anyhow::Result<LeaseMana
         .with_namespace(namespace)
         .with_identity(identity)
         .with_duration(settings.lease_duration_s)
-        // Also the skew of clocks that is tolerated.
+        // The grace period is also the tolerated clock skew.
         .with_grace(settings.lease_duration_s / 3)
         .build()
         .await?;
     Ok(manager)
 }
 
-/// A lease that is given back lets the next operator act at once.
+/// Waits for the lease to be released, so that the next operator can take over immediately.
 async fn release(task: JoinHandle<kube_lease_manager::Result<LeaseManager>>) {
     match tokio::time::timeout(Duration::from_secs(5), task).await {
         Ok(Ok(Ok(_))) => tracing::info!("gave the lease back"),
@@ -328,7 +332,7 @@ async fn release(task: JoinHandle<kube_lease_manager::Result<LeaseManager>>) {
     }
 }
 
-/// The loop, over all namespaces or each of those watched, until `stop`.
+/// Runs all controllers, cluster-wide or once per watched namespace, until `stop` is cancelled.
 async fn control(client: &Client, settings: &Settings, metrics: &Metrics, stop: CancellationToken) {
     let reporter = Reporter {
         controller: "dynamo-operator".into(),
@@ -384,7 +388,8 @@ async fn control(client: &Client, settings: &Settings, metrics: &Metrics, stop: 
     tracing::info!("the loop has ended");
 }
 
-/// The loop over one namespace, or all of them, until `stop`.
+/// Runs the DynamoCluster controller for one namespace, or for all if `scope` is `None`, until `stop` is
+/// cancelled.
 pub async fn control_scope<A: Admin>(
     client: &Client,
     scope: Option<&str>,
@@ -394,7 +399,7 @@ pub async fn control_scope<A: Admin>(
     let labels = format!("app.kubernetes.io/managed-by={}", names::FIELD_MANAGER);
     let ours = || watcher::Config::default().labels(&labels);
     let config = Config::default().concurrency(CLUSTERS_AT_ONCE).debounce(DEBOUNCE);
-    // A pass writes the status, which is no reason for another pass.
+    // Each pass writes the status, which must not trigger another pass.
     let changed = predicates::generation.combine(predicates::annotations);
     let (reader, writer) = reflector::store();
     let clusters = watcher(api::<DynamoCluster>(client, scope), watcher::Config::default())
@@ -420,8 +425,10 @@ pub async fn control_scope<A: Admin>(
     all(passes, &reader, &stop).await;
 }
 
-/// The same for a kind that needs no other objects to be watched: for DynamoBuckets, and for DynamoBackups, as
-/// who may not see their Jobs would stop all else here. While the CRD is not installed, there are none.
+/// Runs the controller for DynamoBuckets or DynamoBackups, without watching related objects.
+///
+/// Backup Jobs are not watched, because missing RBAC permission for Jobs would block all other work in the
+/// controller. While the kind's CRD is not installed, the controller has no objects.
 async fn control_kind<K, A, F>(
     client: &Client,
     scope: Option<&str>,
@@ -452,9 +459,11 @@ async fn control_kind<K, A, F>(
     all(passes, &reader, &stop).await;
 }
 
-/// Until the last pass after `stop` has ended. A loop that could not list its objects, because their CRD is
-/// missing or because it has only begun, would never end (`Runner::poll_next` in kube-runtime 5.0.0). It has
-/// no pass to wait for.
+/// Drives `passes` until the last pass after `stop` has finished.
+///
+/// Returns immediately on `stop` if the controller has not completed its initial list, because its CRD is
+/// missing or it has just started. Such a controller has no pass in progress, and its stream would never end
+/// (`Runner::poll_next` in kube-runtime 5.0.0).
 async fn all<K: Resource<DynamicType = ()> + Clone + 'static>(
     passes: impl Stream,
     objects: &Store<K>,
@@ -482,8 +491,8 @@ where
     }
 }
 
-/// Finds the DynamoCluster whose labels an object carries, which is to be read again. Only a hint to look:
-/// nothing is decided upon it.
+/// Returns a watch mapper from an object to the DynamoCluster in its labels, and marks that cluster for a
+/// re-read. The labels only trigger a reconcile; no decision depends on them.
 fn about<K: Resource, A: Admin>(
     context: &Arc<Context<A>>,
 ) -> impl Fn(K) -> Option<ObjectRef<DynamoCluster>> + Send + Sync + 'static {

@@ -18,24 +18,25 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// From 5 ms to 10 s.
+/// Histogram buckets in seconds, from 5 ms to 10 s.
 const SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// What nobody has looked at for this long is there no longer, or another operator looks after it.
+/// A per-object metric that has not been updated for this long is dropped: the object was deleted, or another
+/// operator manages it.
 const FORGOTTEN_AFTER: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// One JSON object per line.
     Json,
-    /// Lines of text, for people.
+    /// Human-readable text.
     Text,
 }
 
 /// Starts logging to standard error.
 ///
 /// # Errors
-/// If the filter is not understood, or logging was started before.
+/// Fails if the filter is invalid or logging is already initialized.
 pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(filter)?;
     let builder = tracing_subscriber::fmt()
@@ -47,7 +48,7 @@ pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
             .flatten_event(true)
             .with_span_list(false)
             .try_init(),
-        // Without a word it has colours, except for those who set NO_COLOR.
+        // The default formatter uses colours unless NO_COLOR is set.
         LogFormat::Text if std::io::stderr().is_terminal() => builder.try_init(),
         LogFormat::Text => builder.with_ansi(false).try_init(),
     };
@@ -66,11 +67,11 @@ pub struct Metrics {
     partitions_stuck: AboutObjects<2>,
 }
 
-/// Objects by their labels, and when they were last looked at.
+/// Time of the last update of each label set.
 type Seen<const LABELS: usize> = BTreeMap<[String; LABELS], Instant>;
 
-/// A number about each object of a kind. Not OpenTelemetry's: that would tell forever of what has been
-/// deleted.
+/// A gauge with one series per Kubernetes object. It uses the Prometheus client directly, because an
+/// OpenTelemetry gauge would export the series of deleted objects forever.
 #[derive(Clone, Debug)]
 struct AboutObjects<const LABELS: usize> {
     gauge: IntGaugeVec,
@@ -99,7 +100,7 @@ impl<const LABELS: usize> AboutObjects<LABELS> {
             let known = seen.elapsed() < after;
             if !known {
                 let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-                // It fails only if it is gone already.
+                // Removal fails only if the series no longer exists.
                 let _ = self.gauge.remove_label_values(&labels);
             }
             known
@@ -108,10 +109,10 @@ impl<const LABELS: usize> AboutObjects<LABELS> {
 }
 
 impl Metrics {
-    /// Fresh instruments.
+    /// Creates the instruments in a new registry.
     ///
     /// # Errors
-    /// If the exporter cannot register itself.
+    /// Fails if the exporter cannot be registered.
     pub fn new() -> anyhow::Result<Self> {
         let registry = Registry::new();
         let exporter = opentelemetry_prometheus::exporter()
@@ -166,7 +167,7 @@ impl Metrics {
         })
     }
 
-    /// Counts one pass.
+    /// Records one reconcile pass.
     pub fn reconciled(&self, duration: Duration, failed_step: Option<&'static str>) {
         let result = if failed_step.is_some() { "error" } else { "ok" };
         self.duration
@@ -176,17 +177,18 @@ impl Metrics {
         }
     }
 
-    /// Notes who leads.
+    /// Records whether this operator is the leader.
     pub fn leads(&self, leads: bool) {
         self.leader.record(u64::from(leads), &[]);
     }
 
-    /// Notes how many turns went by without a complete backup, by namespace, cluster and DynamoBackup.
+    /// Records the number of scheduled runs since the last complete backup. The labels are namespace, cluster
+    /// and DynamoBackup.
     pub fn backup_turns_missed(&self, labels: [&str; 3], turns: u32) {
         self.backup_turns_missed.set(labels, turns.into());
     }
 
-    /// Notes what of a cluster, by namespace and name, is at risk: volumes whose claims are deleted, and partitions.
+    /// Records a cluster's terminating PVCs and stuck partitions. `cluster` is the namespace and name.
     pub fn at_risk(&self, cluster: [&str; 2], claims_terminating: usize, partitions_stuck: u32) {
         let claims = i64::try_from(claims_terminating).unwrap_or(i64::MAX);
         self.claims_terminating.set(cluster, claims);
@@ -199,27 +201,27 @@ impl Metrics {
         self.partitions_stuck.forget(after);
     }
 
-    /// The text that Prometheus reads.
+    /// Encodes all metrics in the Prometheus text format.
     ///
     /// # Errors
-    /// If a metric cannot be encoded.
+    /// Fails if a metric cannot be encoded.
     pub fn encode(&self) -> Result<String, prometheus::Error> {
         self.forget(FORGOTTEN_AFTER);
         TextEncoder::new().encode_to_string(&self.registry.gather())
     }
 }
 
-/// What `/readyz` says.
+/// The readiness state that `/readyz` reports.
 #[derive(Clone, Debug)]
 pub struct Readiness(Arc<Mutex<Option<String>>>);
 
 impl Readiness {
-    /// Not ready, for this reason.
+    /// Creates a state that is not ready, with the given reason.
     pub fn not_yet(reason: &str) -> Self {
         Self(Arc::new(Mutex::new(Some(reason.into()))))
     }
 
-    /// Ready with `None`, else why not.
+    /// Sets the reason that the operator is not ready. `None` means ready.
     pub fn set(&self, reason: Option<&str>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason.map(Into::into);
     }

@@ -1,4 +1,4 @@
-//! The Helm chart, rendered and linted by helm itself.
+//! Tests the Helm chart by rendering and linting it with Helm.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::{
@@ -130,7 +130,8 @@ fn operator_and_chart_have_one_release() {
     assert_eq!(chart["version"], env!("CARGO_PKG_VERSION"));
 }
 
-/// Every verb that the operator has, by resource. A change here is a change of its power: look twice. K32.
+/// Returns all of the operator's RBAC verbs, by resource. A change here changes its privileges and needs
+/// careful review.
 fn golden_rules() -> Value {
     json!([
         "apps/statefulsets: create delete get list patch watch",
@@ -288,7 +289,7 @@ fn every_flag_of_the_deployment_is_one_that_the_operator_knows() {
             .map(|arg| arg.as_str().unwrap().to_owned());
         let cli = Cli::try_parse_from(args).unwrap_or_else(|error| panic!("{}: {error}", values.display()));
         assert!(cli.settings.node_image.contains("dynamo-node:"));
-        // Who has images in a registry of their own has all of them there.
+        // A custom registry applies to all images.
         let beside = cli.settings.node_image.replace("dynamo-node:", "dynamoctl:");
         let own = |image: &str| image.rsplit_once(':').unwrap().0.to_owned();
         assert_eq!(own(&cli.settings.dynamoctl_image), own(&beside));
@@ -348,7 +349,7 @@ fn the_notes_hold_the_sample() {
 
 // --- Monitoring
 
-/// What Prometheus adds to every series, by the PodMonitors.
+/// The labels that the PodMonitors make Prometheus add to every series.
 const TARGET_LABELS: [&str; 3] = ["namespace", "pod", "dynamo_cluster"];
 
 fn file(path: &str) -> String {
@@ -378,11 +379,11 @@ fn monitoring_is_there_only_if_it_is_wanted() {
             .collect()
     };
     assert_eq!(kinds("monitoring.enabled=false"), [""; 0]);
-    // As after `helm upgrade --reuse-values` from a release that did not have it.
+    // The value is null after `helm upgrade --reuse-values` from a release that did not have it.
     assert_eq!(kinds("monitoring=null"), [""; 0]);
     let mut wanted = kinds("monitoring.enabled=true");
     wanted.sort();
-    // A ServiceMonitor beside the PodMonitors would count everything twice.
+    // A ServiceMonitor in addition to the PodMonitors would scrape everything twice.
     assert_eq!(
         wanted,
         ["ConfigMap", "PodMonitor", "PodMonitor", "PrometheusRule"]
@@ -436,7 +437,7 @@ fn every_alert_has_its_paragraph_and_can_be_left_out() {
     assert_eq!(disabled["items"]["enum"], json!(alert_names()));
 }
 
-/// Labels by metric, from lines such as `name{op=,result=}`.
+/// Returns the label names of each exported metric, parsed from lines such as `name{op=,result=}`.
 fn exported() -> BTreeMap<String, BTreeSet<String>> {
     let operator = Metrics::new().unwrap();
     operator.reconciled(std::time::Duration::from_millis(3), Some("apply"));
@@ -446,10 +447,10 @@ fn exported() -> BTreeMap<String, BTreeSet<String>> {
     let operator = operator.encode().unwrap();
     let operator = operator.lines().filter(|line| !line.starts_with('#'));
     let operator = operator.map(|line| line.rsplit_once(' ').unwrap().0.split('"').step_by(2).collect());
-    // A test of the node keeps this list.
+    // A test in the node crate keeps this list up to date.
     let nodes = file("../../node/src/telemetry/metrics.txt");
     let series = nodes.lines().map(ToOwned::to_owned).chain(operator);
-    // The list is of a node without TLS.
+    // The list comes from a node without TLS, which lacks this metric.
     let series = series.chain(["dynamo_token_keys_age_seconds".to_owned()]);
     let labels = |line: String| {
         let (name, labels) = line.split_once('{').unwrap_or((&line, ""));
@@ -470,7 +471,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
         .filter(|word| !word.is_empty())
 }
 
-/// The metrics that a query asks for, each with the labels that it selects by.
+/// Returns the metrics in a query, each with the labels in its selector.
 fn asked(query: &str) -> Vec<(&str, Vec<&str>)> {
     let names = query.match_indices("dynamo_").map(|(at, _)| {
         let name = words(&query[at..]).next().unwrap();
@@ -485,7 +486,7 @@ fn asked(query: &str) -> Vec<(&str, Vec<&str>)> {
     selected.collect()
 }
 
-/// The labels of `by (...)` and `on (...)`.
+/// Returns the labels in a query's `by (...)` and `on (...)` clauses.
 fn grouped(query: &str) -> impl Iterator<Item = &str> {
     let groups = query.split("by (").skip(1).chain(query.split("on (").skip(1));
     groups.flat_map(|rest| words(rest.split(')').next().unwrap()))
@@ -526,7 +527,7 @@ fn every_metric_and_label_of_alerts_and_dashboard_is_exported() {
     assert!(count > 40, "only {count} metrics were found");
 }
 
-/// A text that names a label which the alert has not would have a gap there.
+/// A reference to a label that the alert lacks would render as an empty string.
 #[test]
 fn texts_of_alerts_name_only_labels_that_the_alerts_have() {
     let exported = exported();

@@ -1,5 +1,5 @@
-//! The generated `CustomResourceDefinition`: equal to the committed copies, fully described, bounded, and without names
-//! that kubectl and Helm would read as booleans.
+//! Checks that the generated CRDs match the committed copies, describe and bound every field, and have no
+//! names that kubectl and Helm would parse as booleans.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Of all kinds, by file.
+/// Returns the schema of each kind, with its file name.
 fn schemas() -> Vec<(&'static str, Value)> {
     let schema = |crd: &Value| crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"].clone();
     let all = definitions().unwrap();
@@ -64,8 +64,8 @@ fn every_field_is_described() {
     assert!(bare.is_empty(), "without a description: {bare:?}");
 }
 
-/// K41: Argo CD and Flux compare lists as a whole. A field in an item that nobody wrote would differ for
-/// ever.
+/// Argo CD and Flux compare lists as a whole, so a defaulted field in a list item would show as permanent
+/// drift.
 #[test]
 fn k41_no_default_stands_in_a_list_that_users_write() {
     for (file, schema) in schemas() {

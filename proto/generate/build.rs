@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors.clone())?;
-    // What users run has no faults on demand, so reflection does not speak of them.
+    // Production builds have no fault injection, so leave that service out of gRPC reflection.
     descriptors
         .file
         .retain(|file| file.package() != "dynamo.fault.v1");

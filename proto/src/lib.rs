@@ -1,8 +1,8 @@
-//! Generated code of the three gRPC surfaces, and the one metadata key.
+//! Generated code for the three gRPC APIs, and the cluster metadata key.
 //!
-//! [`v1`] is what clients speak, [`peer`] what nodes speak with each other, [`admin`] what administrators and the
-//! operator speak with a node. The sources are `proto/dynamo/**.proto`; their comments are the reference.
-//! After a change of them, `make protos` rewrites `generated/`.
+//! [`v1`] is the client API, [`peer`] is the node-to-node API, and [`admin`] is the API for administrators
+//! and the operator. The sources are `proto/dynamo/**.proto`, whose comments are the reference documentation.
+//! After changing them, run `make protos` to regenerate `generated/`.
 #![allow(
     missing_docs,
     clippy::all,
@@ -12,7 +12,7 @@
     reason = "generated code"
 )]
 
-/// The packages as their names nest, so that the generated references between them resolve.
+/// Mirrors the protobuf package hierarchy, so that generated cross-package references resolve.
 mod dynamo {
     pub mod v1 {
         include!("generated/dynamo.v1.rs");
@@ -34,17 +34,17 @@ mod dynamo {
     }
 }
 
-/// Administrators: package `dynamo.admin.v1`.
+/// The admin API: package `dynamo.admin.v1`.
 pub use dynamo::admin::v1 as admin;
-/// Faults on demand, for tests from outside: package `dynamo.fault.v1`. Only nodes with hooks serve it.
+/// Fault injection for black-box tests: package `dynamo.fault.v1`. Only nodes built with test hooks serve it.
 pub use dynamo::fault::v1 as fault;
-/// Nodes: package `dynamo.peer.v1`.
+/// The node-to-node API: package `dynamo.peer.v1`.
 pub use dynamo::peer::v1 as peer;
-/// Clients: package `dynamo.v1`.
+/// The client API: package `dynamo.v1`.
 pub use dynamo::v1;
 
 /// The encoded descriptors of all packages but `dynamo.fault.v1`, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
-/// Metadata of requests of clients: the cluster that is meant, as a UUID.
+/// The gRPC metadata key in which a client passes the UUID of the cluster that it expects.
 pub const CLUSTER_METADATA: &str = "dynamo-cluster";

@@ -1,7 +1,8 @@
-//! What servers say when they refuse, and what to do about it. The codes are those of
+//! Maps the error responses of object stores to error kinds and hints. It covers the error codes of
 //! [S3](https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html),
 //! [Azure](https://learn.microsoft.com/rest/api/storageservices/blob-service-error-codes) and
-//! [Google](https://cloud.google.com/storage/docs/xml-api/reference-status), and what others write in their place.
+//! [Google](https://cloud.google.com/storage/docs/xml-api/reference-status), and the equivalent messages of
+//! compatible stores.
 
 use super::Kind;
 use crate::place::is_page;
@@ -12,14 +13,15 @@ const REGION: &str = "set AWS_REGION to the region of the bucket; a store of you
 const TLS: &str = "the server wants TLS: write https:// in the variable that has its address";
 const KEPT: &str = "the place keeps it until its retention is over";
 
-/// Words of an answer, and what they mean; of several that fit, the first.
+/// Substrings of error responses, each with its error kind and hint. The first match wins.
 const KNOWN: &[(&str, Kind, &str)] = &[
-    // A stalled upload. AWS' own libraries send it again: <https://github.com/aws/aws-sdk-go/pull/411>
+    // A stalled upload. The AWS SDKs retry it too: <https://github.com/aws/aws-sdk-go/pull/411>
     ("RequestTimeout", Kind::Busy, ""),
     ("RequestTimeTooSkewed", Kind::Refused, CLOCK),
     // Azure, in the details of AuthenticationFailed.
     ("date header too old", Kind::Refused, CLOCK),
-    // Google, of a token that this machine has made: <https://github.com/googleapis/google-auth-library-nodejs/issues/143>
+    // Google, for a token signed with this machine's clock:
+    // <https://github.com/googleapis/google-auth-library-nodejs/issues/143>
     ("reasonable timeframe", Kind::Refused, CLOCK),
     // Garage.
     ("Date is too old", Kind::Refused, CLOCK),
@@ -83,8 +85,9 @@ const KNOWN: &[(&str, Kind, &str)] = &[
         Kind::Missing,
         "make the container first, or look for a typing error",
     ),
-    // Retention: of Google, <https://github.com/treeverse/lakeFS/issues/1339>; of Azure,
-    // <https://github.com/Azure/azure-powershell/issues/9195>; of S3's like, <https://github.com/versity/versitygw/issues/1330>.
+    // Retention errors. Google: <https://github.com/treeverse/lakeFS/issues/1339>; Azure:
+    // <https://github.com/Azure/azure-powershell/issues/9195>; S3-compatible stores:
+    // <https://github.com/versity/versitygw/issues/1330>.
     ("retention policy", Kind::Retained, KEPT),
     ("retentionPolicyNotMet", Kind::Retained, KEPT),
     ("UnderActiveHold", Kind::Retained, KEPT),
@@ -93,13 +96,13 @@ const KNOWN: &[(&str, Kind, &str)] = &[
     ("protected by object lock", Kind::Retained, KEPT),
     ("WORM protected", Kind::Retained, KEPT),
     ("ObjectUnderRetention", Kind::Retained, KEPT),
-    // Servers that get plain HTTP where they want TLS: those of Go, nginx and Apache.
+    // Responses of Go, nginx and Apache servers to plain HTTP on a TLS port.
     ("HTTP request to an HTTPS server", Kind::Other, TLS),
     ("HTTP request was sent to HTTPS port", Kind::Other, TLS),
     ("speaking plain HTTP to an SSL", Kind::Other, TLS),
 ];
 
-/// What an answer means, and what to do about it, if that is known.
+/// Returns the error kind and hint for a known error response.
 pub(super) fn meaning(text: &str) -> Option<(Kind, String)> {
     if let Some((_, kind, hint)) = KNOWN.iter().find(|(words, ..)| text.contains(words)) {
         let region = inner(text, "Region").filter(|_| *hint == REGION);
@@ -115,20 +118,21 @@ pub(super) fn meaning(text: &str) -> Option<(Kind, String)> {
     (lasts && is_page(body)).then(|| (Kind::Other, hint.to_owned()))
 }
 
-/// The status that a server answered with. The type that has it is private; its text is
-/// "Server returned non-2xx status code: 503 Service Unavailable: ...":
+/// Extracts the HTTP status from an error message. `object_store` keeps the error type private, so this
+/// parses its text, "Server returned non-2xx status code: 503 Service Unavailable: ...":
 /// <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/client/retry.rs> (`RequestError`).
 pub(super) fn status(text: &str) -> Option<u16> {
     let (_, rest) = text.split_once("status code: ")?;
     rest.get(..3)?.parse().ok()
 }
 
-/// Whether a server that answers with this status may do what it was asked a little later.
+/// Returns true if the HTTP status is transient, so that a retry may succeed.
 pub(super) fn passes(status: u16) -> bool {
     matches!(status, 408 | 429 | 500 | 502..)
 }
 
-/// Quotas have no status of their own: HTTP's 507, and what servers write. With 429, it is one of requests.
+/// Returns true if the error reports full storage: status 507, or a message that mentions a quota. With
+/// status 429 the quota is a rate limit and does not count.
 pub(super) fn says_full(text: &str) -> bool {
     match status(text) {
         Some(507) => true,
@@ -137,7 +141,8 @@ pub(super) fn says_full(text: &str) -> bool {
     }
 }
 
-/// The message within the XML that S3 and its like answer with.
+/// Extracts the message and code from an S3-style XML error. Other responses are returned without any HTML
+/// page.
 pub(super) fn told(text: &str) -> String {
     if let (Some(code), Some(message)) = (inner(text, "Code"), inner(text, "Message")) {
         return format!("{} ({code})", message.trim());

@@ -1,18 +1,20 @@
-//! What people write for a place: `s3://BUCKET/PATH` and the like, or a directory. Other tools name a bucket in other
-//! ways, such as `s3:BUCKET/PATH`. None of these may become a directory of that name: the backup would be on this machine.
+//! Parses a backup location: a bucket URL such as `s3://BUCKET/PATH`, or a directory.
+//!
+//! Other tools use other bucket syntaxes, such as `s3:BUCKET/PATH`. These must be rejected and never treated
+//! as a directory name, or the backup would silently be written to the local disk.
 
 use std::path::Path as FilePath;
 
 use object_store::path::Path;
 
-/// Where an address leads.
+/// A parsed backup location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Address {
     Directory,
     Bucket(Cloud, String, Path),
 }
 
-/// Whose buckets they are.
+/// An object storage provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cloud {
     S3,
@@ -20,7 +22,7 @@ pub(super) enum Cloud {
     Azure,
 }
 
-/// Reads an address; the error says how to write it.
+/// Parses an address. The error message suggests the correct syntax.
 pub(super) fn read(address: &str) -> Result<Address, String> {
     let Some((scheme, rest)) = address.split_once("://") else {
         return directory(address);
@@ -30,7 +32,7 @@ pub(super) fn read(address: &str) -> Result<Address, String> {
         "s3" => Cloud::S3,
         "gs" => Cloud::Google,
         "az" => Cloud::Azure,
-        // `s3:http://HOST/BUCKET`, as restic has it.
+        // restic's syntax is `s3:http://HOST/BUCKET`.
         "http" | "https" | "s3:http" | "s3:https" => {
             return Err(server(scheme.trim_start_matches("s3:"), rest));
         }
@@ -49,7 +51,8 @@ pub(super) fn read(address: &str) -> Result<Address, String> {
         let right = if right.is_empty() { "BUCKET/PATH" } else { right };
         return Err(format!("it names no bucket: write {scheme}://{right}"));
     }
-    // Others would not fit into the address of a request. Ceph has `:` before the bucket, and Azure `$web`.
+    // Other characters are not valid in a request URL. Ceph uses `:` before the bucket name, and Azure has
+    // `$web`.
     let fits = |character: char| character.is_ascii_alphanumeric() || "-_.:$".contains(character);
     if let Some(wrong) = bucket.chars().find(|character| !fits(*character)) {
         return Err(format!("no bucket has {wrong:?} in its name"));
@@ -62,7 +65,8 @@ fn directory(address: &str) -> Result<Address, String> {
     let first = address.split('/').next().unwrap_or_default();
     let tool = first.split_once(':').map(|(tool, _)| tool);
     let cloud = tool.and_then(|tool| of_tool(&tool.to_ascii_lowercase()));
-    // Earlier releases made a directory of whatever is refused below.
+    // Earlier releases created directories for the addresses that are rejected below, so accept existing
+    // directories.
     let is_there = FilePath::new(address).is_dir();
     if is_there && cloud.is_none() {
         return Ok(Address::Directory);
@@ -89,10 +93,10 @@ fn directory(address: &str) -> Result<Address, String> {
         return Err(format!("write the directory alone: {rest}"));
     }
     if let Some(ours) = cloud {
-        // `azure:CONTAINER:/PATH`, as restic has it.
+        // restic's syntax is `azure:CONTAINER:/PATH`.
         let rest = rest.trim_start_matches('/').replacen(":/", "/", 1);
         let right = match rest.split_once('/') {
-            // `s3:HOST/BUCKET/PATH`, as restic has it.
+            // restic's syntax is `s3:HOST/BUCKET/PATH`.
             Some((host, path)) if ours == "s3" && !path.is_empty() && host.contains(['.', ':']) => {
                 server("https", &format!("{host}/{path}"))
             }
@@ -107,7 +111,7 @@ fn directory(address: &str) -> Result<Address, String> {
     ))
 }
 
-/// How we name the cloud that other tools name like that.
+/// Maps another tool's URL scheme to the equivalent supported scheme.
 fn of_tool(name: &str) -> Option<&'static str> {
     match name {
         "s3" | "s3a" | "s3n" => Some("s3"),
@@ -117,7 +121,7 @@ fn of_tool(name: &str) -> Option<&'static str> {
     }
 }
 
-/// What to write for the address of a server, as browsers show it.
+/// Suggests the bucket URL and environment variables that correspond to an HTTP(S) URL.
 fn server(scheme: &str, rest: &str) -> String {
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let amazon = host.strip_suffix(".amazonaws.com");
@@ -139,12 +143,12 @@ fn server(scheme: &str, rest: &str) -> String {
     format!("this names a server: write s3://{path}, and set AWS_ENDPOINT={scheme}://{host}")
 }
 
-/// `file://HOST/PATH` without the host.
+/// Returns the path of `file://HOST/PATH`, given the part after `://`.
 fn path_of(rest: &str) -> &str {
     rest.find('/').map_or(rest, |at| &rest[at..])
 }
 
-/// Whether the colon is one of a time, as in `backup-12:30`.
+/// Returns true if the colon between `before` and `after` is part of a time, as in `backup-12:30`.
 fn is_time(before: &str, after: &str) -> bool {
     let digits = after.bytes().take_while(u8::is_ascii_digit).count();
     before.ends_with(|last: char| last.is_ascii_digit()) && digits == 2

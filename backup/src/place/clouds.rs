@@ -1,4 +1,5 @@
-//! Buckets of S3 and its like, of Google and of Azure, as the variables of the environment say.
+//! Builds the clients for S3-compatible storage, Google Cloud Storage and Azure Blob Storage from environment
+//! variables.
 
 use std::{fmt::Display, str::FromStr, sync::Arc};
 
@@ -15,10 +16,11 @@ use super::{
     wire::Connector,
 };
 
-/// A request for one file; the library's own 30 seconds are too few for it on a slow line.
+/// Timeout of one request. The `object_store` default of 30 seconds is too short for a whole file on a slow
+/// link.
 const REQUEST_TIMEOUT: &str = "5 minutes";
 
-/// Errors of the library that do not say which variable they are about.
+/// Substrings of `object_store` errors that name no variable, each with the variable that causes the error.
 const ABOUT: [(&str, &str); 3] = [
     ("Invalid Access Key", "AZURE_STORAGE_ACCOUNT_KEY"),
     ("SAS", "AZURE_STORAGE_SAS_TOKEN"),
@@ -28,7 +30,7 @@ const ABOUT: [(&str, &str); 3] = [
     ),
 ];
 
-/// What the variables of a cloud say.
+/// The environment variables of one provider.
 struct Settings<K>(Vec<Setting<K>>);
 
 impl<K: FromStr + Copy + PartialEq> Settings<K> {
@@ -45,7 +47,7 @@ impl<K: FromStr + Copy + PartialEq> Settings<K> {
         self.get(key).is_some()
     }
 
-    /// Hands all of them on.
+    /// Applies all settings to `builder` with the function `give`.
     fn give<B>(&self, builder: B, give: impl Fn(B, K, String) -> B) -> B {
         let settings = self.0.iter();
         settings.fold(builder, |builder, setting| {
@@ -53,7 +55,7 @@ impl<K: FromStr + Copy + PartialEq> Settings<K> {
         })
     }
 
-    /// The library's error, with the variable that it is about.
+    /// Formats an `object_store` error, prefixed with the variable that caused it if that is known.
     fn wrong(&self, error: &dyn Display) -> String {
         let text = error.to_string();
         let named = |setting: &&Setting<K>| text.contains(&format!("\"{}\"", setting.value));
@@ -72,15 +74,16 @@ impl<K: FromStr + Copy + PartialEq> Settings<K> {
     }
 }
 
-/// Who writes that means it.
+/// Returns true for an explicit `http://` endpoint, which counts as opting in to plaintext.
 fn is_plain(endpoint: Option<&str>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
 }
 
-/// Credentials are asked for before the library looks: without any it would ask 169.254.169.254 by itself:
-/// <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/aws/builder.rs> (`build`).
+/// Builds an S3 client. With `checks`, every upload includes a checksum.
 ///
-/// With `checks`, each object goes with a checksum.
+/// Missing credentials are detected here, because `object_store` would otherwise fall back to the instance
+/// metadata service at 169.254.169.254:
+/// <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/aws/builder.rs> (`build`).
 pub(super) fn s3(bucket: &str, access: Access, checks: bool) -> Result<Arc<dyn ObjectStore>, String> {
     use AmazonS3ConfigKey as Key;
     let settings = Settings::read("AWS_")?;
@@ -101,7 +104,7 @@ pub(super) fn s3(bucket: &str, access: Access, checks: bool) -> Result<Arc<dyn O
         .get(Key::ContainerAuthorizationTokenFile)
         .filter(|_| !given)
     {
-        // It goes into a header as it is.
+        // The token is sent verbatim in an HTTP header.
         let token = std::fs::read_to_string(file).map_err(|error| format!("cannot read {file}: {error}"))?;
         if token.contains(char::is_control) {
             return Err(format!("{file} must have the token alone, without a line end"));
@@ -119,7 +122,7 @@ pub(super) fn s3(bucket: &str, access: Access, checks: bool) -> Result<Arc<dyn O
         .with_bucket_name(bucket)
         .with_http_connector(Connector("AWS_ENDPOINT"))
         .with_config(Key::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
-        // Not all that speak S3 delete several objects in one request.
+        // Not all S3-compatible stores support bulk deletion.
         .with_config(Key::DisableBulkDelete, "true");
     let store = builder.build().map_err(|error| settings.wrong(&error))?;
     Ok(Arc::new(store))
@@ -129,7 +132,7 @@ pub(super) fn google(bucket: &str, access: Access) -> Result<Arc<dyn ObjectStore
     use GoogleConfigKey as Key;
     let mut settings = Settings::read("GOOGLE_")?;
     for setting in &mut settings.0 {
-        // Some put there what is in the file.
+        // Some users put the file's contents in this variable instead of its path.
         if setting.key == Key::ApplicationCredentials && setting.value.starts_with('{') {
             setting.key = Key::ServiceAccountKey;
         }
@@ -171,7 +174,7 @@ pub(super) fn azure(container: &str, access: Access) -> Result<Arc<dyn ObjectSto
         ));
     }
     if !has(Key::AccountName) && !has(Key::UseEmulator) {
-        // No identity has it.
+        // The account name cannot be derived from any credentials.
         return Err(
             "AZURE_STORAGE_ACCOUNT_NAME is not set: it names the account that has the container".to_owned(),
         );

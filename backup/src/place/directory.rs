@@ -1,4 +1,4 @@
-//! Directories, which may be on a disk that is not there.
+//! Opens a local directory as a backup location, and guards against writing below a disk that is not mounted.
 
 use std::{
     path::{Path as FilePath, PathBuf},
@@ -10,9 +10,10 @@ use object_store::{ObjectStore, local::LocalFileSystem};
 use super::Access;
 use crate::error::{Error, Kind};
 
-/// Where disks and shares are mounted by hand. If a place is to be within a folder that is missing there, that is not mounted.
+/// Directories that commonly hold manual mounts. A missing subdirectory of one of them is assumed to be an
+/// unmounted disk.
 const MOUNTS: [&str; 4] = ["/mnt", "/media", "/run/media", "/Volumes"];
-/// Of these, where users have folders of their own for that.
+/// The entries of `MOUNTS` whose mount points may be in per-user subdirectories.
 const OF_USERS: [&str; 2] = ["/media", "/run/media"];
 
 pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>, Error> {
@@ -21,7 +22,7 @@ pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>
     if access.create {
         let read = |file| std::fs::read_to_string(file).unwrap_or_default();
         let full = std::path::absolute(&path).map_err(|error| failed(&error))?;
-        // Where backups are, more may be written.
+        // Skip the mount check if the directory already contains backups.
         if !full.join("backups").is_dir()
             && let Some(missing) = unmounted(&full, &read("/etc/fstab"), &read("/proc/self/mounts"))
         {
@@ -36,11 +37,12 @@ pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>
         return Err(Error::new(Kind::Missing, text));
     }
     let store = LocalFileSystem::new_with_prefix(path).map_err(|error| failed(&error))?;
-    // Unlike buckets, a directory keeps nothing through a loss of power by itself.
+    // Unlike a bucket, a directory needs fsync to survive a power loss.
     Ok(Arc::new(store.with_fsync(true).with_automatic_cleanup(true)))
 }
 
-/// The disk or share that the path would be on, were it mounted. Its folder is there, on another disk.
+/// Returns the mount point that should contain `path` but is not mounted. Writes there would go to the
+/// underlying disk. `wanted` is the contents of `/etc/fstab`, and `mounted` of `/proc/self/mounts`.
 fn unmounted(path: &FilePath, wanted: &str, mounted: &str) -> Option<String> {
     let points = |table: &str| {
         let lines = table.lines().map(str::trim).filter(|line| !line.starts_with('#'));
@@ -53,7 +55,7 @@ fn unmounted(path: &FilePath, wanted: &str, mounted: &str) -> Option<String> {
     };
     let (wanted, mounted) = (points(wanted), points(mounted));
     let is_mounted = |point: &FilePath| mounted.iter().any(|mounted| mounted.as_path() == point);
-    // Links are resolved in what is mounted.
+    // The mount table lists paths with symlinks resolved.
     let leads_there = |point: &FilePath| point.canonicalize().is_ok_and(|real| is_mounted(&real));
     let is_one_of = |folders: &[&str], folder: Option<&FilePath>| {
         folder.is_some_and(|folder| folders.iter().any(|known| folder == FilePath::new(known)))

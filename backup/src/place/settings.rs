@@ -1,7 +1,7 @@
-//! The variables that say how a cloud is reached, as people have them: with quotes, with the line end that `echo` adds,
-//! without `https://`.
+//! Reads and sanitizes the environment variables of object stores. It tolerates common mistakes: surrounding
+//! quotes, a trailing newline from `echo`, and a missing `https://`.
 //!
-//! The library takes each as it is, and ends the program for what fits into no request, as in `try_authorize`
+//! `object_store` uses the values verbatim, and panics if one is not valid in a request. See `try_authorize`
 //! and `retryable_request`:
 //! <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/aws/credential.rs>,
 //! <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/client/retry.rs>
@@ -10,14 +10,15 @@ use std::{ffi::OsString, str::FromStr};
 
 use reqwest::Url;
 
-/// Other names, and what the library calls them: those of Azure's own command, and two that have no cloud in their name.
+/// Alternative variable names, each with its `object_store` name: two from the Azure CLI, and two without a
+/// provider prefix.
 const ALIASES: [(&str, &str); 4] = [
     ("AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
     ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"),
     ("IDENTITY_ENDPOINT", "AZURE_IDENTITY_ENDPOINT"),
     ("SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT"),
 ];
-/// How the names of those end that are addresses of servers.
+/// Name suffixes of variables that hold a server URL.
 const ADDRESSES: [&str; 7] = [
     "_ENDPOINT",
     "_ENDPOINT_URL",
@@ -27,7 +28,7 @@ const ADDRESSES: [&str; 7] = [
     "_AUTHORITY_HOST",
     "_BASE_URL",
 ];
-/// Of those that become a part of an address.
+/// Name suffixes of variables whose value becomes part of a URL.
 const WORDS: [&str; 5] = [
     "_REGION",
     "_ACCOUNT_NAME",
@@ -35,7 +36,7 @@ const WORDS: [&str; 5] = [
     "_TENANT_ID",
     "_AUTHORITY_ID",
 ];
-/// Of those that are files, or what is in one.
+/// Name suffixes of variables that hold a file path or a file's contents.
 const FILES: [&str; 6] = [
     "_FILE",
     "_APPLICATION_CREDENTIALS",
@@ -45,14 +46,15 @@ const FILES: [&str; 6] = [
     "_CERTIFICATE",
 ];
 
-/// A variable that the library knows.
+/// An environment variable that `object_store` recognizes.
 pub(super) struct Setting<K> {
     pub(super) name: String,
     pub(super) key: K,
     pub(super) value: String,
 }
 
-/// Those of a cloud that say something. The error names the variable.
+/// Returns the recognized, non-empty variables with a provider's `prefix`. An error message starts with the
+/// invalid variable's name.
 pub(super) fn of_cloud<K: FromStr>(
     prefix: &str,
     variables: impl Iterator<Item = (OsString, OsString)>,
@@ -75,7 +77,7 @@ pub(super) fn of_cloud<K: FromStr>(
             settings.push(Setting { name, key, value });
         }
     }
-    // Whoever has both names means the library's: the last one counts.
+    // The last setting wins, so sort aliases first to give the canonical name precedence.
     settings.sort_by_key(|setting| !ALIASES.iter().any(|(alias, _)| *alias == setting.name));
     Ok(settings)
 }
@@ -101,7 +103,7 @@ fn meant(name: &str, value: &str) -> Result<String, String> {
             "{name} has a line end or another control character within"
         ));
     }
-    // A secret is never sent.
+    // Secrets are never sent in a request, so they may contain any character.
     if !value.is_ascii() && !name.contains("SECRET") {
         return Err(format!("{name} has a letter that is not ASCII"));
     }
@@ -109,7 +111,7 @@ fn meant(name: &str, value: &str) -> Result<String, String> {
         return address(name, &value);
     }
     if ends(&WORDS) {
-        // `https://ACCOUNT.blob.core.windows.net` names the account, too.
+        // Also accept `https://ACCOUNT.blob.core.windows.net` as the account name.
         if name.contains("_ACCOUNT") {
             let host = value.trim_start_matches("https://");
             value = String::from(host.split('.').next().unwrap_or_default());
@@ -122,13 +124,14 @@ fn meant(name: &str, value: &str) -> Result<String, String> {
     Ok(value)
 }
 
-/// An address without a scheme is one of TLS, but for those of a machine's own identity.
+/// Validates and normalizes a URL. The default scheme is `https`, except for instance metadata and identity
+/// endpoints, where it is `http`.
 fn address(name: &str, value: &str) -> Result<String, String> {
     let own = ["METADATA", "IDENTITY", "MSI"]
         .iter()
         .any(|own| name.contains(own));
     let value = value.trim_matches(['"', '\'']);
-    // One slash is one too few, which is put right below.
+    // `Url::parse` below repairs a scheme with a single slash.
     let has_scheme = value.contains("://") || value.starts_with("http:") || value.starts_with("https:");
     let full = match has_scheme {
         true => value.to_owned(),
@@ -143,7 +146,7 @@ fn address(name: &str, value: &str) -> Result<String, String> {
     if !url.username().is_empty() || url.password().is_some() {
         return Err(wrong("there is a user or a password in it"));
     }
-    // More than that is a host for `Url`, and none for a request.
+    // `Url` accepts more characters in a host name than an HTTP request does.
     let fits = |character: char| character.is_ascii_alphanumeric() || "-_.:[]".contains(character);
     if !url.host_str().is_some_and(|host| host.chars().all(fits)) {
         return Err(wrong("no server has such a name"));

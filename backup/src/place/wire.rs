@@ -1,6 +1,8 @@
-//! Requests to a cloud. The library sends each again for minutes if no connection comes about, and so do we, for an hour.
-//! What fails in the same way next time is told apart here, before that begins:
-//! <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/client/retry.rs> (`RetryableRequest::send`).
+//! An HTTP client wrapper that detects misconfigured object store endpoints and fails immediately.
+//!
+//! Otherwise `object_store` would retry connection failures for minutes, and the caller for up to an hour:
+//! <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/client/retry.rs>
+//! (`RetryableRequest::send`).
 
 use std::{
     error::Error,
@@ -18,16 +20,16 @@ use object_store::{
 };
 use rustls::CertificateError as Certificate;
 
-/// A failure that comes again until somebody changes something.
+/// A permanent failure, which requires a configuration change.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct Lasting {
     why: String,
-    /// What that is.
+    /// The suggested fix.
     pub(crate) hint: String,
 }
 
-/// Makes connections. It has the name of the variable that says where to.
+/// Creates the HTTP clients. The field is the name of the endpoint variable, for use in hints.
 #[derive(Debug)]
 pub(super) struct Connector(pub(super) &'static str);
 
@@ -45,12 +47,13 @@ impl HttpConnector for Connector {
 struct Wire {
     client: HttpClient,
     variable: &'static str,
-    /// It is the right server: what fails later may pass.
+    /// Set after the first valid response. The endpoint is then known to be correct, so later failures are
+    /// treated as transient.
     answered: AtomicBool,
 }
 
 impl HttpService for Wire {
-    // As `async_trait` has it.
+    // This is the signature that `async_trait` generates.
     fn call<'a, 'b>(&'a self, request: HttpRequest) -> BoxFuture<'b, Result<HttpResponse, HttpError>>
     where
         'a: 'b,
@@ -75,7 +78,7 @@ impl HttpService for Wire {
                 let passes = io::Error::other(lasting.why);
                 return Err(HttpError::new(HttpErrorKind::Request, passes));
             }
-            // The library does not send this again.
+            // `object_store` does not retry errors of this kind.
             Err(HttpError::new(HttpErrorKind::Unknown, lasting))
         })
     }
@@ -84,7 +87,8 @@ impl HttpService for Wire {
 impl Wire {
     async fn look(&self, response: HttpResponse) -> Result<Result<HttpResponse, Lasting>, HttpError> {
         let header = |name| response.headers().get(name)?.to_str().ok();
-        // A bucket of another region: <https://docs.aws.amazon.com/AmazonS3/latest/userguide/Redirects.html>
+        // The bucket is in another region:
+        // <https://docs.aws.amazon.com/AmazonS3/latest/userguide/Redirects.html>
         if let Some(region) = header("x-amz-bucket-region").filter(|_| response.status().is_redirection()) {
             return Ok(Err(Lasting {
                 why: format!("the bucket is in the region {region}"),
@@ -134,7 +138,7 @@ impl Wire {
         }
         let cut = matches!(error.kind(), HttpErrorKind::Request | HttpErrorKind::Interrupted);
         let host = address.strip_prefix("http://")?.split('/').next()?;
-        // What no HTTP begins with, or nothing at all: servers with TLS answer HTTP like that.
+        // A TLS server responds to plain HTTP with non-HTTP bytes, or closes the connection.
         if text.contains("invalid HTTP version") || (cut && self.has_tls(host).await) {
             return Some(speaks_tls());
         }
@@ -154,7 +158,7 @@ impl Wire {
     }
 }
 
-/// Whether a text is a web page.
+/// Returns true if `text` starts like an HTML page.
 pub(crate) fn is_page(text: &str) -> bool {
     let begin: String = text.trim_start().chars().take(14).collect();
     let begin = begin.to_ascii_lowercase();
@@ -163,7 +167,7 @@ pub(crate) fn is_page(text: &str) -> bool {
 
 fn refused(error: &rustls::Error, variable: &str) -> Lasting {
     let hint = match error {
-        // This is how the bytes of another protocol look.
+        // The peer responded with a protocol other than TLS.
         rustls::Error::InvalidMessage(_) => {
             return Lasting {
                 why: "the server does not speak TLS".to_owned(),
@@ -183,7 +187,8 @@ fn refused(error: &rustls::Error, variable: &str) -> Lasting {
             Certificate::NotValidForName | Certificate::NotValidForNameContext { .. } => {
                 format!("{variable} must have a name that is in the server's certificate")
             }
-            // `openssl req -x509` makes such ones: <https://docs.rs/rustls-webpki/0.103/webpki/enum.Error.html>
+            // `openssl req -x509` creates such certificates by default:
+            // <https://docs.rs/rustls-webpki/0.103/webpki/enum.Error.html>
             _ if error.to_string().contains("CaUsedAsEndEntity") => {
                 "the server's certificate is that of an authority; make it again with: openssl req -x509 -addext \
                  basicConstraints=critical,CA:FALSE ..., and name it in SSL_CERT_FILE"
@@ -197,14 +202,14 @@ fn refused(error: &rustls::Error, variable: &str) -> Lasting {
     Lasting { why, hint }
 }
 
-/// The error of TLS behind it, if there is one.
+/// Returns the TLS error in the chain of causes, if there is one.
 fn of_tls(error: &HttpError) -> Option<&rustls::Error> {
     let mut cause: Option<&(dyn Error + 'static)> = error.source();
     while let Some(error) = cause {
         if let Some(tls) = error.downcast_ref() {
             return Some(tls);
         }
-        // Its `source` is that of the error within, and not that error.
+        // `io::Error::source` skips the wrapped error and returns that error's source, so use `get_ref`.
         let within = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         cause = within.map_or_else(|| error.source(), |within| Some(within));
     }

@@ -1,4 +1,4 @@
-//! Members give a restore up, and remove what its backup has brought.
+//! Cancels a restore, which makes the members remove the restored records.
 
 use dynamo_proto::admin::{CallOffRequest, Holder};
 use futures::future::join_all;
@@ -6,14 +6,14 @@ use futures::future::join_all;
 use super::{Halted, MemberClient, Members, RestoreStep, Restorer};
 
 impl<M: Members> Restorer<'_, M> {
-    /// Ends whichever restore is under way. No member answers reads before all have removed what the backup has brought.
-    /// Gives the number of copies that were removed.
+    /// Cancels any restore in progress. No member serves reads until all have removed the restored records.
+    /// Returns the number of records removed, summed over all replicas.
     pub async fn cancel(&self) -> Result<u64, Halted> {
         let all: Vec<&Holder> = self.layout.holders.iter().collect();
         Ok(self.call_off(&all, false).await? + self.call_off(&all, true).await?)
     }
 
-    /// Has members give up another restore than this one. They answer no reads yet.
+    /// Cancels any restore other than `id`. The members do not serve reads yet.
     pub(super) async fn make_way(&self, id: u64) -> Result<(), Halted> {
         let asked = self.layout.holders.iter().map(|holder| async move {
             let told = self.part_of(holder).await;
@@ -23,7 +23,8 @@ impl<M: Members> Restorer<'_, M> {
         self.call_off(&others, false).await.map(drop)
     }
 
-    /// They answer reads once they have heard that it is so `everywhere`.
+    /// Sends the cancellation to `holders`. They resume serving reads once they receive it with `everywhere`
+    /// set.
     async fn call_off(&self, holders: &[&Holder], everywhere: bool) -> Result<u64, Halted> {
         let send =
             |mut stub: MemberClient<M>| async move { stub.call_off(CallOffRequest { everywhere }).await };

@@ -1,16 +1,19 @@
-//! Marks: who writes or reads in a place, and which files that needs.
+//! Leases ("marks"), which protect the files that active writers and readers need from garbage collection.
 //!
 //! ```text
-//!   makes a backup    writes the backup so far, every ten seconds     needs all files that this names, its own, and those of
-//!                                                                     the backup that it shares files with
-//!   has stopped       the same, once more                             needs its own files, for a day: somebody may go on
-//!   reads a backup    writes its name, every ten seconds              needs its files
+//!   holder           lease contents                  protected files
+//!   backup running   manifest so far, every 10 s     its own, those in that manifest, and those of
+//!                                                    the backup whose files it reuses
+//!   backup stopped   final manifest, written once    its own, for a day, so that it can be resumed
+//!   reader           backup name, every 10 s         those of that backup
 //! ```
-//! Large marks are written when they have changed, and seldom else: a bucket with versions keeps each of them. `alive/ID` beside them
-//! is written every ten seconds. Where nothing can be replaced, a mark gets another name each time.
+//! A large lease is rewritten when it changes and rarely otherwise, because a versioned bucket keeps every
+//! version. Its holder writes the heartbeat `alive/ID` every ten seconds instead. If the store forbids
+//! overwrites, each renewal gets a new name.
 //!
-//! Whoever is killed writes no more, which shows within a minute. Earlier releases did not say what they need, and those of them that
-//! read wrote every ten minutes: they need everything, for half an hour.
+//! A killed process stops its heartbeat, so its lease expires within a minute. Leases of earlier releases do
+//! not specify their files, and their readers renewed only every ten minutes, so these leases protect all
+//! files for half an hour.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,47 +31,48 @@ use crate::{
     place::{Item, Place},
 };
 
-/// How often whoever has a mark shows that it is there: with the mark itself, if that has few bytes,
+/// Heartbeat interval. A lease of up to `SMALL` bytes is itself rewritten as the heartbeat; a larger one uses
+/// a separate object.
 const EVERY: Duration = Duration::from_secs(10);
 const SMALL: usize = 4 << 10;
-/// or else with an empty object. Then the mark is written when it has changed, but not more often than this,
+/// Minimum interval between rewrites of a large lease that has changed.
 const CHANGED: Duration = Duration::from_mins(1);
-/// and so often if it has not.
+/// Interval between rewrites of a large lease that has not changed.
 const UNCHANGED: Duration = Duration::from_mins(10);
-/// By the place's clock: who has not written for so long is gone,
+/// A lease expires after this long without a heartbeat, by the store's clock.
 const GONE_MS: i64 = 40 * 1000;
-/// or, of those that do not say what they need,
+/// Expiry time for leases that do not specify their files or are renewed rarely.
 const SILENT_GONE_MS: i64 = 30 * 60 * 1000;
-/// and what it had done goes, too.
+/// Age at which a lease is deleted. The files of its interrupted backup are then no longer protected.
 const STALE_MS: i64 = 24 * 3600 * 1000;
-/// While a mark may be that of somebody who is gone.
+/// Polling interval while waiting to see whether a lease is renewed or expires.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// So long whoever ends waits for a place that does not answer. Without his last word he is found to be gone.
+/// Timeout for the final write or deletion of a lease. After a timeout, the lease simply expires.
 const LAST_WORD: Duration = Duration::from_mins(1);
 const READS: &str = "reading ";
 
-/// What the mark of somebody who reads a backup says.
+/// Returns the lease contents for a reader of the backup `name`.
 pub fn reading(name: &str) -> Bytes {
     format!("{READS}{name}\n").into()
 }
 
-/// Whether a file is needed.
+/// Whether a lease protects a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) enum Needs {
     #[default]
     No,
-    /// By whoever goes on with an interrupted backup.
+    /// The file is needed to finish or resume the lease's backup.
     Later,
-    /// Unless its reader or writer is gone.
+    /// The file is needed unless the lease's holder has died.
     Perhaps,
 }
 
-/// What somebody has said.
+/// A lease as read from the store.
 pub(super) struct Mark {
     name: String,
-    /// By the place's clock.
+    /// Time since the last heartbeat, by the store's clock.
     age_ms: i64,
-    /// It was written again while it was watched.
+    /// True if the lease was renewed while it was being watched.
     is_there: bool,
     says: Says,
 }
@@ -79,14 +83,14 @@ enum Says {
     Makes(Box<Backup>, BTreeSet<String>),
 }
 
-/// When marks were written, as it was first seen.
+/// The heartbeat time of each lease when it was first observed.
 #[derive(Default)]
 pub(super) struct Watch(BTreeMap<String, i64>);
 
 impl Mark {
     fn gone_after_ms(&self) -> i64 {
         match &self.says {
-            // Where a place keeps marks, they are seldom written.
+            // A suffixed name means that the store forbids overwrites, so the lease is renewed rarely.
             _ if id_of(&self.name).contains('-') => SILENT_GONE_MS,
             Says::Reads(_) => GONE_MS,
             Says::Makes(backup, _) if backup.shares.is_some() => GONE_MS,
@@ -99,14 +103,15 @@ impl Mark {
         stopped || self.age_ms > self.gone_after_ms()
     }
 
-    /// It shows soon whether it is.
+    /// Returns true if it is unknown whether the holder is alive, and a short wait will show it.
     pub(super) fn may_be_gone(&self) -> bool {
         !self.is_there && !self.is_gone() && self.gone_after_ms() == GONE_MS
     }
 
-    /// `files_of`: those of all backups that are known by name.
+    /// Returns whether this lease protects `file`. `files_of` maps the name of each known backup to its
+    /// files.
     pub(super) fn needs(&self, file: &str, files_of: &BTreeMap<String, BTreeSet<String>>) -> Needs {
-        // Of one that was deleted earlier, nobody knows the files.
+        // The files of a backup that was deleted earlier are unknown, so assume that it needs every file.
         let of = |name: &str| files_of.get(name).is_none_or(|files| files.contains(file));
         let (own, others) = match &self.says {
             Says::Nothing => (false, true),
@@ -127,10 +132,10 @@ impl Mark {
 }
 
 impl Shelf {
-    /// Says that somebody needs files of this place, again and again until it is [closed](Opened::close).
+    /// Acquires a lease, and renews it in the background until it is [closed](Opened::close).
     ///
     /// # Errors
-    /// If the first mark cannot be written.
+    /// Fails if the initial lease cannot be written.
     pub async fn open(&self, id: &str, contents: Bytes) -> Result<Opened, Error> {
         let object = format!("open/{id}");
         self.place.put(&object, contents.clone()).await?;
@@ -141,11 +146,13 @@ impl Shelf {
         let writing = tokio::spawn(async move {
             let (mut written, mut at) = (Bytes::new(), Instant::now());
             let mut retained = false;
-            // It ends when the other end is dropped, but not within a write: that would outlive it.
+            // The task ends when the sender is dropped, but never during a write, which could otherwise land
+            // after the lease is closed.
             while tokio::time::timeout(EVERY, &mut stopped).await.is_err() {
                 let contents = kept.lock().unwrap_or_else(PoisonError::into_inner).clone();
                 let small = contents.len() <= SMALL && !retained;
-                // Who cannot write is taken for gone, and looks for its files before it needs them.
+                // Write errors are ignored. The lease may then expire, so the holder rechecks its files
+                // before relying on them.
                 if small || is_due(at.elapsed(), contents != written) {
                     let put = write(&place, &name, contents.clone()).await;
                     retained = put.is_ok_and(|used| used != name);
@@ -164,17 +171,19 @@ impl Shelf {
         })
     }
 
-    /// Backups that are not whole: somebody makes them now, or was interrupted within the last day. Each with
-    /// the id of its mark, by which one [goes on](Self::interrupted): whoever goes on has a mark of its own.
+    /// Returns the unfinished backups: those in progress and those interrupted within the last day.
+    ///
+    /// Each comes with the ID of its lease, which is used to [resume](Self::interrupted) it. That can differ
+    /// from the backup's ID, because a resuming process has its own lease.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// Fails if the leases cannot be listed.
     pub async fn unfinished(&self) -> Result<Vec<(String, Backup)>, Error> {
         let mut marks = self.place.list("open").await?;
         if marks.is_empty() {
             return Ok(Vec::new());
         }
-        // A place may keep marks: of finished backups, and several of one.
+        // A store with retention may keep leases of finished backups, and several leases of one backup.
         let mut known: BTreeSet<String> = self.names().await?.into_iter().map(|name| name.id).collect();
         marks.sort_by_key(|mark| std::cmp::Reverse(mark.written_ms));
         let mut found = Vec::new();
@@ -188,10 +197,10 @@ impl Shelf {
         Ok(found)
     }
 
-    /// Those of them that nobody works on any more.
+    /// Returns the unfinished backups whose process has stopped or whose lease has expired.
     ///
     /// # Errors
-    /// If they cannot be listed.
+    /// Fails if the leases cannot be listed.
     pub async fn left_behind(&self) -> Result<Vec<(String, Backup)>, Error> {
         let marks = self.marks(&mut Watch::default()).await?.into_iter();
         let gone = marks.filter(Mark::is_gone);
@@ -202,30 +211,31 @@ impl Shelf {
         Ok(backups.collect())
     }
 
-    /// What the mark of an interrupted backup says.
+    /// Loads the partial manifest from the lease of an interrupted backup.
     ///
     /// # Errors
-    /// `Missing` if there is none any more.
+    /// Returns `Missing` if the lease no longer exists.
     pub async fn interrupted(&self, id: &str) -> Result<Backup, Error> {
         let object = format!("open/{id}");
         Backup::decode(&object, &self.place.get(&object).await?)
     }
 
-    /// Removes the mark of one who has ended otherwise.
+    /// Deletes the lease of a process that ended without closing it.
     ///
     /// # Errors
-    /// If it cannot be removed.
+    /// Fails if the lease cannot be deleted.
     pub async fn forget(&self, id: &str) -> Result<(), Error> {
         self.place.delete(&format!("open/{id}")).await
     }
 
-    /// Removes the files of a backup that nobody will go on with, but for those that others have built on meanwhile.
+    /// Deletes the files of an abandoned backup, except those that other backups have reused.
     ///
     /// # Errors
-    /// If it cannot be removed, or a backup cannot be read: nobody knows which files that needs.
+    /// Fails if a file cannot be deleted, or if a manifest is unreadable so that its files are unknown.
     pub async fn discard(&self, backup: &Backup) -> Result<(), Error> {
         let files = self.place.list(&format!("files/{}", backup.id)).await?;
-        // First the marks, then the manifests: whoever finishes a backup goes the other way.
+        // Read the leases before the manifests, because a finishing backup publishes its manifest before it
+        // deletes its lease.
         let unfinished = self.unfinished().await?.into_iter().map(|(_, other)| other);
         let mut named: BTreeSet<String> = unfinished
             .filter(|other| other.id != backup.id)
@@ -240,7 +250,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Who writes or reads. Marks of those who have been gone for a day are removed.
+    /// Reads all leases, and deletes those that are older than a day.
     pub(super) async fn marks(&self, watch: &mut Watch) -> Result<Vec<Mark>, Error> {
         let found = self.place.list("open").await?;
         if found.is_empty() {
@@ -276,7 +286,7 @@ impl Shelf {
         Ok(marks)
     }
 
-    /// `None`: its owner has just ended.
+    /// Reads and parses a lease. Returns `None` if it was deleted concurrently.
     async fn says(&self, mark: &Item) -> Result<Option<Says>, Error> {
         let contents = match self.place.get(&mark.name).await {
             Ok(contents) => contents,
@@ -292,7 +302,8 @@ impl Shelf {
         Ok(Some(reads.map_or(Says::Nothing, Says::Reads)))
     }
 
-    /// By the place's own clock: that of an object written now. A full place takes none: then this machine's has to do.
+    /// Returns the store's current time in Unix milliseconds, from the modification time of a probe object.
+    /// Falls back to the local clock if the store is full.
     async fn now_ms(&self) -> Result<i64, Error> {
         let object = format!("clock/{:08x}", rand::random::<u32>());
         match self.place.put(&object, Bytes::from_static(b"now")).await {
@@ -303,7 +314,7 @@ impl Shelf {
             written => written?,
         }
         let found = self.place.list("clock").await?;
-        // Not everybody who may write may delete.
+        // Credentials that allow writing may not allow deleting.
         let _ = self.place.delete(&object).await;
         let now = found.iter().find(|item| item.name == object);
         let now_ms = now.map(|item| item.written_ms).ok_or_else(|| {
@@ -316,7 +327,8 @@ impl Shelf {
         Ok(now_ms)
     }
 
-    /// Removes what has been of no use for a day, oldest first. If the place keeps one, it keeps the younger ones, too.
+    /// Deletes the objects that are older than a day, oldest first. Stops at the first failure, because a
+    /// retention policy would protect the newer objects too.
     async fn sweep(&self, mut items: Vec<Item>, now_ms: i64) {
         items.retain(|item| now_ms - item.written_ms > STALE_MS);
         items.sort_by_key(|item| item.written_ms);
@@ -332,7 +344,7 @@ fn is_due(since: Duration, changed: bool) -> bool {
     since >= if changed { CHANGED } else { UNCHANGED }
 }
 
-/// Writes a mark, under another name if the place keeps the one that is there. Returns the name.
+/// Writes a lease, under a new name if a retention policy forbids overwriting it. Returns the name used.
 async fn write(place: &Place, object: &str, contents: Bytes) -> Result<String, Error> {
     match place.put(object, contents.clone()).await {
         Err(error) if error.kind == Kind::Retained => {
@@ -351,7 +363,7 @@ fn id_of(mark: &str) -> String {
     mark.trim_start_matches("open/").to_owned()
 }
 
-/// Somebody's mark.
+/// A lease that this process holds and renews in the background.
 pub struct Opened {
     place: Place,
     object: String,
@@ -361,15 +373,15 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// What the mark is to say from its next time on.
+    /// Sets the contents for subsequent renewals of the lease.
     pub fn say(&self, contents: Bytes) {
         *self.contents.lock().unwrap_or_else(PoisonError::into_inner) = contents;
     }
 
-    /// Writes the mark once more, now.
+    /// Writes the lease immediately.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the lease cannot be written.
     pub async fn save(&self) -> Result<(), Error> {
         let contents = self
             .contents
@@ -379,10 +391,11 @@ impl Opened {
         write(&self.place, &self.object, contents).await.map(drop)
     }
 
-    /// Says the last word, which stays for a day. Returns the id by which somebody can go on.
+    /// Stops renewing the lease and writes its final contents, which are kept for a day. Returns the ID with
+    /// which the backup can be resumed.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the lease cannot be written.
     pub async fn leave(self, contents: Bytes) -> Result<String, Error> {
         let (place, object) = (self.place.clone(), self.object.clone());
         let own = id_of(&object);
@@ -390,16 +403,16 @@ impl Opened {
         self.end(last, own).await
     }
 
-    /// Takes the mark away.
+    /// Stops renewing the lease and deletes it.
     ///
     /// # Errors
-    /// If it cannot be removed.
+    /// Fails if the lease cannot be deleted.
     pub async fn close(self) -> Result<(), Error> {
         let (place, object) = (self.place.clone(), self.object.clone());
         self.end(async move { place.delete(&object).await }, ()).await
     }
 
-    /// `silent`: what comes of it if the place does not answer.
+    /// Stops the renewal task and runs `last`. Returns `silent` if the store does not respond in time.
     async fn end<T>(self, last: impl Future<Output = Result<T, Error>>, silent: T) -> Result<T, Error> {
         let Self {
             stop,
@@ -410,7 +423,7 @@ impl Opened {
         } = self;
         drop(stop);
         let ends = async move {
-            // A write that is under way would come after the last word.
+            // Wait for a renewal in progress, which could otherwise land after the final write.
             let _ = writing.await;
             let _ = place.delete(&alive(&id_of(&object))).await;
             last.await

@@ -9,7 +9,8 @@ use crate::{
     manifest::{Slice, tests::backup},
 };
 
-/// As `dynamoctl backup create` does it: mark, look for a backup to share files with, write, publish.
+/// Creates a backup like `dynamoctl backup create`: take a lease, find a backup whose files to reuse, write,
+/// publish.
 async fn create(shelf: Shelf, id: String) {
     let opened = shelf.open(&id, Bytes::new()).await.unwrap();
     let names = shelf.names().await.unwrap();
@@ -40,7 +41,7 @@ async fn create(shelf: Shelf, id: String) {
     opened.close().await.unwrap();
 }
 
-/// As a restore does it. What is found stays until it is read.
+/// Reads the latest backup like a restore. Its files must survive until they have been read.
 async fn read(shelf: Shelf, id: String) {
     let opened = shelf.open(&id, Bytes::new()).await.unwrap();
     match shelf.find(&Wanted::Latest).await {
@@ -98,7 +99,7 @@ async fn whoever_creates_deletes_and_reads_at_once_no_file_goes_that_is_named() 
     );
 }
 
-/// As if it had been written so long ago.
+/// Backdates a lease's modification time by `age`.
 fn age(dir: &std::path::Path, mark: &str, age: Duration) {
     let mark = std::fs::File::options()
         .write(true)
@@ -106,7 +107,7 @@ fn age(dir: &std::path::Path, mark: &str, age: Duration) {
     mark.unwrap().set_modified(SystemTime::now() - age).unwrap();
 }
 
-/// What each kind of mark keeps, while its owner is there and when it is gone.
+/// Checks which files each kind of lease protects, before and after it expires.
 #[tokio::test]
 async fn a_mark_keeps_what_it_names_while_its_owner_is_there() {
     let minute = Duration::from_mins(1);
@@ -118,7 +119,8 @@ async fn a_mark_keeps_what_it_names_while_its_owner_is_there() {
         };
         begun.encode().unwrap()
     };
-    // What the mark says, its age, and whether the files of the deleted backup and those of the interrupted one stay.
+    // Lease contents, lease age, and whether the files of the deleted backup and of the interrupted backup
+    // survive.
     for (says, old, shared, own) in [
         (Bytes::new(), minute, true, true),
         (Bytes::new(), 31 * minute, false, false),
@@ -155,13 +157,14 @@ async fn a_mark_keeps_what_it_names_while_its_owner_is_there() {
     }
 }
 
-/// Returns when a delete has looked at the marks once, and waits for its next look. A paused clock goes on only while no
-/// task can run and no file is read (<https://docs.rs/tokio/1/tokio/time/fn.pause.html#preventing-auto-advance>).
+/// Returns once a deletion has read the leases and is waiting to poll again. The paused clock advances only
+/// while no task is runnable and no file I/O is pending
+/// (<https://docs.rs/tokio/1/tokio/time/fn.pause.html#preventing-auto-advance>).
 async fn first_look() {
     tokio::time::sleep(marks::LOOK_AGAIN / 2).await;
 }
 
-/// Large marks are seldom written.
+/// Large leases are rarely rewritten, so the separate heartbeat must keep them alive.
 #[tokio::test(start_paused = true)]
 async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +191,7 @@ async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
     assert!(shelf.place.list("").await.unwrap().is_empty());
 }
 
-/// It has another name each time, and is written every ten minutes.
+/// On a store with retention, a lease is renewed only every ten minutes, under a new name each time.
 #[tokio::test]
 async fn a_mark_that_the_place_keeps_counts_until_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -267,7 +270,7 @@ async fn an_unfinished_backup_is_named_by_its_mark_whoever_began_it() {
     opened.close().await.unwrap();
 }
 
-/// A backup that was taken for given up, whose files a later one shares.
+/// Discards an abandoned backup whose files later backups reuse.
 #[tokio::test]
 async fn what_is_discarded_leaves_others_their_files() {
     let dir = tempfile::tempdir().unwrap();

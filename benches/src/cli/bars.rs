@@ -1,4 +1,4 @@
-//! The commands that measure one bar each.
+//! Options of the subcommands that each run one specific benchmark.
 
 use clap::Args;
 
@@ -22,16 +22,16 @@ pub(crate) struct Sync {
 
 #[derive(Debug, Args)]
 pub(crate) struct Join {
-    /// Number of joins; between two of them the node leaves again
+    /// Number of joins; the node is removed again between joins
     #[arg(long, visible_alias = "pairs", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) rounds: u32,
-    /// Seconds of load at calm times; during a join, the load lasts until the join is complete
+    /// Seconds of baseline load; during a join, the load lasts until the join is complete
     #[arg(long, default_value_t = 60.0, value_name = "S", value_parser = seconds)]
     pub(crate) secs: f64,
-    /// Seconds that a node is down before the join, so that other nodes keep hints for it
+    /// Seconds that a node is down before the join, so that other nodes store hints for it
     #[arg(long, default_value_t = 10.0, value_name = "S", value_parser = seconds)]
     pub(crate) down_secs: f64,
-    /// Number of operations a second [default: 40 % of what a closed loop of 64 does]
+    /// Operations per second [default: 40 % of the closed-loop throughput with 64 tasks]
     #[arg(long, value_name = "PER_S", value_parser = super::rate)]
     pub(crate) rate: Option<f64>,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) struct Restart {
     /// Number of rounds; each kills one node of each system
     #[arg(long, visible_alias = "pairs", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
-    /// System to compare ours with
+    /// System to compare Dynamo with
     #[arg(long, value_enum, default_value_t = Kind::Cassandra)]
     pub(crate) peer: Kind,
     #[command(flatten)]
@@ -64,13 +64,13 @@ pub(crate) struct Restart {
 
 #[derive(Debug, Args)]
 pub(crate) struct Stall {
-    /// Number of rounds; each measures reads at calm times and while a node stops
+    /// Number of rounds; each measures reads with and without pausing a node
     #[arg(long, visible_alias = "pairs", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
     /// Seconds of each run
     #[arg(long, default_value_t = 60.0, value_name = "S", value_parser = seconds)]
     pub(crate) secs: f64,
-    /// Number of reads a second [default: 40 % of what a closed loop of 64 does]
+    /// Reads per second [default: 40 % of the closed-loop throughput with 64 tasks]
     #[arg(long, value_name = "PER_S", value_parser = super::rate)]
     pub(crate) rate: Option<f64>,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `kvbench best`: the concurrency at which servers do most for their processor time. Batching gains with it, queues lose.
+//! `kvbench best`: finds the concurrency with the most operations per second of server CPU time. Higher
+//! concurrency improves batching but adds queueing.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::{
     report,
 };
 
-/// 1, 2, 4, ..., 256.
+/// Number of concurrency levels: 1, 2, 4, ..., 256.
 const STEPS: u32 = 9;
 
 pub(crate) async fn run(options: &cli::Best) -> Result<()> {
@@ -39,7 +40,7 @@ pub(crate) async fn run(options: &cli::Best) -> Result<()> {
     report::write_json(bench.json.as_deref(), "best", report)
 }
 
-/// Runs them all.
+/// Measures every concurrency level.
 pub(crate) async fn steps(bed: &Bed, elapsed: Duration, bystanders: &[u32]) -> Result<Vec<(u32, Figures)>> {
     let mut steps = Vec::new();
     for tasks in (0..STEPS).map(|power| 1 << power) {
@@ -53,7 +54,7 @@ pub(crate) async fn steps(bed: &Bed, elapsed: Duration, bystanders: &[u32]) -> R
     Ok(steps)
 }
 
-/// Which of them; those that are void do not count.
+/// Returns the index of the valid step with the most operations per CPU second.
 pub(crate) fn best(steps: &[(u32, Figures)]) -> Result<usize> {
     let counting = steps
         .iter()

@@ -1,9 +1,10 @@
-//! `kvbench join`: what clients notice while a node joins, hints are delivered and partitions are compared; how much moves, and how
-//! fast. G13, with figures of G14 and G23.
+//! `kvbench join`: measures client latency during a node join, hinted handoff and anti-entropy, and the
+//! volume and speed of the data transfer.
 //!
-//! In each round: a load with nothing else going on; then a node is killed for some seconds, so that others keep hints for it, and
-//! started again; as soon as it serves, another node joins, and the same load goes on until it has joined and no hint is left.
-//! Exchanges compare partitions all the time. Between rounds the node that joined leaves again, which nobody measures.
+//! Each round first measures a baseline. Then it kills a node for a few seconds, so that its peers store
+//! hints, and restarts it. As soon as that node serves requests, another node joins, and the same load runs
+//! until the join is complete and all hints are delivered. Anti-entropy runs throughout. Between rounds the
+//! new node is removed again, which is not measured.
 
 use std::time::{Duration, Instant};
 
@@ -34,15 +35,15 @@ use crate::{
     system::Shape,
 };
 
-/// Of a closed loop's.
+/// Request rate, as a fraction of the closed-loop throughput.
 const RATE_SHARE: f64 = 0.4;
-/// Between two looks at what is still to be done.
+/// Polling interval.
 const LOOK: Duration = Duration::from_millis(50);
-/// For a node that has left to end, and for one that was killed to serve again.
+/// Timeout for a removed node to exit, and for a killed node to serve again.
 const NODE_LIMIT: Duration = Duration::from_mins(1);
-/// For hints to be delivered.
+/// Timeout for hinted handoff to finish.
 const HINTS_LIMIT: Duration = Duration::from_mins(10);
-/// The node that is killed, so that there are hints for it.
+/// Index of the node that is killed, so that its peers store hints.
 const VICTIM: usize = 0;
 
 const BARS: [Bar; 2] = [
@@ -100,7 +101,7 @@ pub(crate) async fn run(options: &cli::Join) -> Result<()> {
     publish("join", bench, about, &[section])
 }
 
-/// It ends by itself, and begins anew with an empty store.
+/// Removes the last node from the ring. The node exits by itself and is restarted with an empty store.
 async fn leave(bed: &mut Bed, members: usize) -> Result<()> {
     say("the last node leaves");
     let ring = bed.ring()?;
@@ -109,7 +110,7 @@ async fn leave(bed: &mut Bed, members: usize) -> Result<()> {
     let gone = member(members);
     let ended = async || Ok(ring.status(&gone).await.is_err());
     until(&format!("{gone} has ended"), NODE_LIMIT, ended).await?;
-    // What is left of its process.
+    // Reap the exited process.
     bed.kill(members).await?;
     bed.launch(members)
 }
@@ -128,7 +129,7 @@ async fn round(options: &cli::Join, bed: &mut Bed, members: usize, rate: f64) ->
     let load = bed.measure_until(bed.load(), Pace::Rate(rate), Until::Told(told), &[]);
     let (busy, joined) = future::join(load, async {
         let joined = join(bed, members + 1).await;
-        // Fails only if the load has ended before.
+        // Fails only if the load has already ended.
         let _ = tell.send(true);
         joined
     })
@@ -146,10 +147,10 @@ async fn round(options: &cli::Join, bed: &mut Bed, members: usize, rate: f64) ->
     Ok(round)
 }
 
-/// Kills a node, writes without it, and starts it again.
+/// Kills a node, writes while it is down, and restarts it.
 async fn miss_writes(options: &cli::Join, bed: &mut Bed, rate: f64) -> Result<()> {
     bed.kill(VICTIM).await?;
-    // Its process has no clock now; this load is not measured.
+    // This load is not measured, because the killed process has no CPU clock to read.
     bed.drive(Pace::Rate(rate), Duration::from_secs_f64(options.down_secs))
         .await?;
     bed.launch(VICTIM)?;
@@ -161,7 +162,8 @@ async fn miss_writes(options: &cli::Join, bed: &mut Bed, rate: f64) -> Result<()
     until(&format!("{member} serves again"), NODE_LIMIT, serves).await
 }
 
-/// From the commit until all serve by the new ring and nobody keeps a hint.
+/// Adds a node and waits until all hints are delivered. Returns the plan, and the time from the commit until
+/// all nodes use the new ring.
 async fn join(bed: &Bed, members: usize) -> Result<(PlanResponse, Duration)> {
     let (ring, began) = (bed.ring()?, Instant::now());
     let plan = commit(ring, members).await?;
@@ -204,7 +206,7 @@ fn moved(before: &Metrics, after: &Metrics, plan: &PlanResponse, took: Duration,
     round.set("exchanges", grown("dynamo_exchanges_total"));
 }
 
-/// What this machine makes of the same bytes without a store.
+/// Returns the raw copy speed of the joined node's files in bytes per second, as a baseline.
 async fn copied(bed: &Bed, joined: usize) -> Result<Option<f64>> {
     let ring = bed.ring()?;
     let (store, dir) = (ring.nodes()[joined].data(), ring.dir().to_owned());

@@ -1,5 +1,6 @@
-//! The subcommands: `run` one system, `pair` two of them, `best` one at many concurrencies, `parts` what ours are made of; and one
-//! for each bar that none of these measures. `rounds` is what the latter have in common.
+//! The subcommands. `run` measures one system, `pair` compares two, `best` sweeps the concurrency, and
+//! `parts` breaks down Dynamo's cost. The others each run one specific benchmark and share the code in
+//! `rounds`.
 
 mod best;
 

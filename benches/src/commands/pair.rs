@@ -1,4 +1,4 @@
-//! `kvbench pair`: two systems in turn on one machine, so that what disturbs one disturbs the other.
+//! `kvbench pair`: measures two systems alternately on one machine, so that noise affects both alike.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::{
     system::Shape,
 };
 
-/// Of what the slower one does in a closed loop.
+/// Request rate, as a fraction of the slower system's closed-loop throughput.
 const RATE_SHARE: f64 = 0.5;
 
-/// One run of each.
+/// One run of each system.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Pair {
     pub(crate) a: Figures,
     pub(crate) b: Figures,
-    /// In each metric.
+    /// One comparison per metric.
     pub(crate) compared: Vec<Compared>,
-    /// Why it does not count, if so.
+    /// The reason why the pair is discarded, if it is.
     pub(crate) dropped: Option<String>,
 }
 
-/// Both in one metric.
+/// Both systems' values of one metric.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Compared {
     pub(crate) metric: Metric,
@@ -40,11 +40,12 @@ pub(crate) struct Compared {
     pub(crate) ratio: f64,
 }
 
-/// All of them.
+/// The results of all pairs.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Outcome {
     pub(crate) pairs: Vec<Pair>,
-    /// The ratios that count, of each metric; and the idle processor time if that is a bar.
+    /// One verdict per metric, from the valid pairs, plus one for idle CPU usage if that has a threshold or
+    /// target.
     pub(crate) judged: Vec<Judged>,
 }
 
@@ -94,7 +95,7 @@ pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
     Ok(())
 }
 
-/// Of the first metric.
+/// Plots the ratios of the first metric.
 fn plot(options: &cli::Pair, names: &[String; 2], outcome: &Outcome) -> String {
     let first = outcome.judged.first();
     let metric = first.map_or("", |judged| &judged.name);
@@ -155,7 +156,7 @@ async fn rest(options: &cli::Pair, a: &mut Bed, b: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-/// Measures one while the other one is idle or stopped.
+/// Measures `bed` while `other` is idle or paused.
 async fn measure(options: &cli::Pair, bed: &Bed, other: &Bed, pace: Pace) -> Result<Figures> {
     let elapsed = Duration::from_secs_f64(options.secs);
     alone(options, bed, async || {
@@ -174,7 +175,7 @@ async fn alone<T>(options: &cli::Pair, bed: &Bed, work: impl AsyncFnOnce() -> Re
     result
 }
 
-/// Of a and of b.
+/// Returns the load patterns of systems a and b.
 async fn paces(options: &cli::Pair, a: &Bed, b: &Bed) -> Result<[Pace; 2]> {
     let closed = [
         closed(options, options.a_closed, a, b).await?,
@@ -292,7 +293,7 @@ fn value(figures: &Figures, metric: Metric) -> f64 {
     }
 }
 
-/// What sets them apart: the systems, or how one of them is set up.
+/// Returns labels for the two systems: their kinds or, if those are equal, the settings that differ.
 fn names(a: &Bed, b: &Bed) -> [String; 2] {
     let name = |bed: &Bed| {
         if a.kind != b.kind {
@@ -323,7 +324,7 @@ mod tests {
         measure::Cores,
     };
 
-    /// 1,000 operations of 100 us, in 10 s.
+    /// Returns the results of a 10 s run with 1,000 operations of 100 us each.
     fn figures(servers: f64, foreign: f64) -> Figures {
         let mut recorder = Recorder::default();
         for _ in 0..1000 {
@@ -345,7 +346,7 @@ mod tests {
     fn the_ratio_is_that_of_work_for_processor_time() {
         let metrics = [Metric::PutPerCpu, Metric::CpuPerPut];
         let pair = Pair::of(figures(0.2, 0.0), figures(0.5, 0.1), &metrics, 0.3);
-        // 0.1 against 0.4 processors above idle, for as many operations.
+        // 0.1 versus 0.4 cores above idle, for the same number of operations.
         assert!(
             (pair.compared[0].ratio - 4.0).abs() < 1e-9 && pair.dropped.is_none(),
             "{pair:?}"

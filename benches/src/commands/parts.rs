@@ -1,4 +1,5 @@
-//! `kvbench parts`: what gRPC and RocksDB alone cost, and how much more ours do than these parts make up.
+//! `kvbench parts`: measures the cost of bare gRPC and RocksDB, and Dynamo's overhead on top of these
+//! components.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +21,7 @@ use crate::{
     system::{Durability, Shape},
 };
 
-/// Operations under way.
+/// Concurrency levels that are measured.
 const IN_FLIGHT: [u32; 3] = [1, 8, 64];
 
 const BARS: [Bar; 5] = [
@@ -88,14 +89,14 @@ const BARS: [Bar; 5] = [
     },
 ];
 
-/// A system, and what is asked of it.
+/// A system with the workloads and concurrency levels at which it is measured.
 struct Part {
     bed: Bed,
     loads: Vec<Arc<Load>>,
     in_flight: Vec<u32>,
 }
 
-/// All of them run all the time.
+/// The measured systems. All of them keep running throughout.
 struct Beds(Vec<Part>);
 
 pub(crate) async fn run(options: &cli::Parts) -> Result<()> {
@@ -126,7 +127,7 @@ impl Beds {
     async fn prepare(options: &cli::Parts) -> Result<Self> {
         let bench = &options.bench;
         let shape = bench.shape(Workload::Put);
-        // One server: what a message costs does not depend on how many others there are.
+        // One server is enough: the cost of a message does not depend on the number of servers.
         let one = Shape { nodes: 1, ..shape };
         let both = [Workload::Put, Workload::Get].as_slice();
         let wanted = [
@@ -187,7 +188,7 @@ async fn rocks(options: &cli::Parts, workload: Workload) -> Result<f64> {
         engine: Engine::Rocks,
         dir: dir.path().to_owned(),
         plan: options.bench.plan(workload),
-        // As a node's writer.
+        // A node also has a single writer.
         tasks: 1,
         secs: options.secs,
         warm_up: options.bench.warm_up,

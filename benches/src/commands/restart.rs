@@ -1,5 +1,5 @@
-//! `kvbench restart`: how long a node is away that is killed and started again at once, beside a node of a peer with the same records;
-//! and what the nodes of both hold in memory before. G25, G28.
+//! `kvbench restart`: compares Dynamo with another store that has the same records. Measures the downtime of
+//! a node that is killed and restarted immediately, and each node's memory usage before that.
 
 use std::{
     sync::Arc,
@@ -19,11 +19,11 @@ use crate::{
     system::Target,
 };
 
-/// Between two attempts to read.
+/// Delay between read attempts.
 const PAUSE: Duration = Duration::from_millis(2);
-/// Of one attempt, with its connection.
+/// Timeout for one attempt, including the connection setup.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// For the first read.
+/// Timeout for the first successful read.
 const LIMIT: Duration = Duration::from_mins(5);
 
 const OURS: &str = "ours, s from kill -9 to the first get";
@@ -61,7 +61,7 @@ pub(crate) async fn run(options: &cli::Restart) -> Result<()> {
         Bed::prepare(options.peer, shape, Workload::A, bench).await?,
     ];
     let memory = memory(&beds)?;
-    // From here on, one runs at a time: the other is stopped.
+    // From here on, only one system runs at a time. The other is paused.
     for bed in &beds {
         bed.pause()?;
     }
@@ -106,7 +106,8 @@ pub(crate) async fn run(options: &cli::Restart) -> Result<()> {
     publish("restart", bench, about, &sections)
 }
 
-/// Of each node beside the peer's of the same number.
+/// Returns one round per node, which pairs its memory usage with that of the other store's node with the same
+/// index.
 fn memory([ours, peer]: &[Bed; 2]) -> Result<Vec<Round>> {
     let pairs = ours.memory()?.into_iter().zip(peer.memory()?);
     let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
@@ -120,7 +121,7 @@ fn memory([ours, peer]: &[Bed; 2]) -> Result<Vec<Round>> {
         .collect())
 }
 
-/// Seconds for which a node does not answer.
+/// Kills and restarts a node, and returns its downtime in seconds.
 async fn away(bed: &mut Bed, victim: usize, settle: Duration) -> Result<f64> {
     bed.resume().await?;
     sleep(settle).await;
@@ -143,13 +144,14 @@ async fn away(bed: &mut Bed, victim: usize, settle: Duration) -> Result<f64> {
         bed.kind,
         victim + 1
     ));
-    // All of its clients are back before it is stopped.
+    // Wait until the client has reconnected before pausing the system.
     bed.resume().await?;
     bed.pause()?;
     Ok(took)
 }
 
-/// Whether the node itself reads a record that is there; it may ask others for it, as for any read.
+/// Returns true if the node serves a read of an existing record. It may query other replicas, as for any
+/// read.
 async fn answers(bed: &Bed, number: usize) -> bool {
     let reading = async {
         let target: Arc<dyn Target> = bed.connect_to(number).await?;

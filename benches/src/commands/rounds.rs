@@ -1,4 +1,4 @@
-//! Bars that are made of rounds: in each of them everything is measured once, and gives one figure of each bar.
+//! Benchmarks that run in rounds. Each round measures everything once and yields one sample per benchmark.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,15 @@ use crate::{
     stats::{Bars, Better, Interval, Verdict, bootstrap},
 };
 
-/// Figures of one round, by name.
+/// The measurements of one round, by name.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Round {
     pub(crate) figures: BTreeMap<String, f64>,
-    /// Why it does not count, if so.
+    /// The reason why the round is discarded, if it is.
     pub(crate) dropped: Option<String>,
 }
 
-/// What is to be reached, and how it is made of a round's figures.
+/// A benchmark: its threshold and target, and the function that computes its value from a round.
 pub(crate) struct Bar {
     pub(crate) name: &'static str,
     pub(crate) what: &'static str,
@@ -30,7 +30,7 @@ pub(crate) struct Bar {
     pub(crate) of: fn(&Round) -> Option<f64>,
 }
 
-/// What became of a bar.
+/// The result of a benchmark, with its verdict.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Judged {
     pub(crate) name: String,
@@ -41,9 +41,9 @@ pub(crate) struct Judged {
     pub(crate) verdict: Verdict,
 }
 
-/// Rounds with their bars.
+/// A report section: rounds and the benchmarks computed from them.
 pub(crate) struct Section<'a> {
-    /// What a reader must know of the figures.
+    /// A note that explains the measurements to the reader.
     pub(crate) note: String,
     pub(crate) rounds: Vec<Round>,
     pub(crate) bars: &'a [Bar],
@@ -58,12 +58,13 @@ impl Round {
         self.figures.insert(name.into(), value);
     }
 
-    /// One figure divided by another one.
+    /// Returns measurement `a` divided by measurement `b`, if both exist and the ratio is finite.
     pub(crate) fn ratio(&self, a: &str, b: &str) -> Option<f64> {
         Some(self.get(a)? / self.get(b)?).filter(|ratio| ratio.is_finite())
     }
 
-    /// Takes note that one of its runs does not count.
+    /// Marks the round as discarded if the run is invalid or other processes used more than `foreign_max`
+    /// cores.
     pub(crate) fn check(&mut self, run: &str, figures: &Figures, foreign_max: f64) {
         let foreign = figures.cores.foreign;
         let void = figures
@@ -75,7 +76,7 @@ impl Round {
         self.dropped = self.dropped.take().or(void).or_else(disturbed);
     }
 
-    /// Takes the latencies of a run, if it has any.
+    /// Records the latencies of a run, if it has any.
     pub(crate) fn take_latency(&mut self, run: &str, figures: &Figures) {
         if let Some(latency) = &figures.latency {
             self.set(format!("{run}, samples"), latency.samples as f64);
@@ -95,7 +96,7 @@ impl Bar {
 }
 
 impl Judged {
-    /// By the bad end of the ratios' interval.
+    /// Computes the verdict from the worse end of the ratios' confidence interval.
     pub(crate) fn of(name: &str, what: &str, better: Better, bars: Bars, ratios: &[f64]) -> Self {
         let ratio = bootstrap(ratios);
         Self {
@@ -109,7 +110,7 @@ impl Judged {
     }
 }
 
-/// Measures so many rounds, by their numbers from 1, and says what each has come to.
+/// Runs `count` rounds, numbered from 1, and prints whether each is valid.
 pub(crate) async fn measure(
     count: u32,
     mut round: impl AsyncFnMut(u32) -> Result<Round>,
@@ -124,7 +125,8 @@ pub(crate) async fn measure(
     Ok(rounds)
 }
 
-/// Prints tables and bars, and writes the JSON with `about`. An error if a bar has no figure.
+/// Prints the tables and verdicts, and writes the JSON report including `about`. Fails if a benchmark has no
+/// result.
 pub(crate) fn publish(command: &str, bench: &Bench, about: Value, sections: &[Section<'_>]) -> Result<()> {
     let mut told = Vec::new();
     let mut missing = None;

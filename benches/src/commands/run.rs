@@ -1,4 +1,4 @@
-//! `kvbench run`: one system, under one load or several in turn.
+//! `kvbench run`: measures one system under one workload, or several in sequence.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(options: &cli::Run) -> Result<()> {
     })
 }
 
-/// The figures of each workload, and what the servers guarantee.
+/// Runs the workloads. Returns their results and a description of the servers' durability guarantee.
 async fn servers(options: &cli::Run) -> Result<(Vec<Value>, String)> {
     let shape = options.bench.shape(options.workload);
     let mut bed = Bed::prepare(options.target, shape, options.workload, &options.bench).await?;
@@ -89,7 +89,7 @@ async fn rocks(options: &cli::Run) -> Result<(Vec<Value>, String)> {
     Ok((vec![figures], guarantee.to_owned()))
 }
 
-/// Percentile and microseconds.
+/// Returns the latency curve as (percentile, microseconds) points.
 fn curve(figures: &Value) -> Vec<(f64, f64)> {
     serde_json::from_value(figures["latency"]["curve"].clone()).unwrap_or_default()
 }

@@ -1,8 +1,9 @@
-//! `kvbench stall`: what clients notice of a node that stops for a moment, again and again. G26.
+//! `kvbench stall`: measures client latency while one node is repeatedly paused for a moment.
 //!
-//! Of three nodes each has a replica of every record and coordinates a third of the reads. A coordinator asks as many replicas as it
-//! needs beside its own, and others when one is late; what else can be held up are the reads that the stopped node coordinates. For
-//! these the client asks another node. Extra are the client's requests beyond one for each read, and the nodes' beyond R - 1.
+//! Each of the three nodes has a replica of every record and coordinates a third of the reads. A coordinator
+//! queries only as many replicas as it needs, and sends a hedged request if one is slow. Reads that the
+//! paused node coordinates are also delayed, so the client hedges those to another node. Extra requests are
+//! the client's requests beyond one per read, and the nodes' requests beyond R - 1.
 
 use std::{
     sync::mpsc::{self, RecvTimeoutError},
@@ -22,14 +23,14 @@ use crate::{
     stats::{Bars, Better},
 };
 
-/// Of every second.
+/// Time per second for which the node is paused.
 const STOPPED: Duration = Duration::from_millis(100);
 const RUNNING: Duration = Duration::from_millis(900);
-/// R of the ring.
+/// The cluster's read quorum, R.
 const READS_NEEDED: u32 = 2;
-/// Labels of the metric that counts what nodes ask each other.
+/// Labels of the metric that counts requests between nodes.
 const REPLICA_REQUESTS: &str = r#"direction="sent",from="nodes",kind="requests""#;
-/// Of a closed loop's.
+/// Request rate, as a fraction of the closed-loop throughput.
 const RATE_SHARE: f64 = 0.4;
 
 const CALM: &str = "calm, p99.9 us";
@@ -109,14 +110,14 @@ async fn take(options: &cli::Stall, bed: &Bed, rate: f64, run: &str, round: &mut
     Ok(())
 }
 
-/// A thread that stops a node and lets it go on, and never leaves it stopped.
+/// A thread that repeatedly pauses and resumes a node. It always resumes the node before it exits.
 struct Stalls {
     end: mpsc::Sender<()>,
     thread: std::thread::JoinHandle<Result<()>>,
 }
 
 impl Stalls {
-    /// Of the first node.
+    /// Starts pausing the first node.
     fn begin(bed: &Bed) -> Result<Self> {
         let pid = *bed.pids.first().context("no node runs")?;
         let (end, ended) = mpsc::channel();
@@ -139,7 +140,7 @@ impl Stalls {
     }
 
     fn end(self) -> Result<()> {
-        // Fails only if the thread has ended, which its result explains.
+        // Fails only if the thread has already exited. Its result then has the cause.
         let _ = self.end.send(());
         match self.thread.join() {
             Ok(result) => result,

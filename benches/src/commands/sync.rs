@@ -1,7 +1,8 @@
-//! `kvbench sync`: how many puts one sync of the disk carries. G12.
+//! `kvbench sync`: measures group commit, as the number of puts per disk sync.
 //!
-//! A put is acknowledged once W of its N replicas have synced it, so that of P puts a second each of S nodes has synced P W / S for an
-//! acknowledgement; N - W more follow, which nobody has waited for and which do not count. All nodes share this machine's disk.
+//! A put is acknowledged once W of its N replicas have synced it. At P puts per second, each of S nodes
+//! therefore syncs P * W / S puts per second that a client waits for. The remaining N - W syncs of each put
+//! are not counted. All nodes share one disk.
 
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ async fn round(options: &cli::Sync, bed: &Bed) -> Result<Round> {
     Ok(round)
 }
 
-/// On the file system that the nodes are on.
+/// Measures syncs per second on the nodes' file system.
 async fn disk(options: &cli::Sync, bed: &Bed, elapsed: Duration) -> Result<f64> {
     let (dir, bytes) = (bed.ring()?.dir().to_owned(), options.bench.value_bytes);
     let syncing = tokio::task::spawn_blocking(move || syncs_per_s(&dir, bytes, elapsed));

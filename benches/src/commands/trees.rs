@@ -1,8 +1,9 @@
-//! `kvbench trees`: what it costs a put that hash trees are kept of all records. G22.
+//! `kvbench trees`: measures the cost that maintaining Merkle trees adds to a put.
 //!
-//! No node can do without its trees, and a switch that only a benchmark needs would be another program. So a node's writer runs by
-//! itself, followed by trees and followed by nobody; what trees add there, each of a put's N replicas adds to it. Flushes and
-//! compactions of RocksDB, on threads of their own, are left out of that: they are the same for both, and come in lumps.
+//! A node cannot run without its trees, and a benchmark-only switch would change the program under test. So
+//! the node's writer runs on its own, with and without trees. A put pays the difference on each of its N
+//! replicas. RocksDB's background flushes and compactions are excluded: they are the same in both cases, and
+//! bursty.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::{
     system::Durability,
 };
 
-/// Writes at a time, to nodes and to a writer alike.
+/// Concurrent writes, both to the nodes and to the standalone writer.
 const TASKS: u32 = 64;
 
 const WITH: &str = "us of a writer / write, with trees";

@@ -1,4 +1,5 @@
-//! When operations are sent: in a closed loop when the one before is answered, in an open loop when they are due.
+//! Schedules operations. A closed loop sends the next operation when the previous one completes; an open loop
+//! sends at a fixed rate.
 
 use std::{
     fmt::{self, Display},
@@ -22,32 +23,33 @@ use super::{
 };
 use crate::system::Target;
 
-/// For what is under way at the end of an open loop. What is not answered by then has failed.
+/// Timeout for the operations in flight at the end of an open loop. Operations that exceed it count as
+/// failed.
 const DRAIN: Duration = Duration::from_secs(10);
-/// No open loop lasts longer.
+/// Maximum duration of an open loop.
 const LONGEST: Duration = Duration::from_hours(1);
-/// A record is written again so often while records are loaded.
+/// Maximum write attempts per record during the initial load.
 const LOAD_ATTEMPTS: u32 = 10;
-/// Between two such attempts.
+/// Delay between write attempts during the initial load.
 const LOAD_PAUSE: Duration = Duration::from_millis(100);
 
-/// How operations follow each other.
+/// The load pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Pace {
-    /// So many tasks, each with one operation under way.
+    /// Closed loop: this many tasks, each with one operation in flight.
     Closed(u32),
-    /// So many operations a second, whatever becomes of them.
+    /// Open loop: this many operations per second, regardless of responses.
     Rate(f64),
 }
 
-/// When a load ends.
+/// The stop condition of a run.
 #[derive(Debug, Clone)]
 pub(crate) enum Until {
     Elapsed(Duration),
-    /// Of a closed loop, in all.
+    /// After this many operations in total. Closed loop only.
     Operations(u64),
-    /// Of an open loop: once this is true, or after an hour.
+    /// When the channel's value becomes true, or after an hour. Open loop only.
     Told(watch::Receiver<bool>),
 }
 
@@ -60,7 +62,7 @@ impl Display for Pace {
     }
 }
 
-/// Runs a load to its end.
+/// Runs a load until the stop condition is met.
 pub(crate) async fn drive(
     target: &Arc<dyn Target>,
     load: &Arc<Load>,
@@ -107,7 +109,7 @@ pub(crate) async fn fill(target: &Arc<dyn Target>, load: &Arc<Load>, tasks: usiz
         .await
 }
 
-/// Each task performs `each` operations at most.
+/// Runs a closed loop in which each task performs at most `each` operations.
 async fn closed(
     target: &Arc<dyn Target>,
     load: &Arc<Load>,
@@ -150,7 +152,8 @@ async fn one_loop(
     recorder
 }
 
-/// A thread of its own keeps time: the runtime's timer counts in milliseconds, and its threads are busy.
+/// Runs an open loop. A dedicated thread schedules the operations, because the runtime's timer has only
+/// millisecond resolution and its threads are busy.
 async fn open(
     target: &Arc<dyn Target>,
     load: &Arc<Load>,
@@ -186,7 +189,7 @@ async fn open(
                     return number;
                 }
                 let due = began + Duration::from_secs_f64(number as f64 / rate);
-                // Late ones are sent at once, each with its own due time: no back-off.
+                // Late operations are sent immediately and keep their scheduled time. There is no back-off.
                 if let Some(early) = due.checked_duration_since(Instant::now()) {
                     std::thread::sleep(early);
                 }
@@ -209,7 +212,7 @@ async fn open(
     };
     let thread = std::thread::Builder::new().name("pace".to_owned()).spawn(sender);
     let thread = thread.context("cannot start the thread that keeps time")?;
-    // Answers none; it ends with the thread.
+    // Returns `None` when the thread exits and drops the sender.
     let _ = sent_all.recv().await;
     let Ok(sent) = thread.join() else {
         bail!("the thread that keeps time has ended badly");
@@ -234,7 +237,7 @@ mod tests {
     use super::*;
     use crate::load::workload::{Distribution, Plan, Workload};
 
-    /// Serves one operation at a time, each in `takes`.
+    /// A target that serves one operation at a time. Each lasts `takes`.
     struct Slow {
         one: tokio::sync::Mutex<()>,
         takes: Duration,
@@ -254,7 +257,7 @@ mod tests {
         }
     }
 
-    /// Tells of every put.
+    /// A target that reports every put on a channel.
     struct Noted(mpsc::UnboundedSender<()>);
 
     impl Target for Noted {
@@ -280,7 +283,8 @@ mod tests {
         (Arc::new(Slow { one, takes }), load)
     }
 
-    /// The point of an open loop: who comes while the server is busy has waited from when it was due.
+    /// An open loop avoids coordinated omission: latency includes the time that an operation waits for a busy
+    /// server.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_open_loop_counts_what_waits() {
         let (target, load) = slow(Duration::from_millis(10));
@@ -290,7 +294,7 @@ mod tests {
             (recorder.done(), recorder.failed(), recorder.slip.len()),
             (40, 0, 40)
         );
-        // 40 operations of 10 ms each that were due within 200 ms: the last one waits for 200 ms and more.
+        // 40 operations of 10 ms each are scheduled within 200 ms, so the last one waits for at least 200 ms.
         assert!(recorder.latency().unwrap().max_us >= 190_000.0);
     }
 

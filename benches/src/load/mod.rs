@@ -1,13 +1,13 @@
-//! Load: `zipf` says which records are popular, `workload` what is done with them, `drive` when, `recorder`
-//! how long it took; `warm` how long it is done before anything is measured.
+//! The load generator. `zipf` picks records, `workload` picks operations, `drive` schedules them, `recorder`
+//! records latencies, and `warm` decides when the warm-up is over.
 
-/// Levels before the servers.
+/// Nice value of the load generator's threads, which puts them ahead of the servers.
 const NICE: i32 = -10;
 
-/// Puts the calling thread before the servers, where that may be done (root, as a rule): an operation that is sent late, because all
-/// processors are with the servers, says nothing about them.
+/// Raises the calling thread's priority above the servers', if permitted (usually only for root). An
+/// operation that is sent late because the servers occupy all cores would distort their latency.
 pub(crate) fn go_first() {
-    // Else late sends are found by the slip.
+    // If this fails, late sends still show up in the run's `slip`.
     let _ = rustix::process::setpriority_process(None, NICE);
 }
 

@@ -1,4 +1,4 @@
-//! What operations took, and whether a run was driven well enough to count.
+//! Records operation latencies and failures, and decides whether a run is valid.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,33 +7,34 @@ use serde::Serialize;
 
 use super::workload::{Operation, Outcome};
 
-/// Longest latency that is told apart.
+/// Longer latencies are clamped to this value.
 const LONGEST: Duration = Duration::from_mins(1);
-/// Digits that are kept.
+/// Significant digits of the histograms.
 const DIGITS: u8 = 3;
-/// Operations that were sent later than this at the 99th percentile measure the load tool and its machine.
+/// Maximum p99 send delay. Beyond it, a run measures the load generator and its machine rather than the
+/// servers.
 const SLIP_P99_MAX: Duration = Duration::from_millis(2);
-/// A 99.9th percentile of fewer samples is an anecdote.
+/// Minimum number of samples for a meaningful 99.9th percentile.
 const P999_SAMPLES_MIN: u64 = 100_000;
-/// Different failures that are told apart.
+/// Maximum number of distinct error messages that are counted separately.
 const FAILURES_TOLD: usize = 8;
-/// Percentiles of a plot.
+/// Percentiles that are plotted.
 const PLOTTED: [f64; 14] = [
     0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.5, 99.9, 99.95, 99.99, 99.999, 100.0,
 ];
 
-/// Counts of one task, or of all.
+/// Latencies and failures of one task, or merged from all tasks.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorder {
     pub(crate) reads: Histogram<u64>,
     pub(crate) writes: Histogram<u64>,
-    /// How much later than due operations were sent; empty in a closed loop.
+    /// Delay between the scheduled and the actual send time. Empty in a closed loop.
     pub(crate) slip: Histogram<u64>,
     pub(crate) missing: u64,
     pub(crate) failures: BTreeMap<String, u64>,
 }
 
-/// A histogram's figures, in microseconds.
+/// Summary of a latency histogram, in microseconds.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Latency {
     pub(crate) samples: u64,
@@ -45,7 +46,7 @@ pub(crate) struct Latency {
     pub(crate) max_us: f64,
     /// Whether there are enough samples for the 99.9th percentile.
     pub(crate) p999_counts: bool,
-    /// Percentile and microseconds, for plots.
+    /// (percentile, microseconds) points for plots.
     pub(crate) curve: Vec<(f64, f64)>,
 }
 
@@ -97,7 +98,7 @@ impl Recorder {
             (&mut self.writes, &other.writes),
             (&mut self.slip, &other.slip),
         ] {
-            // Both grow as they must, so that no value is outside.
+            // Cannot fail: the histograms resize automatically.
             let _ = mine.add(others);
         }
         self.missing += other.missing;
@@ -114,14 +115,14 @@ impl Recorder {
         self.failures.values().sum()
     }
 
-    /// Reads and writes together.
+    /// Returns the combined latency of reads and writes.
     pub(crate) fn latency(&self) -> Option<Latency> {
         let mut all = self.reads.clone();
         let _ = all.add(&self.writes);
         latency(&all)
     }
 
-    /// Why the run does not count, if so.
+    /// Returns the reason why the run is invalid, if it is.
     pub(crate) fn void(&self) -> Option<String> {
         let slip = Duration::from_nanos(self.slip.value_at_quantile(0.99));
         if slip > SLIP_P99_MAX {
@@ -136,12 +137,12 @@ impl Recorder {
         if done == 0 {
             return Some(format!("no operation succeeded, {failed} failed"));
         }
-        // Failures are cheap for servers; a run with many would flatter them.
+        // Failed operations are cheap for the servers, so many failures would inflate the result.
         (failed * 1000 > done).then(|| format!("{failed} of {} operations failed", done + failed))
     }
 }
 
-/// None without samples.
+/// Summarizes a histogram. Returns `None` if it is empty.
 pub(crate) fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
     if histogram.is_empty() {
         return None;
@@ -160,7 +161,7 @@ pub(crate) fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
     })
 }
 
-/// What is longer than the longest counts as that, so that every histogram can grow to hold it.
+/// Records a duration, clamped to [`LONGEST`] so that the histogram can always resize to hold it.
 fn note(histogram: &mut Histogram<u64>, duration: Duration) {
     let _ = histogram.record(duration.min(LONGEST).as_nanos() as u64);
 }

@@ -1,4 +1,5 @@
-//! When a system is warm: once the cost of an operation has stopped falling, whoever it is that learns (a compiler, a cache).
+//! Warm-up. A system is warm once its cost per operation has stopped falling, whether a JIT compiler or a
+//! cache caused the gain.
 
 use std::sync::Arc;
 
@@ -11,30 +12,30 @@ use super::{
 };
 use crate::{measure::Clocks, system::Target};
 
-/// Operations whose cost is looked at together.
+/// Operations per measurement window.
 const WINDOW: u64 = 20_000;
-/// At least so many of them: 200,000 operations.
+/// Minimum number of windows: 200,000 operations.
 const WINDOWS_MIN: usize = 10;
-/// At most: 1,000,000 operations.
+/// Maximum number of windows: 1,000,000 operations.
 const WINDOWS_MAX: usize = 50;
-/// The last so many must not have made it cheaper than it was before, ...
+/// Number of most recent windows that are compared with the earlier ones.
 const WINDOWS_LAST: usize = 5;
-/// ... but for this share.
+/// Maximum relative cost reduction in the most recent windows for the system to count as warm.
 const GAIN_MAX: f64 = 0.05;
 
-/// How a system was warmed up.
+/// Statistics of a warm-up.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct WarmUp {
     pub(crate) operations: u64,
-    /// Server processor time of an operation, in microseconds, of 20,000 after 20,000 operations.
+    /// Server CPU time per operation in microseconds, for each window of 20,000 operations.
     pub(crate) us_per_operation: Vec<f64>,
-    /// Whether it had stopped falling; false, too, if the number of operations was given.
+    /// Whether the cost had stopped falling. Always false if the number of operations was fixed.
     pub(crate) settled: bool,
     pub(crate) failed: u64,
 }
 
-/// Whether more operations would hardly make it cheaper. The best of some windows is looked at, since all that disturbs a window makes
-/// it dearer; and several, since what becomes cheaper slowly does so by little from each window to the next.
+/// Returns true if more operations would barely reduce the cost. Compares minima, because noise only makes a
+/// window more expensive. Uses several windows, because a slow improvement is small between adjacent windows.
 fn is_settled(us_per_operation: &[f64]) -> bool {
     if us_per_operation.len() < WINDOWS_MIN {
         return false;
@@ -44,7 +45,8 @@ fn is_settled(us_per_operation: &[f64]) -> bool {
     best(last) >= best(before) * (1.0 - GAIN_MAX)
 }
 
-/// Loads a system until it is warm, or with exactly so many operations. `pids` are its servers.
+/// Runs the load until the system is warm, or for `exactly` operations if set. `pids` are the system's
+/// servers.
 pub(crate) async fn warm_up(
     target: &Arc<dyn Target>,
     load: &Arc<Load>,
@@ -77,7 +79,7 @@ pub(crate) async fn warm_up(
 mod tests {
     use super::*;
 
-    /// After how many windows a series is settled.
+    /// Returns the number of windows after which the series `cost` is settled.
     fn settled_after(cost: impl Fn(usize) -> f64) -> Option<usize> {
         let costs: Vec<f64> = (0..WINDOWS_MAX).map(cost).collect();
         (1..=WINDOWS_MAX).find(|&windows| is_settled(&costs[..windows]))
@@ -92,7 +94,7 @@ mod tests {
 
     #[test]
     fn what_still_becomes_cheaper_is_not_warm_however_slowly() {
-        // By 3 % a window until the 30th: no two neighbours are 5 % apart.
+        // The cost falls by 3 % per window until the 30th, so adjacent windows never differ by 5 %.
         let falling = |window: usize| 400.0 * 0.97_f64.powf(window.min(30) as f64);
         let windows = settled_after(falling).unwrap();
         assert!((30..=36).contains(&windows), "{windows}");

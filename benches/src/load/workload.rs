@@ -1,4 +1,4 @@
-//! What is asked for: YCSB's core workloads, except E (scans), which no store has whose keys are spread by a hash.
+//! YCSB's core workloads, except E (range scans), which hash-partitioned stores do not support.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +19,7 @@ use crate::{chance::Chance, system::Target};
 
 /// YCSB's keys: `user` and a number of 20 digits.
 const KEY_BYTES_MIN: usize = 24;
-/// Values are cut from so much randomness, which no compression makes smaller.
+/// Size of the incompressible random buffer from which values are sliced.
 const RANDOM_BYTES: usize = 1 << 20;
 
 /// A mix of operations.
@@ -32,9 +32,9 @@ pub(crate) enum Workload {
     B,
     /// Reads
     C,
-    /// 95 % reads of what was inserted last, 5 % insertions
+    /// 95 % reads of recently inserted records, 5 % inserts
     D,
-    /// Half reads, half read-modify-writes: the cart of the paper
+    /// Half reads, half read-modify-writes: the shopping cart of the Dynamo paper
     F,
     /// Writes
     Put,
@@ -44,7 +44,7 @@ pub(crate) enum Workload {
     Siblings,
 }
 
-/// Which records are asked for, except by d and siblings.
+/// The key distribution. Workloads d and siblings ignore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Distribution {
@@ -54,7 +54,7 @@ pub(crate) enum Distribution {
     Uniform,
 }
 
-/// What a load consists of.
+/// The parameters of a load.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) workload: Workload,
@@ -74,24 +74,24 @@ pub(crate) enum Operation {
     Modify(u64),
 }
 
-/// What became of one.
+/// The result of an operation that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
-    /// A read of a record that is there found nothing.
+    /// A read did not find an existing record.
     Missing,
 }
 
-/// A plan at work, shared by all tasks.
+/// The runtime state of a [`Plan`], shared by all tasks.
 pub(crate) struct Load {
     pub(crate) plan: Plan,
     random: Bytes,
     inserted: Frontier,
-    /// Of chance, taken so far.
+    /// Number of random number streams allocated so far.
     streams: AtomicU64,
 }
 
-/// One task's operations.
+/// The operation generator of one task.
 pub(crate) struct Source {
     load: Arc<Load>,
     chance: Chance,
@@ -117,7 +117,7 @@ impl Plan {
 }
 
 impl Workload {
-    /// Operations of a hundred that only read.
+    /// Returns the percentage of read-only operations.
     fn reads_percent(self) -> u64 {
         match self {
             Self::A | Self::F => 50,
@@ -143,7 +143,8 @@ impl Load {
         })
     }
 
-    /// Another workload on the same records. It does not repeat this one's keys, which caches would still hold.
+    /// Returns a load with another workload on the same records. It does not repeat this load's key sequence,
+    /// which may still be cached.
     pub(crate) fn followed_by(&self, workload: Workload) -> Arc<Self> {
         let next = Self::new(Plan {
             workload,
@@ -153,13 +154,13 @@ impl Load {
         next
     }
 
-    /// The number of the first of so many streams of chance that no run has had: the next run asks for other keys than the
-    /// last, while two systems that are given the same runs are asked for the same.
+    /// Allocates `count` unused random number streams and returns the number of the first. Successive runs
+    /// therefore use different key sequences, while two systems that perform the same runs use the same ones.
     pub(crate) fn streams(&self, count: u32) -> u64 {
         self.streams.fetch_add(u64::from(count), Ordering::Relaxed)
     }
 
-    /// The operations of stream `number`.
+    /// Returns the operation generator for stream `number`.
     pub(crate) fn source(self: &Arc<Self>, number: u64) -> Source {
         let plan = &self.plan;
         Source {
@@ -170,7 +171,7 @@ impl Load {
         }
     }
 
-    /// `user` and the record's number, hashed, so that neighbours are apart.
+    /// Returns a record's key: `user` followed by the hash of its number, which scatters adjacent records.
     pub(crate) fn key(&self, record: u64) -> Bytes {
         let digits = self.plan.key_bytes - 4;
         format!("user{:0digits$}", fnv(record)).into()
@@ -199,7 +200,8 @@ impl Load {
             }
             Operation::Insert(record) => {
                 let done = target.put(self.key(record), value).await;
-                // Failed ones too, or the frontier would stop there; a read then counts as missing.
+                // Mark failed inserts as done too, or the frontier would stall. Reads of such a record count
+                // as missing.
                 self.inserted.done(record);
                 done.map(|()| Outcome::Done)
             }
@@ -248,7 +250,8 @@ impl Source {
     }
 }
 
-/// Insertions in any order, of which readers see the part without gaps: YCSB's `AcknowledgedCounterGenerator`.
+/// Tracks inserts that complete out of order, and exposes their contiguous prefix to readers. This is YCSB's
+/// `AcknowledgedCounterGenerator`.
 struct Frontier {
     next: AtomicU64,
     count: AtomicU64,
@@ -278,7 +281,7 @@ impl Frontier {
         self.count.store(count, Ordering::Relaxed);
     }
 
-    /// All records below are there.
+    /// Returns the length of the contiguous prefix of inserted records.
     fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
@@ -301,7 +304,7 @@ mod tests {
         })
     }
 
-    /// Percent of reads, writes, insertions, read-modify-writes.
+    /// Returns the percentages of reads, writes, inserts and read-modify-writes.
     fn shares(workload: Workload) -> [i64; 4] {
         let mut source = load(workload, Distribution::Zipf).source(0);
         let mut counts = [0_i64; 4];
@@ -397,7 +400,7 @@ mod tests {
                 other => panic!("{other:?} in d"),
             }
         }
-        // 1 / zeta(1000..1500) of 9,500.
+        // Expect 1 / zeta(1000..1500) of the 9,500 reads.
         assert!((1000..1500).contains(&newest), "{newest}");
     }
 

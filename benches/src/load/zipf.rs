@@ -1,16 +1,16 @@
-//! Which records are popular: the Zipfian generators of YCSB (Gray et al., "Quickly generating billion-record synthetic
-//! databases", SIGMOD 1994), number for number.
+//! An exact port of YCSB's Zipfian generators (Gray et al., "Quickly generating billion-record synthetic
+//! databases", SIGMOD 1994).
 
 use crate::chance::Chance;
 
 /// YCSB's constant: the probability of rank k is proportional to 1 / k^0.99.
 const THETA: f64 = 0.99;
-/// `ScrambledZipfianGenerator` draws ranks of so many items, whatever the number of records, ...
+/// Number of items from which `ScrambledZipfianGenerator` draws ranks, regardless of the number of records.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
-/// ... for which it carries zeta along.
+/// YCSB's precomputed zeta for [`SCRAMBLED_ITEMS`].
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
-/// Ranks from 0, the most popular one.
+/// A Zipfian generator of ranks. Rank 0 is the most popular.
 #[derive(Debug, Clone)]
 pub(crate) struct Zipf {
     items: u64,
@@ -19,7 +19,7 @@ pub(crate) struct Zipf {
 }
 
 impl Zipf {
-    /// Of so many items, at least 1; takes as many steps.
+    /// Creates a generator over `items` items, which must be at least 1. Takes O(items) time.
     pub(crate) fn new(items: u64) -> Self {
         Self::with_zeta(items, zeta(0, items, 0.0))
     }
@@ -33,7 +33,7 @@ impl Zipf {
         }
     }
 
-    /// Takes more items in; takes as many steps as there are new ones.
+    /// Extends the generator to `items` items. Takes time linear in the number of new items.
     pub(crate) fn grow(&mut self, items: u64) {
         if items > self.items {
             *self = Self::with_zeta(items, zeta(self.items, items, self.zeta));
@@ -57,7 +57,7 @@ impl Zipf {
     }
 }
 
-/// Popular records spread over all of them: `ScrambledZipfianGenerator`.
+/// YCSB's `ScrambledZipfianGenerator`, which scatters the popular records over the key space.
 #[derive(Debug, Clone)]
 pub(crate) struct Scrambled {
     ranks: Zipf,
@@ -77,7 +77,7 @@ impl Scrambled {
     }
 }
 
-/// YCSB's `fnvhash64`: FNV-1a of the eight bytes from the lowest on, without its sign.
+/// YCSB's `fnvhash64`: the absolute value of the signed FNV-1a hash of the little-endian bytes.
 pub(crate) fn fnv(number: u64) -> u64 {
     let hash = number
         .to_le_bytes()
@@ -88,7 +88,7 @@ pub(crate) fn fnv(number: u64) -> u64 {
     hash.cast_signed().unsigned_abs()
 }
 
-/// The sum of 1 / k^theta for k up to `items`, given that for `known`.
+/// Returns the sum of 1 / k^theta for k up to `items`, given the partial `sum` up to `known`.
 fn zeta(known: u64, items: u64, sum: f64) -> f64 {
     (known..items).fold(sum, |sum, index| sum + 1.0 / ((index + 1) as f64).powf(THETA))
 }
@@ -124,7 +124,8 @@ mod tests {
         assert!((0.68..0.74).contains(&upper_tenth), "{upper_tenth}");
     }
 
-    /// By Euler and Maclaurin, zeta(n) = n^(1-theta) / (1-theta) + the Riemann zeta function of theta + ...
+    /// By the Euler-Maclaurin formula, zeta(n) = n^(1-theta) / (1-theta) + the Riemann zeta function of theta
+    /// + ...
     #[test]
     fn the_constant_of_ten_billion_items_is_right() {
         let riemann =
@@ -167,7 +168,7 @@ mod tests {
         let hottest = fnv(0) % 1000;
         assert_ne!(hottest, 0);
         let expected = 1.0 / SCRAMBLED_ZETA;
-        // What the unpopular ranks add to its record is a thousandth of the rest.
+        // The unpopular ranks that hash to the same record add about 0.001.
         assert!(
             (hits[hottest as usize] - expected - 0.001).abs() < 0.003,
             "{}",

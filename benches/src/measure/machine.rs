@@ -1,22 +1,22 @@
-//! What the whole machine did.
+//! Machine-wide CPU usage and hardware information, from `/proc`.
 
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-/// Of `/proc/stat`, on every Linux that Rust supports.
+/// Tick rate of `/proc/stat` on every Linux that Rust supports.
 const TICKS_PER_S: f64 = 100.0;
 
-/// Time of all processors since the start, in ticks.
+/// CPU time of all cores since boot, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticks {
-    /// User, nice, system.
+    /// User, nice and system time.
     pub(crate) busy: u64,
-    /// Those of the network among them: no process's clock counts what the kernel does there for it.
+    /// Interrupt time, including network processing. No process's CPU clock includes it.
     pub(crate) interrupts: u64,
     pub(crate) steal: u64,
 }
 
-/// The same between two moments, in seconds.
+/// The difference between two [`Ticks`] samples, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spent {
     pub(crate) busy: f64,
@@ -24,7 +24,7 @@ pub(crate) struct Spent {
     pub(crate) steal: f64,
 }
 
-/// What figures were measured on.
+/// The machine on which the benchmark ran.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Machine {
     pub(crate) processor: String,
@@ -50,7 +50,7 @@ impl Ticks {
 }
 
 impl Machine {
-    /// What cannot be found out stays empty: it describes figures and decides nothing.
+    /// Describes this machine. Fields that cannot be read stay empty, since they are only informational.
     pub(crate) fn describe() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {
@@ -68,7 +68,7 @@ impl Machine {
     }
 }
 
-/// Processes that ran or waited for a processor, on average over the last minute.
+/// Returns the one-minute load average.
 pub(crate) fn load_average() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/loadavg").context("cannot read /proc/loadavg")?;
     let first = text
@@ -78,7 +78,8 @@ pub(crate) fn load_average() -> Result<f64> {
     first.context("/proc/loadavg does not begin with a number")
 }
 
-/// `cpu  user nice system idle iowait irq softirq steal guest guest_nice`; guests count as user, too.
+/// Parses `cpu  user nice system idle iowait irq softirq steal guest guest_nice`. Guest time is included in
+/// user time.
 fn parse_stat(text: &str) -> Option<Ticks> {
     let line = text.lines().next()?.strip_prefix("cpu ")?;
     let ticks: Vec<u64> = line

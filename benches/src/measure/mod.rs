@@ -1,4 +1,4 @@
-//! What a run cost: processor time, memory, and what else this machine did meanwhile.
+//! Measures the cost of a run: CPU time, memory, and other activity on the machine.
 
 pub(crate) mod machine;
 
@@ -12,7 +12,7 @@ use serde::Serialize;
 use machine::Ticks;
 use process::{own_cpu, servers_cpu};
 
-/// All clocks at one moment.
+/// A snapshot of all CPU clocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clocks {
     at: Instant,
@@ -22,27 +22,27 @@ pub(crate) struct Clocks {
     machine: Ticks,
 }
 
-/// What happened between two moments, in processors: 1.0 is one of them, busy all the time.
+/// Mean CPU usage over an interval, in cores: 1.0 is one fully busy core.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Cores {
     #[serde(skip)]
     pub(crate) elapsed: Duration,
-    /// The servers that are measured.
+    /// The servers under test.
     pub(crate) servers: f64,
-    /// Servers that are not, and run all the same.
+    /// Servers that are running but not being measured.
     pub(crate) bystanders: f64,
-    /// This program.
+    /// The `kvbench` process.
     pub(crate) client: f64,
-    /// Everything else.
+    /// All other processes.
     pub(crate) foreign: f64,
-    /// What the kernel did on interrupts, packets of loopback among it.
+    /// Kernel interrupt handling, including loopback packets.
     pub(crate) interrupts: f64,
-    /// What the hypervisor gave to other machines.
+    /// CPU time that the hypervisor gave to other virtual machines.
     pub(crate) steal: f64,
 }
 
 impl Clocks {
-    /// Reads them all; `bystanders` are the servers of another system.
+    /// Reads all clocks. `bystanders` are the servers of another system.
     pub(crate) fn read(servers: &[u32], bystanders: &[u32]) -> Result<Self> {
         Ok(Self {
             at: Instant::now(),
@@ -53,7 +53,7 @@ impl Clocks {
         })
     }
 
-    /// From `self` to `later`.
+    /// Returns the CPU usage between `self` and `later`.
     pub(crate) fn until(&self, later: &Self) -> Cores {
         let elapsed = later.at.saturating_duration_since(self.at);
         let seconds = elapsed.as_secs_f64().max(1e-9);
@@ -67,7 +67,7 @@ impl Clocks {
             servers,
             bystanders,
             client,
-            // Ticks are coarser than clocks, so that the difference may be a little below nothing.
+            // Ticks are coarser than the CPU clocks, so the difference can be slightly negative.
             foreign: (machine.busy / seconds - servers - bystanders - client).max(0.0),
             interrupts: machine.interrupts / seconds,
             steal: machine.steal / seconds,
@@ -76,7 +76,7 @@ impl Clocks {
 }
 
 impl Cores {
-    /// Server processor time of one operation, in microseconds, without what the servers use when idle.
+    /// Returns the server CPU time per operation in microseconds, minus the `idle` baseline (in cores).
     pub(crate) fn us_per_operation(&self, idle: f64, operations: u64) -> f64 {
         let busy_s = (self.servers - idle).max(0.0) * self.elapsed.as_secs_f64();
         busy_s * 1e6 / operations as f64
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn foreign_load_is_what_nobody_known_did() {
         let began = Instant::now();
-        // 10 s; servers 8 s, this program 5 s, the machine 1,600 ticks of 10 ms.
+        // Over 10 s, the servers use 8 s, `kvbench` 5 s, and the whole machine 1,600 ticks of 10 ms.
         let cores = clocks(began, 0, 1000, 0, 100).until(&clocks(began, 10, 9000, 5000, 1700));
         assert!((cores.servers - 0.8).abs() < 1e-9 && (cores.client - 0.5).abs() < 1e-9);
         assert!((cores.foreign - 0.3).abs() < 1e-9, "{cores:?}");

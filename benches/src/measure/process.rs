@@ -1,4 +1,4 @@
-//! Processor time and memory of processes.
+//! CPU time and memory usage of processes.
 
 use std::time::Duration;
 
@@ -10,17 +10,18 @@ use nix::{
 };
 use serde::Serialize;
 
-/// What a process holds.
+/// The memory usage of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Memory {
     pub(crate) pid: u32,
-    /// Resident, in bytes.
+    /// Resident set size.
     pub(crate) rss_bytes: u64,
-    /// The same with shared pages divided among those who share them, in bytes.
+    /// Proportional set size: shared pages are divided among the processes that share them.
     pub(crate) pss_bytes: u64,
 }
 
-/// User and system time of all of them since they began, in nanoseconds rather than in ticks of `/proc`.
+/// Returns the total user and system time of the processes, with nanosecond resolution rather than in `/proc`
+/// ticks.
 pub(crate) fn servers_cpu(pids: &[u32]) -> Result<Duration> {
     pids.iter().map(|&pid| server_cpu(pid)).sum()
 }
@@ -33,18 +34,18 @@ fn server_cpu(pid: u32) -> Result<Duration> {
     Ok(time.into())
 }
 
-/// Of this process.
+/// Returns the CPU time of this process.
 pub(crate) fn own_cpu() -> Result<Duration> {
     let time = ClockId::CLOCK_PROCESS_CPUTIME_ID.now();
     Ok(time.context("cannot read the processor clock")?.into())
 }
 
-/// Of those threads of this process whose names begin so.
+/// Returns the CPU time of this process's threads whose names start with `name`.
 pub(crate) fn own_threads_cpu(name: &str) -> Result<Duration> {
     let mut sum = Duration::ZERO;
     for thread in std::fs::read_dir("/proc/self/task").context("cannot list /proc/self/task")? {
         let thread = thread?.path();
-        // A thread may end meanwhile.
+        // A thread may exit concurrently.
         let read = |file| std::fs::read_to_string(thread.join(file)).unwrap_or_default();
         if read("comm").starts_with(name) {
             sum += on_processor(&read("schedstat"));
@@ -53,13 +54,13 @@ pub(crate) fn own_threads_cpu(name: &str) -> Result<Duration> {
     Ok(sum)
 }
 
-/// The first number of `/proc/.../schedstat`.
+/// Parses the CPU time, which is the first field of `/proc/.../schedstat`.
 fn on_processor(schedstat: &str) -> Duration {
     let ns = schedstat.split_whitespace().next();
     Duration::from_nanos(ns.and_then(|ns| ns.parse().ok()).unwrap_or_default())
 }
 
-/// Memory of each.
+/// Returns the memory usage of each process.
 pub(crate) fn memory(pids: &[u32]) -> Result<Vec<Memory>> {
     let read = |&pid: &u32| {
         let path = format!("/proc/{pid}/smaps_rollup");
@@ -81,7 +82,7 @@ fn rollup(pid: u32, text: &str) -> Option<Memory> {
     })
 }
 
-/// Stops processes by SIGSTOP, or lets them go on.
+/// Pauses processes with SIGSTOP, or resumes them with SIGCONT.
 pub(crate) fn pause(pids: &[u32], paused: bool) -> Result<()> {
     let signal = if paused { Signal::SIGSTOP } else { Signal::SIGCONT };
     pids.iter().try_for_each(|&pid| {

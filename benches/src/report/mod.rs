@@ -1,4 +1,4 @@
-//! What is told: a table on standard output, everything in JSON, plots in SVG.
+//! Reports results as tables on stdout, as JSON and as SVG plots.
 
 pub(crate) mod svg;
 
@@ -18,16 +18,16 @@ use crate::{
     stats::{Better, Interval, Verdict, median},
 };
 
-/// Of the JSON; grows when a field changes its meaning.
+/// Version of the JSON format. Increment it when a field changes its meaning.
 const FORMAT: u32 = 2;
 
-/// As in JSON and on the command line.
+/// Returns the name that an enum value has in JSON and on the command line.
 pub(crate) fn name(value: impl Serialize) -> String {
     let value = serde_json::to_value(value).unwrap_or_default();
     value.as_str().unwrap_or("?").to_owned()
 }
 
-/// One run.
+/// Formats the results of one run.
 pub(crate) fn run_table(target: Kind, guarantee: &str, figures: &Value) -> String {
     let mut table = table(["figure", "value"]);
     let number = |path: &str, digits: usize| {
@@ -81,7 +81,7 @@ pub(crate) fn run_table(target: Kind, guarantee: &str, figures: &Value) -> Strin
     text
 }
 
-/// All steps of `best`.
+/// Formats all steps of `kvbench best`.
 pub(crate) fn steps_table(target: Kind, guarantee: &str, steps: &[(u32, Figures)], best: usize) -> String {
     let mut table = table([
         "at a time",
@@ -114,7 +114,7 @@ pub(crate) fn steps_table(target: Kind, guarantee: &str, steps: &[(u32, Figures)
     format!("{target}: {guarantee}\n{table}")
 }
 
-/// All pairs, and what they come to.
+/// Formats all pairs and their verdicts.
 pub(crate) fn pair_table(names: &[String; 2], guarantees: &[String; 2], outcome: &Outcome) -> String {
     let metrics = outcome.pairs.first().map_or(&[][..], |pair| &pair.compared);
     let mut heads = vec!["pair".to_owned()];
@@ -169,7 +169,7 @@ pub(crate) fn pair_table(names: &[String; 2], guarantees: &[String; 2], outcome:
     text + &verdicts(&outcome.judged)
 }
 
-/// Figures of all rounds, and the bars made of them.
+/// Formats the measurements of all rounds and the benchmarks' verdicts.
 pub(crate) fn rounds_table(note: &str, rounds: &[Round], judged: &[Judged]) -> String {
     let numbers = (1..=rounds.len()).map(|number| format!("round {number}"));
     let mut table = table(["figure", "median"].map(str::to_owned).into_iter().chain(numbers));
@@ -191,7 +191,7 @@ pub(crate) fn rounds_table(note: &str, rounds: &[Round], judged: &[Judged]) -> S
     text + &verdicts(judged)
 }
 
-/// As many digits as say something.
+/// Formats a value with a precision that suits its magnitude.
 fn significant(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 100.0 => format!("{value:.0}"),
@@ -243,7 +243,7 @@ fn verdict(
     )
 }
 
-/// Writes a report with what it was measured on and when.
+/// Writes a JSON report, adding the machine description and the time.
 pub(crate) fn write_json(path: Option<&Path>, command: &str, report: Value) -> Result<()> {
     write(path, || {
         let report = complete(command, report);
@@ -265,7 +265,7 @@ fn complete(command: &str, report: Value) -> Value {
     whole
 }
 
-/// Writes a file if one was asked for.
+/// Writes a file if `path` is set.
 pub(crate) fn write(path: Option<&Path>, text: impl FnOnce() -> String) -> Result<()> {
     let Some(path) = path else { return Ok(()) };
     fs::write(path, text()).with_context(|| format!("cannot write {}", path.display()))?;

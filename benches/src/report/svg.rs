@@ -1,4 +1,4 @@
-//! Two plots, written by hand: latencies by percentile, ratios by pair.
+//! Renders two SVG plots without a plotting library: latency by percentile, and ratio by pair.
 
 use std::fmt::Write as _;
 
@@ -6,14 +6,15 @@ use crate::stats::{Bars, Interval};
 
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 400.0;
-/// Around the plot, for labels.
+/// Margin around the plot, for labels.
 const MARGIN: f64 = 64.0;
-/// Of series, in turn; told apart by everybody, on white (Okabe and Ito).
+/// Series colours, from the colour-blind-safe palette of Okabe and Ito.
 const COLOURS: [&str; 4] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7"];
-/// The plot ends at so many nines: 99.999 %.
+/// Upper end of the percentile axis, in nines: 99.999 %.
 const NINES_MAX: f64 = 5.0;
 
-/// Each series is percentiles and microseconds; both axes are logarithmic, that of percentiles in nines.
+/// Plots series of (percentile, microseconds) points. Both axes are logarithmic; the percentile axis is in
+/// nines.
 pub(crate) fn latencies(series: &[(String, Vec<(f64, f64)>)]) -> String {
     let points = || {
         series
@@ -69,7 +70,8 @@ pub(crate) fn latencies(series: &[(String, Vec<(f64, f64)>)]) -> String {
     svg + "</svg>\n"
 }
 
-/// A point for each pair's ratio, hollow if it does not count; the median's interval as a band, the bars as dashes.
+/// Plots each pair's ratio as a point, which is hollow if the pair is discarded. The median's confidence
+/// interval is a band, and the threshold and target are dashed lines.
 pub(crate) fn ratios(title: &str, points: &[(f64, bool)], interval: Option<Interval>, bars: Bars) -> String {
     let finite = points
         .iter()
@@ -135,7 +137,7 @@ pub(crate) fn ratios(title: &str, points: &[(f64, bool)], interval: Option<Inter
     svg + "</svg>\n"
 }
 
-/// 90 % is one nine, 99 % two.
+/// Converts a percentile to nines: 90 % is one nine, 99 % is two.
 fn nines(percentile: f64) -> f64 {
     let rest = 1.0 - percentile / 100.0;
     if rest <= 0.0 {

@@ -1,4 +1,4 @@
-//! Apache Cassandra: the nearest in topology, quorums and durability.
+//! Runs Apache Cassandra, the store closest to Dynamo in topology, quorums and durability.
 
 use std::{fs, net::Ipv4Addr, path::Path, process::Command, time::Duration};
 
@@ -14,10 +14,10 @@ use crate::{
 
 const TEMPLATE: &str = include_str!("../../peers/cassandra.yaml");
 const LOGBACK: &str = include_str!("../../peers/logback.xml");
-/// What a JVM of its own takes to join, on a machine that is busy.
+/// Timeout for a node's JVM to start and join, on a busy machine.
 const JOIN: Duration = Duration::from_mins(3);
 
-/// What Cassandra's start says it lacks, one after the other, if a JVM 17 runs it without them.
+/// Module flags without which Cassandra fails to start on JVM 17.
 const MODULES: [&str; 4] = [
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
     "--add-exports=java.base/sun.nio.ch=ALL-UNNAMED",
@@ -25,10 +25,10 @@ const MODULES: [&str; 4] = [
     "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
 ];
 
-/// The smallest heap with which it is not busy with collecting garbage at these sizes of data.
+/// The smallest heap that avoids excessive garbage collection at the benchmark's data sizes.
 const HEAP: [&str; 4] = ["-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=300"];
 
-/// Starts Cassandra, node by node as it wants it.
+/// Starts Cassandra one node at a time, as it requires.
 pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Servers>>> {
     Box::pin(async move {
         let program = install("cassandra").await?;
@@ -44,7 +44,7 @@ pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Se
             let mut command = Command::new("java");
             command.args(arguments(&program, &folder));
             let mut child = Child::spawn(&format!("Cassandra {}", i + 1), command, &folder.join("log"))?;
-            // It listens to clients once it has joined, and two must not join at once.
+            // A node opens its client port once it has joined. Two nodes must not join concurrently.
             child
                 .until(JOIN, || async move {
                     TcpStream::connect((host, cql_port)).await.is_ok()
@@ -55,7 +55,7 @@ pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Se
         let hosts: Vec<String> = (0..shape.nodes)
             .map(|i| format!("{}:{cql_port}", host(i)))
             .collect();
-        // The first ones hear of the last one a little later than its clients do.
+        // The earlier nodes discover the last node shortly after it starts accepting clients.
         let nodes = usize::from(shape.nodes);
         for (child, host) in children.iter_mut().zip(&hosts) {
             child
@@ -93,7 +93,8 @@ fn write_configuration(folder: &Path, yaml: &str) -> Result<()> {
 }
 
 fn yaml(host: Ipv4Addr, folder: &Path, [storage_port, cql_port]: [u16; 2], durability: Durability) -> String {
-    // `batch` syncs as soon as the last sync has ended, for all who wait: group commit without a timer.
+    // `batch` starts a sync for all waiting writes as soon as the previous sync ends: group commit without a
+    // timer.
     let commitlog_sync = if durability.is_synced() {
         "commitlog_sync: batch"
     } else {
@@ -117,7 +118,7 @@ fn arguments(program: &Path, folder: &Path) -> Vec<String> {
         format!("-Dcassandra.config=file://{folder}/cassandra.yaml"),
         format!("-Dcassandra.storagedir={folder}"),
         "-Dcassandra-foreground=yes".to_owned(),
-        // Nodes that are known to be all there need not wait for others to be heard of.
+        // All nodes are known in advance, so skip most of the wait for gossip.
         "-Dcassandra.ring_delay_ms=2000".to_owned(),
         "-Dcassandra.skip_wait_for_gossip_to_settle=0".to_owned(),
         "-cp".to_owned(),

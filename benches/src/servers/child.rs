@@ -1,7 +1,8 @@
-//! Server processes. None outlives the one that started it, not even when that is killed with SIGKILL.
+//! Server processes. No server outlives `kvbench`, even if `kvbench` is killed with SIGKILL.
 //!
-//! Beside each a small shell waits on a pipe whose other end only we hold. The kernel closes the pipe however we end; the shell
-//! then kills the server. (The kernel's own way, a parent-death signal, would need unsafe code between fork and exec.)
+//! Each server has a watchdog shell that reads from a pipe whose write end only `kvbench` holds. The kernel
+//! closes the pipe when `kvbench` exits for any reason, and the watchdog then kills the server. (A
+//! parent-death signal would need unsafe code between fork and exec.)
 
 use std::{
     fs::{self, File},
@@ -24,14 +25,14 @@ use tokio::time::sleep;
 
 use crate::system::{Servers, Target};
 
-/// How often a condition is looked at. Each look may be a request, and start-up is not what is measured.
+/// Polling interval. Each poll may be a request, and startup time is not measured here.
 const LOOK: Duration = Duration::from_millis(100);
-/// A server that was asked to stop and has not is killed: its files are of no more use.
+/// Grace period after SIGTERM. The server is then killed, since its files are no longer needed.
 const STOP: Duration = Duration::from_secs(20);
-/// Lines of a log that are worth showing when its server has failed.
+/// Number of log lines shown when a server fails.
 const LOG_LINES: usize = 15;
 
-/// Kills at once, since the data of a measurement need not survive it.
+/// The watchdog script. It uses SIGKILL, since benchmark data need not survive.
 const WATCHDOG: &str = r#"
 trap '' INT TERM HUP
 read -r pid || exit 0
@@ -39,25 +40,25 @@ read -r gone && exit 0
 kill -KILL "$pid" 2>/dev/null
 "#;
 
-/// A server process. Dropped, it is killed.
+/// A server process, which is killed on drop.
 pub(crate) struct Child {
     name: String,
-    /// How it was started, and can be again.
+    /// Kept for restarting the server.
     command: Command,
     process: Process,
     log: PathBuf,
     watchdog: Watchdog,
 }
 
-/// The small shell beside a server.
+/// A shell process that kills a server when `kvbench` exits.
 struct Watchdog {
     shell: Process,
-    /// None only while dropping.
+    /// `None` once the pipe has been closed to end the watchdog.
     pipe: Option<ChildStdin>,
 }
 
 impl Child {
-    /// Starts a program whose output goes to the file `log`.
+    /// Starts a process and redirects its output to the file `log`.
     pub(crate) fn spawn(name: &str, mut command: Command, log: &Path) -> Result<Self> {
         let file = File::create(log).with_context(|| format!("create the log {}", log.display()))?;
         command
@@ -75,7 +76,7 @@ impl Child {
         })
     }
 
-    /// Kills it, and waits until it is gone.
+    /// Kills the server and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.process
             .kill()
@@ -85,7 +86,7 @@ impl Child {
         Ok(())
     }
 
-    /// Starts it again after [`Child::kill`], as it was started before; its log goes on.
+    /// Restarts the server after [`Child::kill`] with the same command, appending to the same log.
     pub(crate) fn launch(&mut self) -> Result<()> {
         (self.process, self.watchdog) = spawn(&self.name, &mut self.command)?;
         Ok(())
@@ -95,7 +96,7 @@ impl Child {
         self.process.id()
     }
 
-    /// Waits until the server is ready, but no longer than it lives.
+    /// Waits until `ready` returns true. Fails if the server exits or `limit` elapses.
     pub(crate) async fn until<F>(&mut self, limit: Duration, ready: impl Fn() -> F) -> Result<()>
     where
         F: Future<Output = bool>,
@@ -117,9 +118,9 @@ impl Child {
         Ok(())
     }
 
-    /// Asks it to end, and makes it end.
+    /// Sends SIGTERM, and kills the server if it does not exit in time.
     async fn stop(mut self) -> Result<()> {
-        // Fails only if it has ended already.
+        // Fails only if the process has already exited.
         let _ = kill(Pid::from_raw(self.pid().cast_signed()), Signal::SIGTERM);
         let began = Instant::now();
         while began.elapsed() < STOP && self.process.try_wait().context("wait for a server")?.is_none() {
@@ -138,14 +139,14 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // Both fail only for a process that has ended and was waited for.
+        // Both calls fail only for a process that has already been reaped.
         let _ = self.process.kill();
         let _ = self.process.wait();
         self.watchdog.spare();
     }
 }
 
-/// A server, and what ends it if we cannot.
+/// Starts a server and its watchdog.
 fn spawn(name: &str, command: &mut Command) -> Result<(Process, Watchdog)> {
     let mut watchdog = Watchdog::start()?;
     let process = command
@@ -162,7 +163,8 @@ impl Watchdog {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Away from the terminal's Ctrl-C, as its server.
+            // Use a separate process group, like the server, so that Ctrl-C in the terminal does not reach
+            // it.
             .process_group(0)
             .spawn()
             .context("start /bin/sh, which ends servers if we cannot")?;
@@ -177,7 +179,7 @@ impl Watchdog {
         }
     }
 
-    /// Its server has gone, and the id may now be given to another process, which it must spare.
+    /// Disarms the watchdog after its server has exited, because the PID may be reused by another process.
     fn spare(&mut self) {
         let _ = self.tell("gone");
         self.pipe = None;
@@ -185,7 +187,7 @@ impl Watchdog {
     }
 }
 
-/// Without its pipe it kills a server that it was not told to spare, if any.
+/// Closes the pipe, which makes the watchdog kill its server unless it was disarmed.
 impl Drop for Watchdog {
     fn drop(&mut self) {
         self.pipe = None;
@@ -193,17 +195,17 @@ impl Drop for Watchdog {
     }
 }
 
-/// Makes a client of running servers.
+/// Creates a client for all servers.
 pub(crate) type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn Target>>> + Send>;
 
-/// Makes a client of one of them, which asks no other.
+/// Creates a client that connects only to the server with the given index.
 pub(crate) type ConnectTo = Box<dyn Fn(usize) -> BoxFuture<'static, Result<Arc<dyn Target>>> + Send>;
 
-/// Servers that are processes of ours.
+/// Servers that run as child processes of `kvbench`.
 pub(crate) struct Running {
     pub(crate) children: Vec<Child>,
     pub(crate) connect: Connect,
-    /// None where no bar asks for it.
+    /// `None` if no benchmark needs a single-server client for this system.
     pub(crate) connect_to: Option<ConnectTo>,
     pub(crate) guarantee: String,
 }
@@ -251,15 +253,17 @@ impl Running {
     }
 }
 
-/// The address of the i-th server, from 0: each has one of its own, as the protocols of some peers want the same port everywhere.
+/// Returns the loopback address of server `i`, counted from 0. Each server has its own address, because some
+/// stores require the same port on every node.
 pub(crate) fn host(i: u16) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::LOCALHOST) + u32::from(i))
 }
 
-/// Ports that are free on the addresses of all servers. Somebody may take one before its server does, which then says so.
+/// Finds ports that are free on the addresses of all servers. Another process may take a port first, in which
+/// case the server reports an error.
 pub(crate) fn free_ports<const PORTS: usize>(nodes: u16) -> Result<[u16; PORTS]> {
     let mut found = [0; PORTS];
-    // Held until all are found, so that they differ.
+    // Keep the listeners open until all ports are found, so that the ports are distinct.
     let mut held = Vec::new();
     for port in &mut found {
         let (free, listeners) = (0..100).find_map(|_| same_port(nodes).ok()).context(
@@ -280,7 +284,7 @@ fn same_port(nodes: u16) -> std::io::Result<(u16, Vec<TcpListener>)> {
     Ok((port, listeners))
 }
 
-/// Makes sure that a peer is installed, and returns the folder where it is.
+/// Installs the store `peer` if necessary, and returns its directory.
 pub(crate) async fn install(peer: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers/install");
     let output = tokio::process::Command::new(&script)
@@ -315,7 +319,7 @@ mod tests {
         Child::spawn("sleep", command, &folder.join("log")).unwrap()
     }
 
-    /// Gone, or dead and not yet waited for by whoever inherited it.
+    /// Returns true if the process no longer exists or is a zombie.
     fn ended(pid: u32) -> bool {
         match fs::read_to_string(format!("/proc/{pid}/stat")) {
             Ok(stat) => stat
@@ -339,7 +343,7 @@ mod tests {
     fn without_us_the_watchdog_kills() {
         let folder = tempfile::tempdir().unwrap();
         let mut child = sleeper(folder.path());
-        // What the kernel does when we are killed.
+        // Close the pipe, as the kernel does when `kvbench` is killed.
         child.watchdog.pipe = None;
         assert!(!child.process.wait().unwrap().success());
     }

@@ -1,4 +1,5 @@
-//! Servers that store nothing: this program itself, started again. What they cost, messages cost.
+//! Echo servers, which store nothing and so measure the cost of messaging alone. They are child processes of
+//! the `kvbench` binary.
 
 use std::{future::pending, path::Path, process::Stdio, sync::Arc, time::Duration};
 
@@ -31,19 +32,19 @@ use crate::{
     target::{self, echo::VALUE_BYTES},
 };
 
-/// As `echo.proto` has it.
+/// The response size limit documented in `echo.proto`.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// How operations travel.
+/// The transport for operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manner {
-    /// One by one, over gRPC.
+    /// One gRPC call per operation.
     Calls,
-    /// As between nodes: many in a message, on connections without gRPC.
+    /// The inter-node protocol: operations are batched into messages, without gRPC.
     Links,
 }
 
-/// Of links, as nodes have them.
+/// Connection limits of the inter-node protocol, as the nodes configure them.
 pub(crate) const TERMS: Terms = Terms {
     message_bytes_max: 8 << 20,
     silence_max: Duration::from_secs(2),
@@ -71,7 +72,7 @@ async fn start(shape: Shape, manner: Manner) -> Result<Box<dyn Servers>> {
         manner,
     };
     for _ in 0..shape.nodes {
-        // Its standard input ends with this process, and it with that.
+        // The child exits when its stdin closes, which happens when this process exits.
         let child = Command::new(&program)
             .arg("serve-echo")
             .args((manner == Manner::Links).then_some("--links"))
@@ -122,13 +123,13 @@ impl Servers for Processes {
     }
 }
 
-/// `kvbench serve-echo`: serves until its standard input ends.
+/// `kvbench serve-echo`: serves until stdin is closed.
 pub(crate) async fn serve(links: bool) -> Result<()> {
     let listener = TcpListener::bind(("127.0.0.1", 0))
         .await
         .context("cannot listen on loopback")?;
     println!("{}", listener.local_addr()?);
-    // Neither way of serving does this by itself; without it an answer may wait 40 ms for company.
+    // Neither transport sets `TCP_NODELAY` here. Without it, Nagle's algorithm can delay a response by 40 ms.
     let incoming = TcpListenerStream::new(listener).map(|socket| {
         let socket = socket?;
         socket.set_nodelay(true)?;

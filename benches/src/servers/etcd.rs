@@ -1,4 +1,4 @@
-//! etcd: what every Kubernetes cluster already has. A leader, Raft, and a log that all members agree on.
+//! Runs etcd, the leader-based Raft store that every Kubernetes cluster already has.
 
 use std::{fs, path::Path, process::Command, sync::Arc, time::Duration};
 
@@ -69,7 +69,7 @@ fn url(i: u16, port: u16, shape: Shape) -> String {
     format!("{scheme}://{}:{port}", host(i))
 }
 
-/// One folder for all: the members show the same certificate as their client.
+/// Writes one set of TLS files, which all members and the client share.
 fn credentials(folder: &Path, nodes: u16) -> Result<Credentials> {
     let hosts: Vec<String> = (0..nodes).map(|i| host(i).to_string()).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
@@ -84,7 +84,7 @@ fn credentials(folder: &Path, nodes: u16) -> Result<Credentials> {
     Ok(Credentials::read(folder)?)
 }
 
-/// Both ends of each connection prove who they are, as those of our nodes do.
+/// Returns the flags for mutual TLS on all connections, as Dynamo nodes use it.
 fn certificates(folder: &Path) -> Vec<String> {
     let files = [
         ("trusted-ca-file", "ca.crt"),
@@ -113,7 +113,8 @@ fn arguments(i: u16, shape: Shape, [client_port, peer_port]: [u16; 2], folder: &
         format!("--initial-cluster={}", members.join(",")),
         "--logger=zap".to_owned(),
         "--log-level=warn".to_owned(),
-        // It keeps all versions of a key until they are compacted; with its default of 2 GB a measurement would fill it.
+        // etcd keeps all versions of a key until compaction, so a benchmark would exceed the default quota of
+        // 2 GB.
         "--quota-backend-bytes=8589934592".to_owned(),
         "--auto-compaction-mode=revision".to_owned(),
         "--auto-compaction-retention=1000".to_owned(),

@@ -1,5 +1,5 @@
-//! Garage with its K2V interface: the nearest in meaning, with causality tokens, siblings and quorums. Its programs only: it is
-//! under the AGPL.
+//! Runs Garage with its K2V API, which is closest to Dynamo in semantics: causality tokens, siblings and
+//! quorums. Only its binaries are used, because it is licensed under the AGPL.
 
 use std::{fs, net::Ipv4Addr, path::Path, process::Command, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
 
 const START: Duration = Duration::from_mins(1);
 
-/// Starts Garage, makes a cluster of its nodes, and in it a bucket and a key.
+/// Starts the Garage nodes, forms a cluster, and creates a bucket and an access key.
 pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Servers>>> {
     Box::pin(async move {
         let program = install("garage").await?.join("bin/garage");
@@ -32,7 +32,7 @@ pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Se
                 .and_then(|()| fs::write(&configuration, toml(host, &folder, [rpc_port, k2v_port], shape)))
                 .with_context(|| format!("write {}", configuration.display()))?;
             let mut command = Command::new(&program);
-            // It logs every request otherwise.
+            // At the default log level, Garage logs every request.
             command
                 .arg("-c")
                 .arg(&configuration)
@@ -78,7 +78,8 @@ fn guarantee(durability: Durability) -> &'static str {
     }
 }
 
-/// No secret: of a cluster on loopback that lives as long as a measurement.
+/// Returns a fixed access key. It is not secret: the cluster listens on loopback and exists only for one
+/// benchmark.
 fn key() -> Key {
     Key {
         id: format!("GK{:024x}", 1),
@@ -110,7 +111,7 @@ api_bind_addr = "{host}:{k2v_port}"
     )
 }
 
-/// What an administrator would type.
+/// Sets up the cluster with the `garage` CLI, as an administrator would.
 async fn join(program: &Path, configurations: &[std::path::PathBuf], key: &Key) -> Result<()> {
     let first = configurations.first().context("no node")?;
     let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! Servers that can be measured: how each is started, and what its guarantees are called.
+//! The systems that can be measured: how each is started, and a description of its guarantees.
 
 pub(crate) mod cassandra;
 
@@ -22,7 +22,7 @@ use serde::Serialize;
 
 use crate::system::{Shape, Start};
 
-/// What can be measured.
+/// A system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Kind {
@@ -30,22 +30,22 @@ pub(crate) enum Kind {
     Ours,
     /// Apache Cassandra, reads and writes at QUORUM
     Cassandra,
-    /// Redis, SET and WAIT 1 for each; GET at one node
+    /// Redis, WAIT 1 after each SET; GET from one node
     Redis,
     /// etcd, linearizable reads
     Etcd,
     /// Garage K2V
     Garage,
-    /// Bare gRPC, one call an operation: no store
+    /// Bare gRPC, one call per operation, without storage
     Echo,
-    /// What nodes ask each other with, many operations in a message: no store
+    /// The inter-node protocol, with batched operations, without storage
     EchoLink,
-    /// Bare RocksDB, set up as our nodes set it up: no network
+    /// Bare RocksDB with Dynamo's settings, without a network
     Rocks,
 }
 
 impl Kind {
-    /// How it is started.
+    /// Returns the function that starts the system. Fails if the system does not support `shape`.
     pub(crate) fn start(self, shape: Shape) -> Result<Start> {
         ensure!(
             self == Self::Ours || shape.durability.is_common(),

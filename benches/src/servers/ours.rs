@@ -1,4 +1,4 @@
-//! Our own nodes: `dynamo-node` processes, as `dynamo-local` runs them.
+//! Runs a Dynamo cluster of `dynamo-node` processes with `dynamo-local`.
 
 use std::{path::Path, sync::Arc};
 
@@ -16,7 +16,7 @@ use crate::{
     target,
 };
 
-/// Where the records are.
+/// The bucket that holds the benchmark's records.
 pub(crate) const BUCKET: &str = "kvbench";
 
 struct Ours {
@@ -64,7 +64,8 @@ pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Se
     .boxed()
 }
 
-/// A configuration file for what no flag says.
+/// Writes a configuration file that lifts the throttling of background work, which has no flag. Returns its
+/// path.
 fn free_background(dir: &Path) -> Result<String> {
     let path = dir.join("background.yaml");
     let text = "background:\n  operationsPerSMax: 1000000\n  p99TargetMs: 30000\n";
@@ -89,7 +90,7 @@ fn guarantee(ring: &LocalRing, shape: Shape) -> String {
     format!("N={factor} R={r} W={w}; {durability}; {conflict}")
 }
 
-/// Every node is told, so that none has to hear of it first.
+/// Sets the bucket policy on every node, so that the benchmark need not wait for it to propagate.
 async fn set_bucket(ring: &LocalRing, conflict: Conflict) -> Result<()> {
     let conflict = match conflict {
         Conflict::Lww => bucket::Conflict::Lww,
@@ -113,7 +114,7 @@ async fn set_bucket(ring: &LocalRing, conflict: Conflict) -> Result<()> {
     Ok(())
 }
 
-/// As the ring names its nodes.
+/// Returns the member name of the node with the given index.
 pub(crate) fn member(number: usize) -> String {
     format!("node-{}", number + 1)
 }

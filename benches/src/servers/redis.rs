@@ -1,4 +1,4 @@
-//! Redis: one primary, to which all go, and replicas that follow it.
+//! Runs Redis with one primary, which serves all requests, and its replicas.
 
 use std::{fs, net::Ipv4Addr, path::Path, process::Command, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
 
 const START: Duration = Duration::from_mins(1);
 
-/// Starts Redis, and waits until all replicas follow.
+/// Starts Redis, and waits until all replicas are online.
 pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Servers>>> {
     Box::pin(async move {
         let program = install("redis").await?.join("bin/redis-server");
@@ -41,7 +41,7 @@ pub(crate) fn start(dir: &Path, shape: Shape) -> BoxFuture<'_, Result<Box<dyn Se
                 })
                 .await?;
         }
-        // With the primary, a majority.
+        // Together with the primary, these replicas are a majority.
         let acknowledgements = shape.nodes / 2;
         let servers: Box<dyn Servers> = Box::new(Running {
             children,
@@ -85,7 +85,8 @@ fn arguments(host: Ipv4Addr, port: u16, folder: &Path, durability: Durability) -
     let (host, port, folder) = (host.to_string(), port.to_string(), folder.display().to_string());
     let mut arguments = vec!["--bind", &host, "--port", &port, "--dir", &folder];
     arguments.extend(["--appendonly", "yes", "--appendfsync", sync, "--save", ""]);
-    // Rewriting the log is done by processes of its own, which the measurement would not see: in Redis's favour, it is left out.
+    // AOF rewrites run in child processes, whose CPU time would not be measured. Disabling them favours
+    // Redis.
     arguments.extend(["--auto-aof-rewrite-percentage", "0"]);
     arguments.extend(["--repl-diskless-sync-delay", "0"]);
     let primary = crate::servers::child::host(0).to_string();

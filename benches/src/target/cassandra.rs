@@ -1,4 +1,4 @@
-//! Cassandra over CQL: prepared statements, sent to a replica of their key.
+//! A Cassandra client that uses prepared CQL statements and token-aware routing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use scylla::{
 
 use crate::system::Target;
 
-/// Longer than the server waits for its replicas.
+/// Request timeout, longer than the server's timeout for its replicas.
 const REQUEST: Duration = Duration::from_secs(15);
 
 struct Cassandra {
@@ -33,7 +33,7 @@ pub(crate) async fn connect(hosts: Vec<String>) -> Result<Arc<dyn Target>> {
     prepare(session).await
 }
 
-/// Of one node, once the others have made the table: none of them is asked, whatever the driver learns of them.
+/// Connects only to `host`, even if the driver discovers other nodes. The table must already exist.
 pub(crate) async fn connect_to(host: String) -> Result<Arc<dyn Target>> {
     let alone = AllowListHostFilter::new([&host]).with_context(|| format!("{host} is no address"))?;
     let session = session(&[host], Some(Arc::new(alone))).await?;
@@ -49,7 +49,7 @@ async fn prepare(session: Session) -> Result<Arc<dyn Target>> {
         .prepare("SELECT value FROM kvbench.kv WHERE key = ?")
         .await
         .context("prepare a get")?;
-    // The server need not describe the same column again in each answer.
+    // Saves the server from sending the column metadata with every response.
     select.set_use_cached_result_metadata(true);
     Ok(Arc::new(Cassandra {
         session,
@@ -58,7 +58,7 @@ async fn prepare(session: Session) -> Result<Arc<dyn Target>> {
     }))
 }
 
-/// How many nodes a node knows, itself included; None if it does not answer.
+/// Returns the number of nodes known to `host`, including itself, or `None` if it does not respond.
 pub(crate) async fn members(host: String) -> Option<usize> {
     let session = session(&[host], None).await.ok()?;
     Some(session.get_cluster_state().get_nodes_info().len())
@@ -79,7 +79,7 @@ async fn session(hosts: &[String], filter: Option<Arc<dyn HostFilter>>) -> Resul
         .with_context(|| format!("connect to Cassandra at {}", hosts.join(", ")))
 }
 
-/// Values are random bytes, so compressing them would be work for nothing.
+/// Returns the schema statements. Compression is disabled, because the values are random bytes.
 fn schema(nodes: usize) -> [String; 2] {
     let factor = nodes.min(3);
     [

@@ -1,4 +1,4 @@
-//! Clients of servers that store nothing.
+//! Clients of the echo servers.
 
 use std::sync::{
     Arc,
@@ -22,7 +22,7 @@ use crate::{
     system::{Tally, Target},
 };
 
-/// What a get brings back.
+/// Size of the response to a get.
 pub(crate) const VALUE_BYTES: u32 = 1024;
 
 struct Calls {
@@ -77,7 +77,7 @@ impl Target for Calls {
     }
 }
 
-/// What nodes ask replicas with, one connection a server.
+/// A client that uses the inter-node protocol, with one connection per server.
 struct Links {
     lanes: Vec<(Lane<PeerProtocol>, String)>,
     turn: AtomicUsize,

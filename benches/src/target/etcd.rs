@@ -1,4 +1,5 @@
-//! etcd over gRPC. Four messages of its API are all that is needed, and no second compiler of protocols for their sake.
+//! An etcd client over gRPC. The few messages that it needs are defined here, to avoid compiling etcd's
+//! `.proto` files.
 
 use std::{
     sync::{
@@ -35,7 +36,7 @@ struct PutRequest {
     value: Bytes,
 }
 
-/// `etcdserverpb.PutResponse`, of which nothing is used.
+/// `etcdserverpb.PutResponse`. None of its fields are used.
 #[derive(Clone, PartialEq, Message)]
 struct PutResponse {}
 
@@ -62,7 +63,7 @@ struct KeyValue {
     value: Bytes,
 }
 
-/// `etcdserverpb.TxnRequest`: if the key is as it was, put.
+/// `etcdserverpb.TxnRequest`, used to put a key only if it is unchanged.
 #[derive(Clone, PartialEq, Message)]
 struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
@@ -116,7 +117,7 @@ pub(crate) async fn connect(
     }))
 }
 
-/// Whether a member knows a leader that answers.
+/// Returns true if the member serves a linearizable read, which requires a reachable leader.
 pub(crate) async fn serves(endpoint: &str, tls: Option<&Arc<ClientConfig>>) -> bool {
     let key = Bytes::from_static(b"kvbench");
     let Ok(channel) = channel(endpoint, tls).await else {
@@ -159,7 +160,7 @@ where
 }
 
 impl Etcd {
-    /// All members in turn, as clients of Kubernetes are spread over them.
+    /// Picks the members round-robin, as Kubernetes spreads its clients over them.
     fn channel(&self) -> Channel {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         self.channels[turn % self.channels.len()].clone()
@@ -179,7 +180,7 @@ impl Target for Etcd {
         Box::pin(async move { Ok(range(self.channel(), key).await?.map(|found| found.value)) })
     }
 
-    /// Again from the read if somebody else has written in between.
+    /// Retries from the read if another client wrote the key in between.
     fn read_modify_write(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             loop {
@@ -199,7 +200,7 @@ fn replace(key: &Bytes, value: &Bytes, read: Option<i64>) -> TxnRequest {
     let compare = Compare {
         target: MOD,
         key: key.clone(),
-        // A key that is not there has revision 0.
+        // A missing key has revision 0.
         mod_revision: Some(read.unwrap_or(0)),
     };
     let request_put = Some(PutRequest { key, value });
@@ -213,7 +214,7 @@ fn replace(key: &Bytes, value: &Bytes, read: Option<i64>) -> TxnRequest {
 mod tests {
     use super::*;
 
-    /// Encoded by hand from field numbers of etcd's `rpc.proto`.
+    /// The expected bytes are derived from the field numbers in etcd's `rpc.proto`.
     #[test]
     fn a_replacement_is_encoded_as_etcd_defines_it() {
         let request = replace(&Bytes::from_static(b"k"), &Bytes::from_static(b"v"), None);

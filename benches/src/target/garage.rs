@@ -1,4 +1,5 @@
-//! Garage's K2V over HTTP, with requests signed as AWS defines it (version 4). Its own client is under the AGPL, so this is not it.
+//! A client for Garage's K2V HTTP API, with AWS Signature Version 4. Garage's own client is not used, because
+//! it is licensed under the AGPL.
 
 use std::{
     fmt::Write as _,
@@ -26,13 +27,13 @@ use tokio::time::timeout;
 
 use crate::system::Target;
 
-/// The bucket of all keys, and the region that the servers are told.
+/// The bucket that holds all keys. `REGION` is the region configured on the servers.
 pub(crate) const BUCKET: &str = "kvbench";
 pub(crate) const REGION: &str = "garage";
 
 const REQUEST: Duration = Duration::from_secs(10);
 const TOKEN: &str = "x-garage-causality-token";
-/// The server then need not hash what it receives.
+/// An unsigned payload saves the server from hashing the request body.
 const PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// An access key.
@@ -50,7 +51,7 @@ struct Garage {
     turn: AtomicUsize,
 }
 
-/// What a key holds, and the word for exactly that.
+/// A key's value and its causality token.
 struct Found {
     value: Bytes,
     token: String,
@@ -72,7 +73,7 @@ fn client(hosts: Vec<String>, key: Key) -> Garage {
     }
 }
 
-/// Whether a server reads with a quorum.
+/// Returns true if the server can serve a quorum read.
 pub(crate) async fn serves(host: String, key: Key) -> bool {
     let read = async { client(vec![host], key).read(b"kvbench").await };
     timeout(REQUEST, read).await.is_ok_and(|found| found.is_ok())
@@ -124,7 +125,7 @@ impl Garage {
     ) -> Result<Response<Bytes>> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let host = &self.hosts[turn % self.hosts.len()];
-        // Its keys are texts; ours need not be.
+        // K2V keys are text, so hex-encode the binary key.
         let (path, query) = (format!("/{BUCKET}/keys"), format!("sort_key={}", hex(key)));
         let time = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
         let headers = [
@@ -164,8 +165,8 @@ impl Garage {
 }
 
 impl Target for Garage {
-    /// A put without a token would become a sibling of what is there, and a hot key one of thousands: so this is what a program
-    /// does that wants to replace a value, a get for the token and a put with it.
+    /// Reads the causality token first, as an application that replaces a value would. A put without a token
+    /// would create a sibling, and a hot key would accumulate thousands.
     fn put(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>> {
         self.read_modify_write(key, value)
     }
@@ -182,7 +183,7 @@ impl Target for Garage {
     }
 }
 
-/// Siblings come as a JSON array of base64; a measurement is content with one of them.
+/// Returns the first sibling from a JSON array of base64 values. One sibling is enough for a benchmark.
 fn first(siblings: &[u8]) -> Result<Bytes> {
     let siblings: Vec<Option<String>> = serde_json::from_slice(siblings).context("read siblings")?;
     let value = siblings.into_iter().flatten().next().unwrap_or_default();
@@ -191,7 +192,8 @@ fn first(siblings: &[u8]) -> Result<Bytes> {
     ))
 }
 
-/// What a signature covers. Path and query have no sign that would have to be escaped, headers are sorted by their names.
+/// The request parts that a signature covers. The path and query must not need escaping, and the headers must
+/// be sorted by name.
 struct Signed<'a> {
     method: &'a str,
     path: &'a str,
@@ -231,7 +233,7 @@ impl Signed<'_> {
 }
 
 fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
-    // A key of any length will do for HMAC.
+    // Cannot fail: HMAC accepts keys of any length.
     let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(key) else {
         return Vec::new();
     };
@@ -252,7 +254,7 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// The example "GET Bucket Lifecycle" of Amazon's description of signatures in headers.
+    /// Uses the "GET Bucket Lifecycle" example from Amazon's documentation of header signatures.
     #[test]
     fn a_signature_is_the_one_of_the_published_example() {
         let key = Key {

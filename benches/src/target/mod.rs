@@ -1,4 +1,4 @@
-//! Clients of what is measured.
+//! Clients of the systems under test.
 
 pub(crate) mod cassandra;
 

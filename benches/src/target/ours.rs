@@ -1,4 +1,4 @@
-//! A client of our own nodes.
+//! The benchmark's Dynamo client.
 
 use std::{
     collections::{HashMap, hash_map::RandomState},
@@ -22,15 +22,16 @@ use crate::{
     system::{Conflict, Route, Shape, Tally, Target},
 };
 
-/// So many tasks can look up contexts at once.
+/// Number of lock shards of the context cache.
 const SHARDS: usize = 64;
 
-/// For a request to a node that may not serve yet: the client tries again at growing intervals, which would be counted as the node's.
+/// Deadline for requests to a node that may still be starting. It is short because the client's retry backoff
+/// would otherwise count as the node's downtime.
 const AT_ONCE: Duration = Duration::from_millis(100);
 
 struct Ours {
     client: Client,
-    /// None where the last write wins.
+    /// `None` with last-write-wins.
     contexts: Option<Contexts>,
     reads: AtomicU64,
     values: AtomicU64,
@@ -52,7 +53,7 @@ pub(crate) async fn connect(
     connected(builder, credentials, shape).await
 }
 
-/// Of one node, which may not serve yet.
+/// Connects to a single node, which may still be starting.
 pub(crate) async fn connect_to(
     endpoint: String,
     credentials: Option<&Path>,
@@ -143,7 +144,7 @@ impl Target for Ours {
     }
 }
 
-/// What this client knows of each key.
+/// The latest causal context of each key.
 struct Contexts {
     hasher: RandomState,
     shards: Vec<Mutex<HashMap<Bytes, Context>>>,

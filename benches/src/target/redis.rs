@@ -1,5 +1,5 @@
-//! Redis: every write with a WAIT of its own, on a connection of its own meanwhile; or, as cheap as can be, writes that wait at the
-//! same time as one pipeline with one WAIT.
+//! A Redis client with two write modes: each write has its own WAIT and exclusive use of a connection, or,
+//! more cheaply, concurrent writes share one pipeline and one WAIT.
 
 use std::{
     sync::{
@@ -18,15 +18,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::system::{RedisWait, Target};
 
-/// Connections of writes that share a WAIT. It holds up what follows it on its connection, so a second one is written to meanwhile.
+/// Number of connections for writes that share a WAIT. WAIT blocks its connection, so writes continue on a
+/// second one.
 const WRITERS: usize = 2;
-/// Connections of reads, apart since a WAIT would hold them up.
+/// Number of connections for reads. They are separate because WAIT would block them.
 const READERS: usize = 2;
-/// Writes that may share a WAIT, and that may wait for their turn.
+/// Maximum number of writes that share a WAIT, and the capacity of the write queue.
 const BATCH: usize = 256;
-/// How long replicas may take.
+/// Timeout of WAIT for the replicas' acknowledgements.
 const WAIT_MS: u16 = 1000;
-/// Longer than WAIT, which is the longest of all.
+/// Response timeout. It exceeds the timeout of WAIT, the slowest command.
 const RESPONSE: Duration = Duration::from_secs(10);
 
 struct Put {
@@ -35,13 +36,13 @@ struct Put {
     done: oneshot::Sender<Result<(), String>>,
 }
 
-/// How writes are done.
+/// The write mode.
 enum Writers {
     Each(Pool),
     Shared(Vec<mpsc::Sender<Put>>),
 }
 
-/// A connection for each write under way: WAIT holds up what follows it on its connection.
+/// A pool with one connection per write in flight, because WAIT blocks its connection.
 struct Pool {
     primary: String,
     acknowledgements: u16,
@@ -88,7 +89,7 @@ async fn shared(primary: &str, acknowledgements: u16) -> Result<Vec<mpsc::Sender
     Ok(writers)
 }
 
-/// How many replicas have all that the primary has, and follow it.
+/// Returns the number of replicas that have finished their initial sync and are online.
 pub(crate) async fn followers(primary: &str) -> Result<usize> {
     let mut connection = connection(primary).await?;
     let info: String = redis::cmd("INFO")
@@ -106,20 +107,20 @@ async fn connection(primary: &str) -> Result<MultiplexedConnection> {
         .with_context(|| format!("connect to {primary}"))
 }
 
-/// Writes what is there, without waiting for more, until nobody can ask any more.
+/// Writes queued puts in batches, without waiting for a batch to fill, until the channel is closed.
 async fn write(mut connection: MultiplexedConnection, mut puts: mpsc::Receiver<Put>, acknowledgements: u16) {
     let mut batch = Vec::with_capacity(BATCH);
     while puts.recv_many(&mut batch, BATCH).await > 0 {
         let pairs = batch.iter().map(|put| (&put.key, &put.value));
         let result = write_all(&mut connection, pairs, acknowledgements).await;
         for put in batch.drain(..) {
-            // Whoever asked may have gone.
+            // The caller may have been cancelled.
             let _ = put.done.send(result.clone());
         }
     }
 }
 
-/// In one pipeline, with one WAIT at its end.
+/// Writes all pairs in one pipeline, followed by one WAIT.
 async fn write_all(
     connection: &mut MultiplexedConnection,
     pairs: impl Iterator<Item = (&Bytes, &Bytes)>,
@@ -155,7 +156,7 @@ impl Pool {
             self.acknowledgements,
         );
         let result = written.await.map_err(anyhow::Error::msg);
-        // One that failed may be of no more use.
+        // Discard the connection after an error, since it may be broken.
         if result.is_ok() {
             self.idle.lock().push(connection);
         }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments. Doc comments on clap types are the `--help` text.
 
 pub(crate) mod admin;
 
@@ -55,18 +55,18 @@ Exit codes: 0 done, 1 failed, 2 key not found, 3 several values (siblings) where
 
 #[derive(Debug, Args)]
 pub(crate) struct Global {
-    /// Cluster on Kubernetes, which your kubeconfig leads to: NAME or NAMESPACE/NAME
+    /// Cluster on Kubernetes, reached through your kubeconfig: NAME or NAMESPACE/NAME
     #[arg(long, global = true, env = "DYNAMO_CLUSTER", value_name = "CLUSTER")]
     pub(crate) cluster: Option<String>,
-    /// Context of the kubeconfig, for --cluster [default: the current one]
-    // `--context` is that of a put.
+    /// Kubeconfig context to use with --cluster [default: the current context]
+    // Not named `--context`, because that flag is the causal context of a put.
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub(crate) kube_context: Option<String>,
-    /// The cluster, once it is found.
+    /// The cluster that `--cluster` names, looked up on first use.
     #[arg(skip)]
     pub(crate) kubernetes: OnceCell<Kubernetes>,
-    /// Client address of a node, or of a Kubernetes Service in front of the nodes; repeatable [default: what
-    /// the credentials name, or 127.0.0.1:7700]
+    /// Client address of a node, or of a Kubernetes Service in front of the nodes; repeatable [default: the
+    /// endpoints in the credentials directory, or 127.0.0.1:7700]
     #[arg(
         long,
         global = true,
@@ -75,7 +75,7 @@ pub(crate) struct Global {
         value_delimiter = ','
     )]
     pub(crate) endpoint: Vec<String>,
-    /// Admin address of a node; repeatable, the first node that answers is asked [default: 127.0.0.1:7702]
+    /// Admin address of a node; repeatable, the first reachable node is used [default: 127.0.0.1:7702]
     #[arg(
         long,
         global = true,
@@ -84,17 +84,17 @@ pub(crate) struct Global {
         value_delimiter = ','
     )]
     pub(crate) admin: Vec<String>,
-    /// Folder with ca.crt, and token or tls.crt and tls.key: who you are, for nodes with TLS [default:
-    /// /var/run/dynamo if it is there]
+    /// Credentials for a cluster with TLS: a directory with ca.crt, and either token or tls.crt and tls.key
+    /// [default: /var/run/dynamo if it exists]
     #[arg(long, global = true, env = "DYNAMO_CREDENTIALS", value_name = "DIR")]
     pub(crate) credentials: Option<PathBuf>,
     /// Bucket that holds the keys
     #[arg(long, short, global = true, env = "DYNAMO_BUCKET", default_value = "default")]
     pub(crate) bucket: String,
-    /// Output format: tables for people, or JSON for programs
+    /// Output format: human-readable tables, or JSON for scripts
     #[arg(long, short, global = true, value_enum, default_value = "table")]
     pub(crate) output: Format,
-    /// Time limit for one operation with all its retries, such as 500ms, 5s or 1m
+    /// Timeout for one operation including its retries, such as 500ms, 5s or 1m
     #[arg(long, global = true, value_name = "DURATION", value_parser = values::duration, default_value = "5s")]
     pub(crate) timeout: Duration,
 }
@@ -145,32 +145,33 @@ pub(crate) enum Commands {
 pub(crate) struct Key {
     /// The key: text, or hexadecimal digits with --hex
     pub(crate) key: String,
-    /// Read the key as hexadecimal digits, for keys that are not text
+    /// Parse the key as hexadecimal, for binary keys
     #[arg(long)]
     pub(crate) hex: bool,
 }
 
-/// How many replicas a write waits for.
+/// Quorum options of a write.
 #[derive(Debug, Args)]
 pub(crate) struct WriteQuorum {
-    /// W: replicas that must accept the write: a number, one, quorum or all [default: the bucket's W]
+    /// W: replicas that must acknowledge the write: a number, one, quorum or all [default: the bucket's W]
     #[arg(long, short, value_name = "REPLICAS")]
     pub(crate) w: Option<Replicas>,
-    /// How many of these replicas must be primaries, not fallbacks [default: 0]
+    /// Number of acknowledgements that must come from primaries, not fallback nodes [default: 0]
     #[arg(long, value_name = "REPLICAS")]
     pub(crate) pw: Option<Replicas>,
-    /// How many of these replicas must have synced the write to disk [default: 0]
+    /// Number of replicas that must sync the write to disk before acknowledging it [default: 0]
     #[arg(long, value_name = "REPLICAS")]
     pub(crate) dw: Option<Replicas>,
-    /// In how many different zones replicas must accept the write [default: 0]
+    /// Number of distinct zones in which replicas must acknowledge the write [default: 0]
     #[arg(long, value_name = "ZONES")]
     pub(crate) zones: Option<Replicas>,
 }
 
 /// Delete one key, or many keys at once
 ///
-/// To delete one key, pass the context of a get, or --force. A value that is put at the same time stays. With
-/// --prefix or --all, the command counts the keys, shows some of them, and asks before it deletes anything.
+/// To delete one key, pass the context from a get, or --force. A concurrently written value is not deleted.
+/// With --prefix or --all, the command counts the keys, shows a sample, and asks for confirmation before
+/// deleting.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -182,19 +183,19 @@ pub(crate) struct Delete {
     /// The key: text, or hexadecimal digits with --hex
     #[arg(required_unless_present_any = ["prefix", "all"])]
     pub(crate) key: Option<String>,
-    /// Read the key as hexadecimal digits, for keys that are not text
+    /// Parse the key as hexadecimal, for binary keys
     #[arg(long)]
     pub(crate) hex: bool,
-    /// Delete every key that begins with this text
+    /// Delete every key with this prefix
     #[arg(long, conflicts_with_all = ["key", "hex", "context", "force", "all"])]
     pub(crate) prefix: Option<String>,
-    /// Delete every key of the bucket
+    /// Delete every key in the bucket
     #[arg(long, conflicts_with_all = ["key", "hex", "context", "force"])]
     pub(crate) all: bool,
-    /// Do not ask before --prefix or --all deletes the keys
+    /// Skip the confirmation prompt of --prefix and --all
     #[arg(long, conflicts_with = "key")]
     pub(crate) yes: bool,
-    /// Context that a get or put of this key printed: the delete removes the values that it covers
+    /// Causal context from an earlier get or put of this key; the delete removes the values that it covers
     #[arg(
         long,
         value_name = "TOKEN",
@@ -202,21 +203,22 @@ pub(crate) struct Delete {
         conflicts_with = "force"
     )]
     pub(crate) context: Option<String>,
-    /// Delete without a context: the coordinating node reads the key first and deletes what it read
+    /// Delete without a context: the coordinator reads the key first and deletes the values it read
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) quorum: WriteQuorum,
 }
 
-/// What a delete is about.
+/// The keys to delete: a single key, or all keys with a prefix (empty for `--all`).
 pub(crate) enum Target {
     Key(Key),
     Prefix(String),
 }
 
 impl Delete {
-    /// An empty prefix is more likely a variable that is not set than all keys.
+    /// Returns the keys to delete. Rejects an empty `--prefix`, which is more likely an unset shell variable
+    /// than a request to delete all keys.
     pub(crate) fn target(&self) -> Result<Target, Failure> {
         match (&self.key, &self.prefix) {
             (Some(key), _) => Ok(Target::Key(Key {
@@ -232,10 +234,10 @@ impl Delete {
     }
 }
 
-/// List the names of a bucket's keys
+/// List the keys in a bucket
 ///
-/// The command prints one name a line, in the order of the ring, not of the alphabet. It shows names that are
-/// not text in base64, and escapes control characters. --null and --output json give every name exactly.
+/// Prints one key per line, in ring (hash) order, not alphabetical order. Binary keys are shown in base64,
+/// and control characters are escaped. Use --null or --output json to get the exact keys.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -244,21 +246,21 @@ Examples:
   dynamoctl keys --null | xargs -0 -n 1 dynamoctl get
   dynamoctl keys --limit 10 --output json")]
 pub(crate) struct Keys {
-    /// List only keys that begin with this text
+    /// List only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
-    /// Stop after this number of keys
+    /// Maximum number of keys to list
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: Option<u64>,
-    /// End each name with a NUL byte instead of a line end, and print it unchanged
+    /// Print keys unescaped, each terminated by a NUL byte instead of a newline
     #[arg(long, short = '0')]
     pub(crate) null: bool,
-    /// Which nodes get the requests
+    /// How to route requests to nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
 }
 
-/// Show the ring: members, zones, tokens and partitions
+/// Show the consistent hashing ring: members, zones, tokens and partitions
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -272,7 +274,7 @@ pub(crate) struct Ring {
     pub(crate) partitions: bool,
 }
 
-/// Show the members as one node sees them
+/// Show one node's view of the cluster membership
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -280,7 +282,7 @@ Examples:
   dynamoctl members --admin cart-b-0.cart-nodes:7702   # another node's view")]
 pub(crate) struct Members {}
 
-/// Show which members hold a key: its primaries, then the fallbacks in order
+/// Show a key's preference list: its primaries, then its fallback nodes in order
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -291,7 +293,7 @@ pub(crate) struct PreferenceList {
     pub(crate) key: Key,
 }
 
-/// Show the state of a node, and whether every key can be read and written
+/// Show a node's state, and whether all keys are available for reads and writes
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -299,12 +301,12 @@ Examples:
   dynamoctl --cluster shop/demo status --all
   dynamoctl status --output json | jq .nodes[0].state")]
 pub(crate) struct Status {
-    /// Show every member that the node knows
+    /// Show every member known to the node
     #[arg(long)]
     pub(crate) all: bool,
 }
 
-/// Show which versions of a key each of its primaries holds
+/// Show the versions of a key on each of its primaries
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -315,12 +317,12 @@ pub(crate) struct Inspect {
     pub(crate) key: Key,
 }
 
-/// Measure puts and gets for a short while
+/// Run a short benchmark of puts and gets
 ///
-/// By default the load is a closed loop: each task sends its next request when the last one is answered. With
-/// --rate the load is an open loop: each request has a planned time, and its latency counts from that time,
-/// even if all tasks were busy then. Each put passes the context of the task's last operation on the key, so
-/// the keys do not collect siblings. The keys stay in the bucket, and the next run uses them again.
+/// By default the load is closed-loop: each task sends its next request when the previous one completes. With
+/// --rate the load is open-loop: each request has a scheduled start time, and its latency is measured from
+/// that time, even if all tasks were busy. Each put passes the context of the task's last operation on the
+/// key, so keys do not accumulate siblings. The keys remain in the bucket, and the next run reuses them.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -334,34 +336,34 @@ pub(crate) struct BenchLite {
     /// Number of tasks; each has one request in flight
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) tasks: u32,
-    /// Number of connections to each node
+    /// Number of connections per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) connections: u32,
-    /// Number of requests to begin each second [default: as many as the tasks manage]
+    /// Requests to start per second [default: as fast as the tasks can run]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) rate: Option<u32>,
-    /// How long to measure, such as 500ms, 10s or 1m
+    /// Duration of the benchmark, such as 500ms, 10s or 1m
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "10s")]
     pub(crate) duration: Duration,
-    /// Measure this number of operations instead, for at most an hour
+    /// Run this many operations instead of a fixed duration, for at most an hour
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) operations: Option<u64>,
-    /// Share of puts, in percent; the other requests are gets
+    /// Percentage of requests that are puts; the rest are gets
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(0..=100))]
     pub(crate) put_percent: u32,
     /// Size of each value, in bytes
     #[arg(long, default_value_t = 1024, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub(crate) value_bytes: u32,
-    /// Number of different keys, which are divided among the tasks
+    /// Number of distinct keys, divided among the tasks
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) keys: u32,
-    /// Which nodes get the requests
+    /// How to route requests to nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
-    /// Who asks the replicas for a get and merges their answers
+    /// Where gets are coordinated, that is, sent to the replicas and merged
     #[arg(long, value_enum, default_value = "server")]
     pub(crate) coordination: ReadCoordination,
-    /// Zone that this client runs in; it asks the replicas in that zone first
+    /// Zone that this client runs in; replicas in that zone are tried first
     #[arg(long, env = "DYNAMO_ZONE")]
     pub(crate) zone: Option<String>,
 }
@@ -376,52 +378,52 @@ pub(crate) enum ReadCoordination {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Route {
-    /// Nodes that hold the keys, which the client finds with the ring
+    /// Directly to the replicas of each key, using the ring
     Ring,
-    /// Only the nodes that --endpoint names
+    /// Only to the nodes given by --endpoint
     Endpoint,
 }
 
-/// Create a cluster: give an empty node the first ring
+/// Create a cluster by installing the initial ring on an empty node
 ///
-/// Do this once per cluster. The node that is asked becomes the member that --member-id names. Then tell each
-/// other node to `join`. On Kubernetes the operator does both.
+/// Run this once per cluster. The node at --admin becomes the member given by --member-id. Then run `join`
+/// for each other node. On Kubernetes the operator does both.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl --admin 127.0.0.1:7702 bootstrap --member-id n1 \\
     --member n1,zone=a --member n2,zone=b,peer=127.0.0.1:7711 --member n3,zone=c,peer=127.0.0.1:7721")]
 pub(crate) struct Bootstrap {
-    /// Id of the member that the asked node becomes
+    /// Member id to assign to the node at --admin
     #[arg(long, value_name = "ID")]
     pub(crate) member_id: String,
-    /// A member: ID[,zone=ZONE][,weight=1..100][,peer=HOST:PORT]; repeat it for each member, at least N
+    /// A member: ID[,zone=ZONE][,weight=1..100][,peer=HOST:PORT]; repeat for each member, at least N times
     #[arg(long, value_name = "MEMBER", required = true, value_parser = values::member)]
     pub(crate) member: Vec<values::Member>,
     /// Permanent id of the cluster, as a UUID [default: random]
     #[arg(long, value_name = "UUID", value_parser = values::cluster_id)]
     pub(crate) cluster_id: Option<values::ClusterIdArg>,
-    /// Q: number of partitions, a power of two; `change` can only double it later
+    /// Q: number of partitions, a power of two; it can later only be doubled, with `change`
     #[arg(long, default_value_t = 256)]
     pub(crate) partitions: u32,
-    /// N: number of replicas of every key
+    /// N: replication factor, the number of replicas of each key
     #[arg(long, default_value_t = 3)]
     pub(crate) factor: u32,
-    /// Never admit a node of an older release to the cluster, as after `finish-upgrade`
+    /// Reject nodes that run an older release from the start, as after `finish-upgrade`
     #[arg(long)]
     pub(crate) upgrade_finished: bool,
 }
 
-/// Tell an empty node which member of which cluster it is
+/// Assign a cluster id and a member id to an empty node
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl --admin 127.0.0.1:7712 join --cluster-id UUID --member-id n2 --zone b --seed 127.0.0.1:7701")]
 pub(crate) struct Join {
-    /// Id of the cluster, as `bootstrap` and `ring` print it
+    /// Cluster id, as printed by `bootstrap` and `ring`
     #[arg(long, value_name = "UUID", value_parser = values::cluster_id)]
     pub(crate) cluster_id: values::ClusterIdArg,
-    /// Id of the member that the node becomes
+    /// Member id to assign to the node
     #[arg(long, value_name = "ID")]
     pub(crate) member_id: String,
     /// Failure domain of the node, such as a data centre or a rack; empty if there are no zones
@@ -430,17 +432,17 @@ pub(crate) struct Join {
     /// Share of the tokens relative to the other members, 1..=100
     #[arg(long, default_value_t = 1)]
     pub(crate) weight: u32,
-    /// Peer address of a node to learn the ring from, besides the configured seeds; repeatable
+    /// Peer address of a node to fetch the ring from, in addition to the configured seeds; repeatable
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seed: Vec<String>,
 }
 
-/// Make a new cluster of nodes that run on copies of another cluster's data
+/// Form a new cluster from nodes that run on copies of another cluster's data
 ///
-/// When you restore a backup beside the original cluster, the restored nodes find out that their members run
-/// elsewhere. They serve nothing and wait. After this command the node that is asked begins a new cluster
-/// with the same members and the data of the copy. The other restored nodes that it reaches through its seeds
-/// follow. The original cluster does not change.
+/// If you restore copies of a cluster's data while the original is running, the restored nodes detect that
+/// their members are live elsewhere, and wait without serving requests. This command makes the node at
+/// --admin start a new cluster with the same members and the copied data. The other restored nodes follow if
+/// it can reach them through its seeds. The original cluster is not affected.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -450,37 +452,38 @@ Examples:
 pub(crate) struct NewCluster {
     /// Permanent id of the new cluster, as a UUID [default: derived from the old id]
     ///
-    /// Every copy derives the same id. If you choose an id yourself, name all copies with --admin.
+    /// Every copy derives the same id. If you choose your own id, list all copies with --admin.
     #[arg(long, value_name = "UUID", value_parser = values::cluster_id)]
     pub(crate) cluster_id: Option<values::ClusterIdArg>,
-    /// Peer address of another copy, besides the node's own seeds; repeatable
+    /// Peer address of another copy, in addition to the node's own seeds; repeatable
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seed: Vec<String>,
 }
 
-/// Tell a node that its member's data have moved to it
+/// Confirm that a member's data has moved to this node
 ///
-/// A node that starts on a member's data in another place takes them for a copy, and waits. Use this command
-/// if the member is gone for good from its old place. It is refused while the member still answers there.
+/// A node that starts with a member's data at a different address treats the data as a copy, and waits. Use
+/// this command if the member is permanently gone from its old address. The command fails while the member
+/// still responds there.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl --admin 127.0.0.1:7702 moved")]
 pub(crate) struct Moved {}
 
-/// Print a shell script that completes commands and options
+/// Generate a shell completion script
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   source <(dynamoctl completion bash)
   dynamoctl completion zsh > ~/.zfunc/_dynamoctl")]
 pub(crate) struct Completion {
-    /// Shell that the script is for
+    /// Shell to generate the script for
     #[arg(value_enum)]
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// Calls the program what the user called it: `kubectl dynamo` if the file is `kubectl-dynamo`.
+/// Names the command after the invoked binary: `kubectl dynamo` if the file is `kubectl-dynamo`.
 pub(crate) fn named(command: Command, program: &OsStr) -> Command {
     let file = std::path::Path::new(program).file_stem().unwrap_or_default();
     if file == "kubectl-dynamo" {

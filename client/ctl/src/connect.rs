@@ -1,4 +1,5 @@
-//! Ways to the nodes.
+//! Connects to the nodes' client and admin ports, directly or through Kubernetes, with the user's
+//! credentials.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,21 +23,22 @@ use crate::{
     kubernetes::{Kubernetes, Purpose},
 };
 
-/// A ring of 16,384 partitions and thousands of members is far smaller.
+/// Response size limit. Even a ring with 16,384 partitions and thousands of members is far smaller.
 const RECEIVE_BYTES_MAX: usize = 64 << 20;
-/// For making a connection, so that the next address is tried soon.
+/// Short, so that the next address is tried soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where clients and administrators find a node that nobody names, and every one on Kubernetes.
+/// Default ports, used if no address is given and for all nodes on Kubernetes.
 const CLIENT_PORT: u16 = 7700;
 const ADMIN_PORT: u16 = 7702;
 
-/// HTTP/2 pings of a connection, and how long their answers may take.
+/// HTTP/2 keepalive interval and timeout.
 const PINGS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(2));
-/// The same through the API server: an import fills the buffers on the way, and pings have to wait in them.
+/// Keepalive interval and timeout through the API server. Longer, because an import fills the tunnel's
+/// buffers and pings queue behind its data.
 const PINGS_THROUGH_KUBERNETES: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(30));
 
-/// A connection on which each call says who makes it.
+/// A channel that attaches the caller's bearer token to each call.
 pub(crate) type Way = InterceptedService<Channel, Bearer>;
 
 /// Adds the caller's token, if there is one.
@@ -54,7 +56,8 @@ impl Interceptor for Bearer {
     }
 }
 
-/// The folder that says who the caller is: the one that is named, or the one that pods have.
+/// Returns the credentials directory: `--credentials` if set, otherwise the default pod mount if it contains
+/// `ca.crt`.
 fn folder(global: &Global) -> Option<PathBuf> {
     let found = || Some(PathBuf::from(FOLDER)).filter(|folder| folder.join("ca.crt").exists());
     global.credentials.clone().or_else(found)
@@ -67,18 +70,18 @@ fn read(folder: &Path) -> Result<Credentials, Failure> {
     })
 }
 
-/// An admin stub and the address it speaks with.
+/// A connection to one node's admin port.
 #[derive(Debug, Clone)]
 pub(crate) struct Admin {
     pub(crate) address: String,
-    /// For all services of the admin port.
+    /// Shared by all services on the admin port.
     pub(crate) channel: Way,
     timeout: Duration,
-    /// What to do if it does not answer.
+    /// The hint to show if the node does not respond.
     hint: Option<String>,
 }
 
-/// The cluster on Kubernetes, if one is asked for.
+/// Returns the Kubernetes cluster selected by `--cluster`, if any. The lookup is cached.
 async fn on_kubernetes(global: &Global) -> Result<Option<&Kubernetes>, Failure> {
     let Some(cluster) = &global.cluster else {
         return Ok(None);
@@ -87,7 +90,7 @@ async fn on_kubernetes(global: &Global) -> Result<Option<&Kubernetes>, Failure> 
     global.kubernetes.get_or_try_init(find).await.map(Some)
 }
 
-/// The admin addresses to ask.
+/// Returns the admin addresses to try, in order.
 pub(crate) async fn admins(global: &Global) -> Result<Vec<String>, Failure> {
     if !global.admin.is_empty() {
         return Ok(global.admin.clone());
@@ -99,7 +102,8 @@ pub(crate) async fn admins(global: &Global) -> Result<Vec<String>, Failure> {
     ))
 }
 
-/// Has a command that is shown to people reach the same nodes as this one.
+/// Adds this invocation's connection options to a suggested command, so that it reaches the same nodes. Omits
+/// options that the environment already supplies.
 pub(crate) fn same_nodes(global: &Global, command: &str) -> String {
     let option = |name: &str, value: &str, variable: &str| {
         let known = value.is_empty() || std::env::var(variable).as_deref() == Ok(value);
@@ -125,12 +129,13 @@ pub(crate) fn same_nodes(global: &Global, command: &str) -> String {
     command.replacen("dynamoctl", &format!("dynamoctl{}", options.concat()), 1)
 }
 
-/// A client for single operations: it uses the endpoints alone, since asking for the ring would cost a round trip.
+/// Returns a client for single operations. It uses only the endpoints, because fetching the ring would cost a
+/// round trip.
 pub(crate) async fn single(global: &Global) -> Result<Client, Failure> {
     single_for(global, Purpose::Keys(&global.bucket)).await
 }
 
-/// The same for a call that takes the right `admin`.
+/// Like [`single`], for a call that requires the `admin` permission.
 pub(crate) async fn administrator(global: &Global) -> Result<Client, Failure> {
     single_for(global, Purpose::Administration).await
 }
@@ -146,14 +151,14 @@ async fn single_for(global: &Global, purpose: Purpose<'_>) -> Result<Client, Fai
     Ok(client.with_bucket(&global.bucket))
 }
 
-/// A client that loads or reads all: a batch may take the time that a busy cluster needs, instead of being
-/// sent twice.
+/// Returns a client for bulk reads and writes. Its per-attempt timeout is long, so that a busy cluster can
+/// finish a batch instead of receiving it twice.
 pub(crate) async fn loader(global: &Global, route: Route) -> Result<Client, Failure> {
     let builder = Client::builder().attempt_timeout(global.timeout.mul_f64(0.4));
     connect(global, route, builder).await
 }
 
-/// A client that measures.
+/// Returns a client for `bench-lite`.
 pub(crate) async fn bench(global: &Global, bench: &BenchLite) -> Result<Client, Failure> {
     let mut builder = Client::builder().coordination(match bench.coordination {
         ReadCoordination::Server => Coordination::Server,
@@ -174,7 +179,7 @@ async fn connect(global: &Global, route: Route, builder: Builder) -> Result<Clie
     Ok(client.with_bucket(&global.bucket))
 }
 
-/// With where the nodes are, and who the caller is.
+/// Configures `builder` with the endpoints and the caller's credentials. Also returns the endpoints.
 async fn known(
     global: &Global,
     purpose: Purpose<'_>,
@@ -203,7 +208,8 @@ async fn known(
     if endpoints.is_empty() {
         endpoints.push(format!("127.0.0.1:{CLIENT_PORT}"));
     }
-    // Of whoever runs the command: https://opentelemetry.io/docs/specs/otel/context/env-carriers/
+    // Propagate the calling process's trace context:
+    // https://opentelemetry.io/docs/specs/otel/context/env-carriers/
     if let Ok(parent) = std::env::var("TRACEPARENT") {
         builder = builder.traceparent(move || Some(parent.clone()));
     }
@@ -211,14 +217,14 @@ async fn known(
 }
 
 impl Admin {
-    /// The first of the admin addresses that accepts a connection.
+    /// Connects to the first admin address that accepts a connection.
     pub(crate) async fn first(global: &Global) -> Result<Self, Failure> {
         let mut failure = None;
         for address in admins(global).await? {
             let found = async {
                 let admin = Self::at(&address, global).await?;
                 match on_kubernetes(global).await? {
-                    // The API server connects whether a node listens or not.
+                    // A port-forward succeeds even if no node is listening, so probe the node.
                     Some(_) => admin.answers().await,
                     None => Ok(admin),
                 }
@@ -231,7 +237,7 @@ impl Admin {
         Err(failure.unwrap_or_else(|| Failure::new("cannot reach a node", "no --admin address is given")))
     }
 
-    /// One node.
+    /// Connects to the admin port at `address`.
     pub(crate) async fn at(address: &str, global: &Global) -> Result<Self, Failure> {
         let timeout = global.timeout;
         let plaintext = address.strip_prefix("http://");
@@ -267,7 +273,7 @@ impl Admin {
             Err(_) => return Err(failed(&std::io::Error::other("no connection in time"))),
         };
         let authorization = who.and_then(|who| who.authorization());
-        // It was checked when it was read.
+        // The token was validated when it was read.
         let bearer = Bearer(authorization.and_then(|said| said.try_into().ok()));
         let channel = InterceptedService::new(channel, bearer);
         Ok(Self {
@@ -278,7 +284,7 @@ impl Admin {
         })
     }
 
-    /// Fails if the node says nothing.
+    /// Probes the node with a cheap RPC. Fails only if the node does not respond.
     async fn answers(self) -> Result<Self, Failure> {
         let send = |mut stub: AdminClient<_>, request| async move { stub.tasks(request).await };
         let answer = self.call("cannot reach a node", TasksRequest {}, send).await;
@@ -288,7 +294,8 @@ impl Admin {
         }
     }
 
-    /// One call, within the timeout. `attempted` begins with "cannot".
+    /// Makes one RPC with the configured timeout. `attempted` names the operation for errors and starts with
+    /// "cannot".
     pub(crate) async fn call<M, T, F>(
         &self,
         attempted: impl Into<String>,
@@ -300,7 +307,7 @@ impl Admin {
     {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
-        // The transport keeps the same time; a little more here lets its own error through.
+        // The transport enforces the same timeout. The extra margin lets its own error arrive first.
         let limit = self.timeout + Duration::from_millis(100);
         let stub = AdminClient::new(self.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
         let result = tokio::time::timeout(limit, send(stub, request)).await;

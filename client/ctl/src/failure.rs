@@ -1,18 +1,18 @@
-//! What went wrong, as it is told: what was attempted, why it failed, what to do next.
+//! User-facing errors: the attempted operation, the cause, a hint, and the exit code.
 
 use std::{fmt, io};
 
 use dynamo_client::{Error, Outcome};
 
-/// The exit code of "no value is there".
+/// Exit code when the key has no value.
 pub(crate) const EXIT_NOT_FOUND: u8 = 2;
-/// The exit code of "several values are there, and one was asked for".
+/// Exit code when the key has siblings but a single value was expected.
 pub(crate) const EXIT_SIBLINGS: u8 = 3;
-/// The exit code of "a conditional write has found something else".
+/// Exit code when the condition of a conditional write is not met.
 const EXIT_CONFLICT: u8 = 4;
 const EXIT_FAILED: u8 = 1;
 
-/// One failure of a command.
+/// A command's error.
 #[derive(Debug)]
 pub(crate) struct Failure {
     attempted: String,
@@ -26,7 +26,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// `attempted` begins with "cannot"; `cause` says why.
+    /// Creates a failure. `attempted` names the operation and starts with "cannot"; `cause` is the reason.
     pub(crate) fn new(attempted: impl Into<String>, cause: impl Into<String>) -> Self {
         Self {
             attempted: attempted.into(),
@@ -40,12 +40,12 @@ impl Failure {
         }
     }
 
-    /// Where nothing was attempted: what is wrong with something.
+    /// Creates a failure that has only a cause and no attempted operation, such as a malformed input line.
     pub(crate) fn plain(cause: impl Into<String>) -> Self {
         Self::new("", cause)
     }
 
-    /// Without advice.
+    /// Returns the message without the hint.
     pub(crate) fn line(&self) -> String {
         if self.attempted.is_empty() {
             return self.cause.clone();
@@ -53,7 +53,7 @@ impl Failure {
         format!("{}: {}", self.attempted, self.cause)
     }
 
-    /// A failed read or write of a file or the terminal.
+    /// Wraps an I/O error from a file or the terminal.
     pub(crate) fn io(attempted: impl Into<String>, error: &io::Error) -> Self {
         let broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
         Self {
@@ -62,7 +62,7 @@ impl Failure {
         }
     }
 
-    /// A failed operation of the client, with advice.
+    /// Wraps a client library error, and derives the hint and exit code from it.
     pub(crate) fn client(attempted: impl Into<String>, error: &Error) -> Self {
         let mut failure = Self::new(attempted, error.to_string());
         error.reason().clone_into(&mut failure.reason);
@@ -76,7 +76,7 @@ impl Failure {
         failure
     }
 
-    /// No connection to an admin port.
+    /// Wraps a failure to connect to an admin port.
     pub(crate) fn connecting(
         attempted: impl Into<String>,
         error: &(dyn std::error::Error + 'static),
@@ -94,12 +94,12 @@ impl Failure {
         .hint(of_identity(reason).unwrap_or(FORWARD_ADMIN))
     }
 
-    /// A failed call of the admin service.
+    /// Wraps a failed admin RPC.
     pub(crate) fn admin(attempted: impl Into<String>, status: &tonic::Status) -> Self {
         if dynamo_tls::refusal(status).is_some() {
             return Self::connecting(attempted, status);
         }
-        // A status with a source was made here, of a connection that broke off.
+        // A status with a source error was created locally, from a broken connection.
         let silent = std::error::Error::source(status).is_some()
             || matches!(
                 status.code(),
@@ -124,7 +124,7 @@ impl Failure {
         }
     }
 
-    /// Adds what to do next.
+    /// Sets the hint that suggests a remedy.
     #[must_use]
     pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
         Self {
@@ -133,7 +133,7 @@ impl Failure {
         }
     }
 
-    /// Other advice if nobody answered.
+    /// Replaces the hint if the node did not respond.
     #[must_use]
     pub(crate) fn if_silent(self, hint: Option<&str>) -> Self {
         match hint {
@@ -142,7 +142,7 @@ impl Failure {
         }
     }
 
-    /// Adds more of that.
+    /// Appends to the existing hint.
     #[must_use]
     pub(crate) fn also(self, hint: impl AsRef<str>) -> Self {
         let first = self
@@ -153,28 +153,27 @@ impl Failure {
         self.hint(hint)
     }
 
-    /// With another exit code.
+    /// Overrides the exit code.
     #[must_use]
     pub(crate) fn with_code(self, code: u8) -> Self {
         Self { code, ..self }
     }
 
-    /// The exit code.
     pub(crate) fn code(&self) -> u8 {
         self.code
     }
 
-    /// The node said nothing, so that nobody knows what it did.
+    /// Returns true if the node did not respond, so the outcome of the request is unknown.
     pub(crate) fn is_silent(&self) -> bool {
         self.silent
     }
 
-    /// The reader of the output went away.
+    /// Returns true if the reader closed the output pipe.
     pub(crate) fn is_broken_pipe(&self) -> bool {
         self.broken_pipe
     }
 
-    /// For programs. The names are stable.
+    /// Returns the JSON representation. Its field names are stable.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "error": self.line(),
@@ -203,7 +202,7 @@ impl fmt::Display for Failure {
 const FORWARD_ADMIN: &str =
     "name a node's admin port with --admin, or a cluster on Kubernetes with --cluster";
 
-/// Tonic hides the cause of a failed connection behind "transport error".
+/// Returns the root cause of an error. Tonic hides the cause of a failed connection behind "transport error".
 pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = match error.downcast_ref::<tonic::Status>() {
         Some(status) => status.message().to_owned(),
@@ -217,7 +216,7 @@ pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     cause
 }
 
-/// For those who are not let in, or do not know whom they speak with.
+/// Returns the hint for a TLS or authentication error reason, or `None` for any other reason.
 fn of_identity(reason: &str) -> Option<&'static str> {
     Some(match reason {
         "CERTIFICATE_REFUSED" => {

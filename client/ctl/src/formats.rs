@@ -1,9 +1,8 @@
-//! Records in files: newline-delimited JSON and CSV, read and written one at a time.
+//! Streaming readers and writers for record files in newline-delimited JSON and CSV.
 //!
-//! Text is written as it is (`key`, `value`), anything else in base64 (`key_b64`, `value_b64`). What is
-//! written is read back byte for byte, and the same records always make the same bytes. Files are read as
-//! people and other programs save them: where the meaning is clear it is taken, else the line is refused with
-//! the way out.
+//! UTF-8 text is written as is (`key`, `value`), and anything else as base64 (`key_b64`, `value_b64`). Output
+//! round-trips byte for byte, and is deterministic. The readers are lenient with files from people and other
+//! tools: they accept unambiguous input, and reject any other line with an error that suggests a fix.
 
 mod csv;
 
@@ -40,11 +39,11 @@ use serde::Serialize;
 pub(crate) use self::{foreign::Remarks, table::Chosen};
 use crate::cli::RecordFormat;
 
-/// One record may take so many bytes of a file: a value of 16 MiB in base64, with room. Less in tests, which
-/// come to it.
+/// Maximum size of one record in a file: a 16 MiB value in base64, plus headroom. Lower in tests, which
+/// exercise the limit.
 const RECORD_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 24 << 20 };
 const EMPTY_KEY: &str = "the key is empty";
-/// Behind the name of what is not.
+/// Error suffix that follows the name of a field with invalid UTF-8.
 const NOT_UTF8: &str =
     "is not UTF-8; name the encoding of the file, as in --encoding windows-1252, or use base64";
 
@@ -55,15 +54,15 @@ pub(crate) struct Record {
     pub(crate) content: Content,
 }
 
-/// What is stored under a key.
+/// The value of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// A value, or one of several.
+    /// A plain value, which may be one of several siblings.
     Plain(Plain),
-    /// In a bucket of a data type.
+    /// A CRDT value.
     Typed {
         value: Typed,
-        /// As of a plain value.
+        /// Expiry time in Unix milliseconds. `None` uses the bucket's TTL.
         expires_at_ms: Option<u64>,
     },
 }
@@ -71,16 +70,16 @@ pub(crate) enum Content {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Plain {
     pub(crate) value: Bytes,
-    /// Milliseconds since 1970 from which it counts as deleted; none: as the bucket says.
+    /// Expiry time in Unix milliseconds. `None` uses the bucket's TTL.
     pub(crate) expires_at_ms: Option<u64>,
-    /// The key has other values beside it, which stay.
+    /// True if the value is one of several siblings, which must all be kept.
     pub(crate) sibling: bool,
-    /// The file says how long it is left, so that the same record ends at another time whenever it is read.
+    /// True if the file gave a relative TTL, so that the expiry time differs on each import.
     pub(crate) counted: bool,
 }
 
 impl Content {
-    /// What stands for it in one cell of a table; none if it has parts.
+    /// Returns the value as a single table cell, or `None` for a set or a map.
     pub(crate) fn cell(&self) -> Option<Bytes> {
         match self {
             Self::Plain(plain) => Some(plain.value.clone()),
@@ -90,7 +89,7 @@ impl Content {
 }
 
 impl Record {
-    /// Milliseconds since 1970 from which it counts as deleted; none: as the bucket says.
+    /// Returns the expiry time in Unix milliseconds. `None` means that the bucket's TTL applies.
     pub(crate) fn expires_at_ms(&self) -> Option<u64> {
         match &self.content {
             Content::Plain(Plain { expires_at_ms, .. }) | Content::Typed { expires_at_ms, .. } => {
@@ -100,12 +99,12 @@ impl Record {
     }
 }
 
-/// What a file gives: a record, or why there is none, with the number of the line where it begins, from 1.
+/// A parsed record or a parse error, with the 1-based number of the line where it starts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Numbered {
     pub(crate) line: u64,
     pub(crate) record: Result<Record, String>,
-    /// Nothing can be read after it.
+    /// True if the error is fatal, so that nothing after it can be read.
     pub(crate) last: bool,
 }
 
@@ -119,15 +118,15 @@ impl Numbered {
     }
 }
 
-/// How a file is to be read.
+/// Options for reading a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Reading {
     pub(crate) format: RecordFormat,
-    /// None: what the file shows, else UTF-8.
+    /// `None` detects the encoding, and falls back to UTF-8.
     pub(crate) encoding: Option<&'static Encoding>,
-    /// In quoted cells of CSV, backslashes are escapes.
+    /// Whether backslashes are escapes in quoted CSV cells.
     pub(crate) backslashes: bool,
-    /// The file is any table, with columns of its own.
+    /// The user's column mapping, if the file is an arbitrary table.
     pub(crate) chosen: Option<Chosen>,
     pub(crate) remarks: Remarks,
 }
@@ -171,7 +170,7 @@ enum Inner<W: Write> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins a file.
+    /// Creates a writer. For CSV, writes the header row.
     pub(crate) fn new(format: RecordFormat, out: W) -> io::Result<Self> {
         let inner = match format {
             RecordFormat::Ndjson => Inner::Ndjson(out),
@@ -184,7 +183,7 @@ impl<W: Write> Writer<W> {
         Ok(Self { inner })
     }
 
-    /// Appends a record. CSV has no room for expiry, for siblings' marks and for values with parts.
+    /// Appends a record. CSV omits the expiry and the sibling flag, and fails for sets and maps.
     pub(crate) fn write(&mut self, record: &Record) -> io::Result<()> {
         match &mut self.inner {
             Inner::Ndjson(out) => {
@@ -206,7 +205,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Hands everything to the operating system, and gives back where it went.
+    /// Flushes the output and returns the underlying writer.
     pub(crate) fn finish(self) -> io::Result<W> {
         match self.inner {
             Inner::Ndjson(mut out) => {
@@ -264,7 +263,7 @@ impl Line {
     }
 }
 
-/// Text as it is, anything else as base64.
+/// Returns `(text, None)` for UTF-8, and `(None, base64)` for anything else.
 fn split(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
@@ -272,7 +271,8 @@ fn split(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// As [`split`], for spreadsheets: what they would run as a formula is in base64 as well.
+/// Like [`split`], but also base64-encodes text that a spreadsheet would evaluate as a formula (CSV
+/// injection).
 fn cells(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match split(bytes) {
         (Some(text), _) if is_formula(&text) => (None, Some(STANDARD.encode(bytes))),
@@ -280,7 +280,8 @@ fn cells(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Numbers are none, nor are telephone numbers.
+/// Returns true if a spreadsheet would evaluate `text` as a formula. Signed numbers and phone numbers are
+/// exempt.
 fn is_formula(text: &str) -> bool {
     let Some(rest) = text.strip_prefix(['+', '-']) else {
         return text.starts_with(['=', '@', '\t', '\r']);

@@ -1,7 +1,8 @@
-//! A cluster on Kubernetes, reached by nothing but the user's kubeconfig.
+//! Access to a cluster on Kubernetes using only the user's kubeconfig.
 //!
-//! Modules in reading order: `server` finds the API server and asks it, `forward` leads through it to the pods,
-//! `identity` finds out who the user may be for the nodes, `operator` whether anybody looks after them.
+//! Modules in reading order: `server` connects to the API server, `forward` port-forwards through it to the
+//! pods, `identity` obtains credentials for the nodes, and `operator` checks that an operator manages the
+//! cluster.
 
 mod forward;
 
@@ -26,24 +27,24 @@ pub(crate) use self::identity::Purpose;
 use self::{forward::Forward, identity::Identities, server::Server};
 use crate::failure::Failure;
 
-/// A cluster, as the API server knew it when the command began.
+/// A cluster on Kubernetes, as reported by the API server when the command started.
 #[derive(Debug)]
 pub(crate) struct Kubernetes {
     /// `NAMESPACE/NAME`.
     pub(crate) name: String,
-    /// Of the pods that run, those that are ready first.
+    /// DNS names of the running pods, ready pods first.
     hosts: Vec<String>,
     server: Server,
     forward: Arc<Forward>,
-    /// None: the nodes speak no TLS.
+    /// `None` if the nodes do not use TLS.
     identities: Option<Identities>,
     keys: OnceCell<Option<Credentials>>,
     administration: OnceCell<Option<Credentials>>,
 }
 
 impl Kubernetes {
-    /// Finds a cluster by `NAME`, in the namespace of the kubeconfig's context, or by `NAMESPACE/NAME`. `limit` is for each
-    /// answer of the API server.
+    /// Finds a cluster by `NAME`, in the namespace of the kubeconfig context, or by `NAMESPACE/NAME`. `limit`
+    /// is the timeout for each API server request.
     pub(crate) async fn find(cluster: &str, context: Option<&str>, limit: Duration) -> Result<Self, Failure> {
         let server = Server::connect(context, limit).await?;
         let (namespace, name) = cluster
@@ -60,7 +61,7 @@ impl Kubernetes {
         let selected = ListParams::default().labels(&selector);
         let config_maps: Api<ConfigMap> = Api::namespaced(server.client.clone(), &namespace);
         let has_tls = object.data.pointer("/status/security").is_some();
-        // It is there as soon as all nodes take TLS.
+        // This ConfigMap exists once all nodes accept TLS.
         let client = format!("{name}-client");
         let attempted = format!("cannot find out who signs the certificates of {full}");
         let (listed, told) = tokio::join!(
@@ -96,12 +97,12 @@ impl Kubernetes {
         })
     }
 
-    /// Where the members are, by the names that they have announced to each other.
+    /// Returns the members' addresses, using the DNS names that they advertise to each other.
     pub(crate) fn addresses(&self, port: u16) -> Vec<String> {
         self.hosts.iter().map(|host| format!("{host}:{port}")).collect()
     }
 
-    /// What to do if a member does not answer.
+    /// Returns the hint to show when a member does not respond.
     pub(crate) fn see_pods(&self) -> String {
         let (namespace, name) = self.name.split_once('/').unwrap_or_default();
         format!(
@@ -109,17 +110,17 @@ impl Kubernetes {
         )
     }
 
-    /// What a person has to know if no operator looks after the cluster.
+    /// Returns a warning if no operator manages the cluster.
     pub(crate) async fn without_operator(&self) -> Option<String> {
         operator::missing(&self.server, self.name.split_once('/')?.0).await
     }
 
-    /// Leads to every member.
+    /// Returns a tunnel that can reach every member.
     pub(crate) fn tunnel(&self) -> Arc<dyn Tunnel> {
         self.forward.clone()
     }
 
-    /// Who the user is for the nodes; none if these speak no TLS.
+    /// Returns the credentials to present to the nodes, or `None` if the nodes do not use TLS.
     pub(crate) async fn credentials(&self, purpose: Purpose<'_>) -> Result<Option<Credentials>, Failure> {
         let Some(identities) = &self.identities else {
             return Ok(None);
@@ -133,7 +134,7 @@ impl Kubernetes {
     }
 }
 
-/// The `DynamoCluster`. If there is none, the failure says which there are.
+/// Fetches the `DynamoCluster`. If it does not exist, the error lists the clusters that do.
 async fn object(server: &Server, namespace: &str, name: &str) -> Result<DynamicObject, Failure> {
     let kind = ApiResource::from_gvk_with_plural(
         &GroupVersionKind::gvk("dynamo.rs", "v1alpha1", "DynamoCluster"),
@@ -148,7 +149,7 @@ async fn object(server: &Server, namespace: &str, name: &str) -> Result<DynamicO
     let any = ListParams::default();
     let there = match server.ask("", everywhere.list(&any)).await {
         Ok(there) => there.items,
-        // Not everybody may look into all namespaces.
+        // The user may not be allowed to list across all namespaces.
         Err(_) => match server.ask("", clusters.list(&any)).await {
             Ok(there) => there.items,
             Err(_) => Vec::new(),

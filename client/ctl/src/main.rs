@@ -1,10 +1,12 @@
-//! `dynamoctl`: reads and writes a Dynamo cluster, and shows what it is made of.
+//! `dynamoctl`: the command-line client for reading, writing and administering a Dynamo cluster.
 //!
-//! Also installed as `kubectl-dynamo`, which makes it `kubectl dynamo`. Exit codes: 0 done, 1 failed, 2 key not found,
-//! 3 siblings where one value was asked for, 4 the condition of a put does not hold, 64 wrong usage.
+//! When installed as `kubectl-dynamo`, it runs as `kubectl dynamo`. Exit codes: 0 success, 1 failure, 2 key
+//! not found, 3 siblings where one value was expected, 4 condition of a conditional put not met, 64 usage
+//! error.
 //!
-//! Modules in reading order: `cli` says what can be asked, `commands` does it, `values` and `formats` read and write
-//! keys, values and records, `connect` reaches nodes, `kubernetes` those of a cluster there, `output` prints, `failure` explains errors.
+//! Modules in reading order: `cli` defines the arguments, `commands` runs them, `values` and `formats` parse
+//! and format keys, values and records, `connect` connects to nodes, `kubernetes` tunnels to nodes on
+//! Kubernetes, `output` prints results, and `failure` formats errors.
 
 mod cli;
 
@@ -32,7 +34,7 @@ use crate::{
     output::Output,
 };
 
-/// For a command line that cannot be understood (sysexits' EX_USAGE; 2 is taken by "not found").
+/// Exit code for an invalid command line (`EX_USAGE` in sysexits; 2 already means "not found").
 const EXIT_USAGE: u8 = 64;
 
 fn main() -> ExitCode {
@@ -58,7 +60,7 @@ fn main() -> ExitCode {
     match run(&cli, output) {
         Ok(code) => code,
         Err(failure) => {
-            // A reader that went away, as `head` does, is no failure.
+            // A closed pipe, as with `| head`, is not an error.
             if failure.is_broken_pipe() {
                 return ExitCode::SUCCESS;
             }
@@ -71,7 +73,8 @@ fn main() -> ExitCode {
 fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
     #[cfg(unix)]
     if matches!(cli.command, Commands::Backup(_)) {
-        // It may run beside nodes, and clients come first. All threads that are begun from here on inherit it.
+        // A backup may share a host with nodes, so give client traffic priority. Threads started after this
+        // call inherit the nice value.
         let _ = rustix::process::nice(19);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -79,7 +82,7 @@ fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
         .build()
         .map_err(|error| Failure::new("cannot start", error.to_string()))?;
     let result = runtime.block_on(Box::pin(commands::run(cli, output)));
-    // Reading from a terminal cannot be interrupted: do not wait for it.
+    // A blocking read from the terminal cannot be cancelled, so do not wait for it.
     runtime.shutdown_background();
     result
 }

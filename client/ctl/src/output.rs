@@ -1,4 +1,4 @@
-//! Printing: tables for people, plain columns when piped, JSON for programs.
+//! Output formatting: ruled tables on a terminal, plain columns when piped, and JSON for scripts.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -11,12 +11,13 @@ use unicode_width::UnicodeWidthStr;
 
 use crate::{cli::Format, failure::Failure};
 
-/// What stands in an empty cell.
+/// Placeholder for an empty cell.
 const EMPTY: &str = "-";
-/// Spaces around a cell on a terminal, beside the one between two columns; there are none where room is scarce.
+/// Total padding of a cell on a terminal, in addition to the column separator. Dropped if the terminal is too
+/// narrow.
 const PADDING: usize = 2;
 
-/// Where and how a command prints.
+/// The output format and terminal settings of a command.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     format: Format,
@@ -24,12 +25,12 @@ pub(crate) struct Output {
     color: bool,
 }
 
-/// Columns with a header.
+/// The header and rows of a table.
 #[derive(Debug)]
 pub(crate) struct Columns {
     header: Vec<&'static str>,
     rows: Vec<Vec<String>>,
-    /// Columns of numbers.
+    /// Indexes of the right-aligned (numeric) columns.
     right: Vec<usize>,
 }
 
@@ -44,7 +45,7 @@ impl Output {
         }
     }
 
-    /// As if its output went into a pipe.
+    /// Returns the settings that apply when standard output is a pipe.
     #[cfg(test)]
     pub(crate) fn piped() -> Self {
         Self {
@@ -54,17 +55,17 @@ impl Output {
         }
     }
 
-    /// Whether a person looks at standard output.
+    /// Returns true if standard output is a terminal.
     pub(crate) fn is_terminal(self) -> bool {
         self.terminal
     }
 
-    /// Whether a program reads standard output.
+    /// Returns true if `--output json` was requested.
     pub(crate) fn is_json(self) -> bool {
         self.format == Format::Json
     }
 
-    /// Prints `json` if JSON was asked for, else the text.
+    /// Prints `json` if JSON output was requested, and the result of `text` otherwise.
     pub(crate) fn print(self, json: &Value, text: impl FnOnce(Self) -> String) -> Result<(), Failure> {
         let mut out = match self.format {
             Format::Json => json.to_string(),
@@ -76,9 +77,10 @@ impl Output {
         write(out.as_bytes())
     }
 
-    /// A table with lines on a terminal, columns of words elsewhere. Names and numbers are never broken.
+    /// Renders a ruled table on a terminal, and whitespace-separated columns elsewhere. Never wraps inside a
+    /// word or number.
     pub(crate) fn table(self, columns: &Columns) -> String {
-        // Of a terminal that does not say its size, nothing is known.
+        // If the terminal does not report its width, treat it as unlimited.
         let width = self.terminal.then(|| Table::new().width()).flatten();
         self.table_within(columns, width.map(usize::from).filter(|width| *width > 0))
     }
@@ -98,7 +100,7 @@ impl Output {
         self.grid(&columns, Some(&spread(&least, &most, room)))
     }
 
-    /// Cells beside each other; in columns of these widths, where lines are broken between words.
+    /// Renders the cells as a grid. If `widths` is given, cells are word-wrapped to those column widths.
     fn grid(self, columns: &Columns, widths: Option<&[usize]>) -> String {
         let mut table = Table::new();
         table.load_style(if self.terminal {
@@ -136,7 +138,8 @@ impl Output {
         table.trim_fmt()
     }
 
-    /// A bar on the terminal of standard error; invisible elsewhere.
+    /// Returns a progress bar on standard error. It is hidden if that is not a terminal, or if the output is
+    /// JSON.
     pub(crate) fn progress(self, total: Option<u64>, template: &str) -> ProgressBar {
         if !io::stderr().is_terminal() || self.format == Format::Json {
             return ProgressBar::hidden();
@@ -147,12 +150,12 @@ impl Output {
         bar
     }
 
-    /// Tells a failure on standard error.
+    /// Prints a failure to standard error.
     pub(crate) fn failure(self, failure: &Failure) {
         self.tell(&failure.json(), &format!("error: {failure}"));
     }
 
-    /// Tells what is wrong with one line of a file on standard error.
+    /// Prints a failure for one line of an input file to standard error.
     pub(crate) fn failure_in_line(self, line: u64, failure: &Failure) {
         let mut json = failure.json();
         json["error"] = format!("line {line}: {}", failure.line()).into();
@@ -160,12 +163,12 @@ impl Output {
         self.tell(&json, &format!("line {line}: {failure}"));
     }
 
-    /// Tells something that does not end the command on standard error.
+    /// Prints a non-fatal message to standard error.
     pub(crate) fn note(self, text: &str) {
         self.tell(&json!({ "note": text }), text);
     }
 
-    /// As [`print`](Self::print), on standard error.
+    /// Like [`print`](Self::print), but writes to standard error.
     pub(crate) fn tell(self, json: &Value, text: &str) {
         match self.format {
             Format::Json => note(&json.to_string()),
@@ -175,7 +178,7 @@ impl Output {
 }
 
 impl Columns {
-    /// Empty, with these names; `right` are the indexes of columns of numbers.
+    /// Creates an empty table. `right` lists the indexes of the right-aligned (numeric) columns.
     pub(crate) fn new(header: &[&'static str], right: &[usize]) -> Self {
         Self {
             header: header.to_vec(),
@@ -184,7 +187,7 @@ impl Columns {
         }
     }
 
-    /// The widest of each column, names included.
+    /// Returns the maximum cell width of each column, including its header.
     fn widths(&self, width: impl Fn(&str) -> usize) -> Vec<usize> {
         let of = |cell: &str| cell.lines().map(&width).max().unwrap_or(0);
         let header = self.header.iter().map(|name| of(name)).enumerate();
@@ -193,7 +196,7 @@ impl Columns {
             .collect()
     }
 
-    /// Without the columns in which nothing stands.
+    /// Returns a copy without the columns that are empty in every row. The first column is always kept.
     fn without_empty(&self) -> Self {
         let says = |index: &usize| {
             *index == 0 || self.rows.is_empty() || self.rows.iter().any(|row| row[*index] != EMPTY)
@@ -214,7 +217,8 @@ impl Columns {
         }
     }
 
-    /// A line for each cell, and an empty one between the rows: for what is wider than the terminal.
+    /// Renders one line per cell, with a blank line between rows. Used when the table is wider than the
+    /// terminal.
     fn blocks(&self) -> String {
         let width = self.header.iter().map(|name| name.width()).max().unwrap_or(0);
         let block = |row: &Vec<String>| {
@@ -225,7 +229,7 @@ impl Columns {
         self.rows.iter().map(block).collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Adds a row. An empty cell becomes `-`, so that columns can be counted when piped.
+    /// Adds a row. An empty cell becomes `-`, so that piped output always has the same number of fields.
     pub(crate) fn row<T: Into<String>>(&mut self, cells: impl IntoIterator<Item = T>) {
         let cells = cells.into_iter().map(Into::into);
         self.rows.push(
@@ -236,13 +240,13 @@ impl Columns {
     }
 }
 
-/// The width of all columns together, with what stands between them.
+/// Returns the total table width, including padding and separators.
 fn sum(widths: &[usize], padding: usize) -> usize {
     let all: usize = widths.iter().map(|width| width + padding + 1).sum();
     all.saturating_sub(1)
 }
 
-/// Gives columns the room that is left, those that need little of it first.
+/// Distributes the spare terminal width among the columns, starting with those that need the least.
 fn spread(least: &[usize], most: &[usize], room: usize) -> Vec<usize> {
     let mut widths = least.to_vec();
     let mut left = room - sum(least, 0);
@@ -256,7 +260,7 @@ fn spread(least: &[usize], most: &[usize], room: usize) -> Vec<usize> {
     widths
 }
 
-/// Prints bytes as they are.
+/// Writes raw bytes to standard output.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout
@@ -265,17 +269,18 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
         .map_err(|error| Failure::io("cannot write to standard output", &error))
 }
 
-/// Tells something that does not end the command, on standard error.
+/// Prints a non-fatal message to standard error.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// With control characters escaped, so that no terminal obeys what came from elsewhere. Lines stay lines.
+/// Escapes all control characters except newlines, so that untrusted text cannot inject terminal escape
+/// sequences.
 fn harmless(text: &str) -> String {
     text.split('\n').map(one_line).collect::<Vec<_>>().join("\n")
 }
 
-/// With all control characters escaped.
+/// Escapes all control characters, including newlines.
 pub(crate) fn one_line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -351,7 +356,7 @@ mod tests {
             for word in words.filter(|word| *word != EMPTY) {
                 prop_assert!(found.contains(word), "{word} in {shown}");
             }
-            // Blocks may go on to the right.
+            // The block layout may exceed the terminal width.
             if shown.starts_with('─') {
                 prop_assert!(shown.lines().all(|line| line.width() <= room), "{room}: {shown}");
             }

@@ -1,4 +1,4 @@
-//! Keys, values, contexts and other arguments as people write them.
+//! Parses and formats keys, values, contexts, durations and other command-line arguments.
 
 use std::{fmt, fs::File, io::Read, path::Path, time::Duration};
 
@@ -12,10 +12,11 @@ use dynamo_core::types::ClusterId;
 
 use crate::{cli::Key, failure::Failure};
 
-/// A value from a file or standard input: the largest that any cluster can be configured to take.
+/// Size limit for a value from a file or standard input: the largest value that a cluster can be configured
+/// to accept.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
 const DAY_MS: u64 = 86_400_000;
-/// In milliseconds.
+/// Duration suffixes and their lengths in milliseconds.
 const UNITS: [(&str, u64); 5] = [
     ("ms", 1),
     ("s", 1000),
@@ -24,7 +25,7 @@ const UNITS: [(&str, u64); 5] = [
     ("d", DAY_MS),
 ];
 
-/// A member of the first ring, as `bootstrap --member` takes it.
+/// A member of the initial ring, parsed from `bootstrap --member`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) id: String,
@@ -33,7 +34,7 @@ pub(crate) struct Member {
     pub(crate) peer: String,
 }
 
-/// A time to live; none: values stay.
+/// A time to live. `None` means that values never expire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ttl(pub(crate) Option<Duration>);
 
@@ -42,7 +43,7 @@ pub(crate) struct Ttl(pub(crate) Option<Duration>);
 pub(crate) struct ClusterIdArg(pub(crate) [u8; 16]);
 
 impl Key {
-    /// The bytes that the argument stands for.
+    /// Returns the key's bytes, decoded from hexadecimal if `--hex` is set.
     pub(crate) fn bytes(&self) -> Result<Bytes, Failure> {
         if !self.hex {
             return Ok(Bytes::copy_from_slice(self.key.as_bytes()));
@@ -57,7 +58,7 @@ impl Key {
     }
 }
 
-/// How a key or value is shown: text as it is, anything else as `base64:...`.
+/// Formats a key or value for display: UTF-8 unchanged, anything else as `base64:...`.
 pub(crate) fn show(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -65,12 +66,12 @@ pub(crate) fn show(bytes: &[u8]) -> String {
     }
 }
 
-/// A context as a word that can be copied.
+/// Encodes a context as a URL-safe base64 token that users can copy and paste.
 pub(crate) fn token(context: &Context) -> String {
     URL_SAFE_NO_PAD.encode(context.as_bytes())
 }
 
-/// Reads back what [`token`] wrote.
+/// Decodes a context that [`token`] encoded.
 pub(crate) fn context(token: &str) -> Result<Context, Failure> {
     let bytes = URL_SAFE_NO_PAD.decode(token.trim()).map_err(|error| {
         Failure::new("cannot read the context", format!("{error} in {token:?}"))
@@ -103,22 +104,22 @@ pub(crate) fn read_value(path: &Path) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-/// A number with a unit: ms, s or m.
+/// Parses a duration: a number with the unit ms, s or m.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    // A day is more than anything here should wait, and far from any overflow.
+    // Capped at one day, which exceeds any sensible timeout and cannot overflow.
     milliseconds(text, &UNITS[..3], DAY_MS)
         .map(Duration::from_millis)
         .ok_or_else(|| format!("{text:?} is not a duration such as 500ms, 5s or 1m"))
 }
 
-/// A time to live: a number with a unit up to days, at most a hundred years.
+/// Parses a TTL: a number with the unit ms, s, m, h or d, up to 100 years.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     milliseconds(text, &UNITS, 36_525 * DAY_MS)
         .map(Duration::from_millis)
         .ok_or_else(|| format!("{text:?} is not a time to live such as 30s, 1h or 7d"))
 }
 
-/// As [`ttl`], or `never`.
+/// Like [`ttl`], but also accepts `never`.
 pub(crate) fn ttl_or_never(text: &str) -> Result<Ttl, String> {
     if text == "never" {
         return Ok(Ttl(None));
@@ -126,7 +127,8 @@ pub(crate) fn ttl_or_never(text: &str) -> Result<Ttl, String> {
     ttl(text).map(|ttl| Ttl(Some(ttl)))
 }
 
-/// Reads back as the same time to live; empty for none.
+/// Formats a TTL in milliseconds so that it parses back to the same value. Returns an empty string for 0 (no
+/// TTL).
 pub(crate) fn show_ttl(ms: u64) -> String {
     let unit = UNITS.iter().rev().find(|(_, unit)| ms.is_multiple_of(*unit));
     match unit {
@@ -143,12 +145,12 @@ fn milliseconds(text: &str, units: &[(&str, u64)], max: u64) -> Option<u64> {
     (1..=max).contains(&ms).then_some(ms)
 }
 
-/// Milliseconds since 1970.
+/// Returns the current time in Unix milliseconds.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)
 }
 
-/// Milliseconds since 1970 as a time; empty if there is none.
+/// Formats Unix milliseconds as an RFC 3339 timestamp. Returns an empty string for 0 or an out-of-range time.
 pub(crate) fn show_time(ms: u64) -> String {
     let time = i64::try_from(ms)
         .ok()
@@ -158,14 +160,14 @@ pub(crate) fn show_time(ms: u64) -> String {
         .unwrap_or_default()
 }
 
-/// 32 hexadecimal digits.
+/// Parses an operation id of 32 hexadecimal digits.
 pub(crate) fn op_id(text: &str) -> Result<OpId, String> {
     from_hex(text)
         .and_then(|bytes| OpId::try_from(bytes).ok())
         .ok_or_else(|| format!("{text:?} is not 32 hexadecimal digits"))
 }
 
-/// Bytes for people.
+/// Formats a byte count with a binary unit, such as `1.5MiB`.
 pub(crate) fn size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = (bytes.max(1).ilog2() / 10).min(4);
@@ -180,7 +182,7 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
-/// `ID[,zone=ZONE][,weight=W][,peer=HOST:PORT]`.
+/// Parses `ID[,zone=ZONE][,weight=W][,peer=HOST:PORT]`.
 pub(crate) fn member(text: &str) -> Result<Member, String> {
     let mut parts = text.split(',');
     let id = parts.next().unwrap_or_default().to_owned();
@@ -207,7 +209,7 @@ pub(crate) fn member(text: &str) -> Result<Member, String> {
     Ok(member)
 }
 
-/// A UUID or 32 hexadecimal digits.
+/// Parses a cluster id: a UUID or 32 hexadecimal digits.
 pub(crate) fn cluster_id(text: &str) -> Result<ClusterIdArg, String> {
     let bytes = from_hex(&text.replace('-', ""));
     let id = bytes.and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
@@ -215,7 +217,7 @@ pub(crate) fn cluster_id(text: &str) -> Result<ClusterIdArg, String> {
         .ok_or_else(|| format!("{text:?} is not a UUID"))
 }
 
-/// A cluster id from the wire, for people; empty if there is none.
+/// Formats a wire-format cluster id as a UUID. Returns an empty string if the id is absent.
 pub(crate) fn show_cluster_id(bytes: &[u8]) -> String {
     <[u8; 16]>::try_from(bytes)
         .map(|id| ClusterId(id).to_string())

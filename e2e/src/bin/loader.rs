@@ -1,4 +1,5 @@
-//! `dynamo-loader`: puts load on a cluster from within, and looks for what was acknowledged. For tests only.
+//! `dynamo-loader`: generates load from inside the Kubernetes cluster and verifies acknowledged writes. For
+//! tests only.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
@@ -21,7 +22,7 @@ struct Cli {
     /// Client address of any node or of the Service, as host:port.
     #[arg(long)]
     endpoint: String,
-    /// Seconds that one operation may take with all its retries.
+    /// Deadline of one operation in seconds, including retries.
     #[arg(long, global = true, default_value_t = 2)]
     deadline_s: u64,
     #[command(subcommand)]
@@ -34,29 +35,29 @@ enum Mode {
     Load(Records),
     /// Reads every record, and checks its value.
     Verify(Records),
-    /// Writes, reads and updates at a steady rate until told to stop, and looks for all acknowledged writes
-    /// then.
+    /// Writes, reads and updates at a steady rate until signalled to stop, then verifies all acknowledged
+    /// writes.
     Steady {
-        /// Bucket to write to. Its key `signal` ends the load with the value `stop`.
+        /// Bucket to write to. Set its key `signal` to `stop` to end the load.
         #[arg(long, default_value = "steady")]
         bucket: String,
         /// Number of operations per second.
         #[arg(long, default_value_t = 100)]
         rate: u32,
-        /// Number of operations at a time.
+        /// Number of concurrent operations.
         #[arg(long, default_value_t = 8)]
         workers: u32,
-        /// Seconds after the start at which to look for all acknowledged writes as well, separated by commas.
+        /// Additional times at which to verify all acknowledged writes, in seconds after the start, separated
+        /// by commas.
         #[arg(long, value_delimiter = ',')]
         verify_at: Vec<u64>,
     },
-    /// Does the same as a plain gRPC client, which never tries again.
+    /// Like `steady`, but with plain gRPC clients that do not retry failed calls.
     Plain {
-        /// As for `steady`.
+        /// Bucket to write to. Set its key `signal` to `stop` to end the load.
         #[arg(long, default_value = "plain")]
         bucket: String,
-        /// Seconds of silence after which a client looks whether its connection lives (gRPC's keepalive); 0:
-        /// never.
+        /// Idle seconds after which a client sends a gRPC keepalive ping; 0 disables pings.
         #[arg(long, default_value_t = 0)]
         ping_s: u64,
     },
@@ -68,13 +69,13 @@ enum Mode {
         /// Seed of the random choices: the same seed gives the same choices.
         #[arg(long)]
         seed: u64,
-        /// Number of keys; there are a tenth as many counters besides.
+        /// Number of keys. A tenth as many counters are used in addition.
         #[arg(long, default_value_t = 1000)]
         keys: u64,
         /// Number of operations per second.
         #[arg(long, default_value_t = 60)]
         rate: u32,
-        /// Number of operations at a time.
+        /// Number of concurrent operations.
         #[arg(long, default_value_t = 8)]
         writers: u32,
     },
@@ -82,7 +83,7 @@ enum Mode {
 
 #[derive(Debug, clap::Args)]
 struct Records {
-    /// File with one record a line: key, tab, value.
+    /// File with one record per line: key, tab, value.
     #[arg(long)]
     file: PathBuf,
     /// Bucket of the records.

@@ -1,4 +1,4 @@
-//! Doing faults to the lab, and healing it.
+//! Injects faults into the lab cluster and heals them.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use dynamo_proto::fault::{CrashRequest, PeerFault, SetRequest};
 use super::Fault;
 use crate::{lab::Lab, wait::seconds};
 
-/// A script of e2e/kind or docker may take so long.
+/// Timeout for `e2e/kind` and docker scripts.
 const SCRIPT: Duration = seconds(60);
 
 impl Fault {
-    /// Does it.
+    /// Injects the fault.
     ///
     /// # Errors
-    /// If it cannot be done; then it may have been done in part, and should be healed.
+    /// If the injection fails. The fault may then be partly in effect and should still be healed.
     pub async fn begin(&self, lab: &Lab) -> anyhow::Result<()> {
         match self {
             Self::Kill(member) => lab.kill(&[member]).await,
@@ -59,10 +59,10 @@ impl Fault {
         }
     }
 
-    /// Ends it, as far as it does not end by itself.
+    /// Heals the fault. Does nothing for faults from which the cluster recovers by itself.
     ///
     /// # Errors
-    /// If that cannot be done.
+    /// If the fault cannot be removed.
     pub async fn heal(&self, lab: &Lab) -> anyhow::Result<()> {
         match self {
             Self::Kill(_) | Self::Crash(_) | Self::KillZone(_) => Ok(()),
@@ -84,7 +84,7 @@ fn of_peer(fault: PeerFault) -> SetRequest {
     }
 }
 
-/// Nothing from or to a peer; from or to all, if it is empty.
+/// Returns a fault that drops all traffic to and from `peer`, or all peers if `peer` is empty.
 fn deaf_to(peer: &str) -> PeerFault {
     PeerFault {
         member_id: peer.into(),
@@ -95,7 +95,7 @@ fn deaf_to(peer: &str) -> PeerFault {
     }
 }
 
-/// Sends a signal to a member's process, wherever it runs: its host name is its pod's.
+/// Sends a signal to a member's process. Finds it on any kind node by its hostname, which is the pod name.
 async fn signal(lab: &Lab, member: &str, signal: &str) -> anyhow::Result<()> {
     let kind = lab.cluster.kind()?;
     let script = format!(

@@ -20,7 +20,7 @@ const NAME: &str = "cancelled";
 /// Key that a client writes during the restore.
 const KEY: &str = "written-during-the-restore";
 
-/// K20, D70: the members delete the restored records, keep client writes, and serve reads again.
+/// The members delete the restored records, keep client writes, and serve reads again.
 pub(crate) async fn k20_d70_a_cancelled_restore_keeps_only_client_writes(
     suite: &Suite,
 ) -> anyhow::Result<()> {

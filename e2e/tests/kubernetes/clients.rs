@@ -1,4 +1,4 @@
-//! What clients see that have only generated gRPC code, and never try again, while things change.
+//! Measures what plain gRPC clients (generated code, no retries) experience during cluster changes.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -19,20 +19,20 @@ use crate::{
     seconds, told, zone_loss,
 };
 
-/// Failures that are shown.
+/// Maximum number of failures shown.
 const EXAMPLES: usize = 10;
 
-/// Some of them, which call all the time.
+/// A group of plain clients that send requests continuously.
 pub(crate) struct Clients<'a> {
     loader: Loader<'a>,
     bucket: &'static str,
 }
 
-/// What they saw for a while.
+/// The clients' statistics over an interval.
 pub(crate) struct Seen {
     pub(crate) calls: u64,
     pub(crate) failures: u64,
-    /// Longest time that one of them was without an answer.
+    /// Longest time that any client went without a successful response.
     pub(crate) longest_ms: u64,
     pub(crate) examples: Vec<Line>,
 }
@@ -48,7 +48,7 @@ impl fmt::Display for Seen {
 }
 
 impl<'a> Clients<'a> {
-    /// In a zone, if one is named.
+    /// Starts the clients, in `zone` unless it is empty.
     pub(crate) async fn start(
         suite: &Suite,
         cluster: &'a Cluster,
@@ -61,7 +61,7 @@ impl<'a> Clients<'a> {
         Ok(Self { loader, bucket })
     }
 
-    /// What they see while something is done.
+    /// Runs `change`, and returns the clients' statistics for its duration.
     pub(crate) async fn during(
         &self,
         change: impl Future<Output = anyhow::Result<()>>,
@@ -107,7 +107,7 @@ impl<'a> Clients<'a> {
         Ok(seen)
     }
 
-    /// Every acknowledged write is there at the end.
+    /// Stops the clients and checks that every acknowledged write is present.
     pub(crate) async fn stop(self) -> anyhow::Result<()> {
         let lines = self.loader.stopped(self.bucket, seconds(90)).await?;
         let Some(Line::Done { acknowledged, .. }) = lines.last() else {
@@ -118,7 +118,7 @@ impl<'a> Clients<'a> {
     }
 }
 
-/// Prints a table. No call fails unless something has failed.
+/// Prints a table of client impact per kind of change. Calls may fail only during injected failures.
 pub(crate) async fn k12_k16_k25_k35_k37_what_plain_clients_see(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let (lost, other) = zone_loss::choose_zones(suite).await?;
@@ -138,7 +138,7 @@ pub(crate) async fn k12_k16_k25_k35_k37_what_plain_clients_see(suite: &Suite) ->
         let seen = clients.during(async {
             cluster.change(&spec).await?;
             cluster.ready(seconds(240)).await?;
-            // Pods of members that have left still stop.
+            // Pods of removed members may still be terminating.
             settled(cluster).await
         });
         rows.push((what, shown(what, seen.await?)));
@@ -198,7 +198,7 @@ pub(crate) async fn k12_k16_k25_k35_k37_what_plain_clients_see(suite: &Suite) ->
     Ok(())
 }
 
-/// Waits until the operator has nothing left to do.
+/// Waits until the operator has finished reconciling.
 async fn settled(cluster: &Cluster) -> anyhow::Result<()> {
     wait::until("nothing is left to do", seconds(60), || async {
         let reconciling = cluster.condition(conditions::RECONCILING).await?;
@@ -211,7 +211,7 @@ async fn settled(cluster: &Cluster) -> anyhow::Result<()> {
     .await
 }
 
-/// Says it at once, as later ones may fail.
+/// Prints a result immediately, in case a later step fails.
 fn shown(what: &str, seen: Seen) -> Seen {
     told(&format!("{what}: {seen}"));
     for line in &seen.examples {
@@ -220,7 +220,7 @@ fn shown(what: &str, seen: Seen) -> Seen {
     seen
 }
 
-/// The k8s node of a member is drained of this cluster's members, and comes back.
+/// Drains this cluster's pods from a member's Kubernetes node, then uncordons the node.
 async fn drained(cluster: &Cluster, victim: &str) -> anyhow::Result<()> {
     let before = cluster.members().await?;
     let pod = before.iter().find(|pod| pod.name_any() == victim);
@@ -235,7 +235,7 @@ async fn drained(cluster: &Cluster, victim: &str) -> anyhow::Result<()> {
     ready(cluster).await
 }
 
-/// A zone is cut off until Kubernetes sends clients elsewhere, and comes back.
+/// Disconnects a zone until Kubernetes marks its pod as not ready, then reconnects it.
 async fn cut_off(suite: &Suite, zone: &str, victim: &str) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     zone_loss::zone(suite, "cut", cluster.kind()?, zone).await?;

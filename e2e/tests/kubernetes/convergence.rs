@@ -1,4 +1,4 @@
-//! X and A: a whole zone of the lab is gone and comes back; copies vanish, and anti-entropy brings them back.
+//! Replicas of the lab cluster converge after a zone outage, and anti-entropy restores lost records.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ use tokio::time::Instant;
 
 use crate::{ANTI_ENTROPY_S, Suite, data, outages, seconds, told};
 
-/// How long the zone is away.
+/// Duration of the zone outage.
 const AWAY_S: u64 = 10;
-/// Records of test A, and how many lose a copy.
+/// Number of records in the anti-entropy test. `DROPPED` of them lose a replica.
 const LOADED: usize = 10_000;
 const DROPPED: usize = 100;
 
-/// X: both pods of a zone are gone at once under load, and stay away. Nothing fails; when they are back, hints drain, and all
-/// replicas are equal.
+/// Both pods of a zone are killed under load and stay down. No operation fails. After the pods return, hints
+/// are delivered and all replicas converge.
 pub(crate) async fn x_all_pods_of_a_zone_gone_cost_nothing(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members = lab.members().await?;
@@ -83,7 +83,8 @@ pub(crate) async fn x_all_pods_of_a_zone_gone_cost_nothing(suite: &Suite) -> any
     Ok(())
 }
 
-/// A: of 10,000 keys some lose a copy without a trace. Exchanges bring back those copies and hardly anything else.
+/// Some of 10,000 keys silently lose a replica. Anti-entropy restores those replicas and transfers almost
+/// nothing else.
 pub(crate) async fn a_lost_copies_are_found_among_ten_thousand_keys(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let first = LOADED.to_string();
@@ -99,7 +100,7 @@ pub(crate) async fn a_lost_copies_are_found_among_ten_thousand_keys(suite: &Suit
         .step_by(step)
         .map(|record| record.key);
     let keys: Vec<String> = keys.collect();
-    // What the load itself has left to exchange is none of this.
+    // Let anti-entropy finish with the initial load, so that those transfers are not counted.
     lab.equal("trees", &keys, true).await?;
     let members = lab.members().await?;
     settled(&lab, &members).await?;
@@ -117,7 +118,7 @@ pub(crate) async fn a_lost_copies_are_found_among_ten_thousand_keys(suite: &Suit
         "{dropped} of {LOADED} keys lost a copy; all are equal again after {took:.1} s at an interval of {ANTI_ENTROPY_S} s; \
          {shipped} records were shipped"
     ));
-    // Each node gets what it lacks itself, once.
+    // Each node receives only the records that it lacks, once.
     let most = (dropped + dropped / 20) as u64;
     ensure!(
         (dropped as u64..=most).contains(&shipped),
@@ -126,7 +127,7 @@ pub(crate) async fn a_lost_copies_are_found_among_ten_thousand_keys(suite: &Suit
     Ok(())
 }
 
-/// Drops one copy of each key, of its first, second and third primary in turn.
+/// Drops one replica of each key, rotating through the first, second and third primary.
 async fn drop_copies(lab: &Lab, admins: &BTreeMap<String, Admin>, keys: &[String]) -> anyhow::Result<()> {
     let mut hooks = BTreeMap::new();
     for member in admins.keys() {
@@ -159,7 +160,8 @@ async fn pause_all(admins: &BTreeMap<String, Admin>, paused: bool) -> anyhow::Re
     Ok(())
 }
 
-/// Waits until no exchange has shipped anything for as long as each pair needs to have its turn, and half as long again.
+/// Waits until anti-entropy has transferred nothing for 1.5 times as long as it takes to compare every pair
+/// of replicas.
 async fn settled(lab: &Lab, members: &BTreeMap<String, String>) -> anyhow::Result<()> {
     let quiet = seconds(3 * u64::from(ANTI_ENTROPY_S));
     let last = std::cell::Cell::new((0, Instant::now()));

@@ -1,4 +1,5 @@
-//! K10, K22: claims deleted by mistake, two volumes lost at once, and a whole disk whose k8s node is not there.
+//! Volume loss: accidentally deleted PVCs, two volumes lost at once, and an intact disk whose Kubernetes node
+//! is missing.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +20,11 @@ use tokio::time::Instant;
 
 use crate::{Suite, data, outages, seconds, told};
 
-/// Each member gets its data back before the next one loses them.
+/// Timeout for replacing all volumes. Each member recovers its data before the next one loses its volume.
 const REPLACED_S: u64 = 420;
 
-/// K10, K22: all claims are deleted while the pods run, and somebody stops the cluster. It stops only after
-/// each member has another volume.
+/// All PVCs are deleted while the pods run, and then a user stops the cluster. The cluster stops only after
+/// every member has a new volume.
 pub(crate) async fn k10_k22_claims_deleted_by_mistake_cost_nothing(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = claims(cluster).await?;
@@ -60,8 +61,8 @@ pub(crate) async fn k10_k22_claims_deleted_by_mistake_cost_nothing(suite: &Suite
     all_there(suite, "verify-claims").await
 }
 
-/// K1, K10: two of three members lose their volumes within a rebuild. The cluster says what may be lost and how to go on, and
-/// goes on by itself once the spec says so.
+/// Two of three members lose their volumes before either has recovered. The status reports the possible data
+/// loss and the remedy, and recovery continues once the spec allows it.
 pub(crate) async fn k1_k10_two_volumes_lost_at_once_say_what_they_need(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let pods = outages::identities(&cluster.members().await?);
@@ -96,8 +97,8 @@ pub(crate) async fn k1_k10_two_volumes_lost_at_once_say_what_they_need(suite: &S
     all_there(suite, "verify-two-lost").await
 }
 
-/// K10: one k8s node is replaced, with its disk. Another one is off, and its object deleted, while its disk is whole: the claim
-/// stays, whatever the first one lacks.
+/// One Kubernetes node is replaced together with its disk. Another is down and its Node object is deleted,
+/// but its disk is intact. The second node's PVC must be kept while the first member lacks data.
 pub(crate) async fn k10_a_whole_disk_outlives_the_object_of_its_k8s_node(
     suite: &Suite,
 ) -> anyhow::Result<()> {
@@ -119,11 +120,12 @@ pub(crate) async fn k10_a_whole_disk_outlives_the_object_of_its_k8s_node(
         anyhow::bail!("there are too few members: {hosts:?}");
     };
     let ended = outlives(cluster, [first, replaced], [second, off], &before).await;
-    // Each kubelet tells of its k8s node again, under its name.
+    // A restarted kubelet registers its node again under the same name.
     for host in [replaced, off] {
         restart_kubelet(cluster, host).await?;
     }
-    // Kubernetes gives them other ranges of pod addresses. In a composed cluster nobody else tells their network.
+    // The nodes get new pod CIDRs. With locally composed node images, the pod network must then be
+    // reconfigured.
     let network = format!("e2e/kind/network '{}'", cluster.kind()?);
     cluster.with_engine(&network, seconds(150)).await?;
     ended?;
@@ -158,7 +160,7 @@ async fn outlives(
     let says = reason(cluster, STALLED, "VolumeLost", 240).await?;
     told(&says.message);
     restart_kubelet(cluster, replaced).await?;
-    // The first member joins, and has nothing yet.
+    // The first member is rejoining and has no data yet.
     wait::hold("the second claim stays", Instant::now() + seconds(40), || async {
         let now = claims(cluster).await?;
         ensure!(now.get(second) == before.get(second), "{second} was deleted");
@@ -172,7 +174,7 @@ async fn restart_kubelet(cluster: &Cluster, host: &str) -> anyhow::Result<()> {
     cluster.with_engine(&script, seconds(60)).await.map(drop)
 }
 
-/// Name and uid.
+/// Returns the UIDs of the current members' PVCs, by name.
 async fn claims(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, String>> {
     let claims = cluster.claims().await?.into_iter();
     let claims = claims.filter(|claim| !claim.annotations().contains_key(names::LEFT));

@@ -1,4 +1,4 @@
-//! Real records.
+//! Loads real records and reads them back.
 
 use anyhow::{bail, ensure};
 use dynamo_e2e::{
@@ -8,10 +8,10 @@ use dynamo_e2e::{
 
 use crate::{Suite, seconds, told};
 
-/// Where the records are.
+/// The bucket that holds the records.
 pub(crate) const BUCKET: &str = "records";
 
-/// A word list or package index of this machine, through gRPC, from within the cluster.
+/// Loads records from the host's package data over gRPC, from inside the cluster.
 pub(crate) async fn a_job_loads_real_records_and_reads_them_back(suite: &Suite) -> anyhow::Result<()> {
     ensure!(suite.records >= 10_000, "only {} records", suite.records);
     let args = ["load", "--file", RECORDS, "--bucket", BUCKET];
@@ -36,7 +36,7 @@ pub(crate) async fn a_job_loads_real_records_and_reads_them_back(suite: &Suite) 
     all_there(&lines, suite.records)
 }
 
-/// The last look found so many values, and missed none.
+/// Checks that the last verification covered `count` values and found all of them.
 pub(crate) fn all_there(lines: &[Line], count: usize) -> anyhow::Result<()> {
     match lines.iter().rfind(|line| matches!(line, Line::Verified { .. })) {
         Some(Line::Verified {

@@ -1,4 +1,4 @@
-//! All that is left of a cluster is its backup.
+//! Disaster recovery: a cluster is lost entirely and restored from its backup.
 
 use std::path::Path;
 
@@ -17,10 +17,10 @@ use kube::{Api, ResourceExt};
 
 use crate::{Suite, data, seconds, told};
 
-/// A namespace that no disaster reaches.
+/// A namespace that the simulated disaster does not delete.
 const ELSEWHERE: &str = "default";
 
-/// The bucket's key, of a server that lives as long as the test.
+/// The access key ID for the test's temporary Garage server.
 const KEY: &str = "GK000000000000000000000001";
 
 const GARAGE: &str = r#"replication_factor = 1
@@ -37,7 +37,7 @@ s3_region = "garage"
 api_bind_addr = "0.0.0.0:3900"
 "#;
 
-/// K20, D70.
+/// Restores a backup from a PVC into a cluster with a different size and replication factor.
 pub(crate) async fn k20_d70_a_lost_cluster_comes_back_in_another_shape(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     create_claim(cluster, "backups").await?;
@@ -46,7 +46,7 @@ pub(crate) async fn k20_d70_a_lost_cluster_comes_back_in_another_shape(suite: &S
     restored(suite, "from: 'claim://backups/demo/latest'").await
 }
 
-/// K20, D70: the backups are in Garage, and the operator, the CRDs and the namespaces are gone, too.
+/// Restores a backup from Garage after the operator, the CRDs and the namespaces are also deleted.
 pub(crate) async fn k20_d70_everything_comes_back_from_a_bucket(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let secret = garage(cluster).await?;
@@ -76,7 +76,7 @@ pub(crate) async fn k20_d70_everything_comes_back_from_a_bucket(suite: &Suite) -
     cluster.kubectl(&delete).await.map(drop)
 }
 
-/// Starts Garage with an empty bucket. Returns the Secret for it.
+/// Starts Garage with an empty bucket. Returns the manifest of the Secret with its credentials.
 async fn garage(cluster: &Cluster) -> anyhow::Result<String> {
     let install = tokio::process::Command::new(root().join("benches/peers/install"))
         .arg("garage")
@@ -157,7 +157,7 @@ pub(crate) async fn back_up(suite: &Suite, name: &str, destination: &str) -> any
     Ok(())
 }
 
-/// The cluster and its volumes are gone.
+/// Deletes the cluster and its volumes.
 async fn lost(cluster: &Cluster) -> anyhow::Result<()> {
     let delete = [
         "-n",
@@ -183,7 +183,8 @@ async fn lost(cluster: &Cluster) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// Begins anew with four members instead of three and two replicas instead of three, and finds every record.
+/// Restores into a new cluster with four members and two replicas (originally three and three), and verifies
+/// every record.
 async fn restored(suite: &Suite, place: &str) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let manifest = format!(

@@ -1,4 +1,4 @@
-//! K16: k8s nodes are drained.
+//! Draining Kubernetes nodes.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use dynamo_e2e::lab::Lab;
 
 use crate::{Suite, seconds, told};
 
-/// All k8s nodes of one zone are drained of the lab's members, two of them, whose volumes cannot follow;
-/// those of another zone cannot be meanwhile.
+/// Drains the lab's two members from one zone, where their volumes pin them. Draining a second zone must be
+/// blocked while they are down.
 pub(crate) async fn k16_one_zone_is_drained_and_another_is_not(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.all_serve().await?;
@@ -36,7 +36,7 @@ pub(crate) async fn k16_one_zone_is_drained_and_another_is_not(suite: &Suite) ->
     lab.all_serve().await
 }
 
-/// The k8s nodes that run the lab's members of a zone.
+/// Returns the Kubernetes nodes that run the lab's members in a zone.
 async fn k8s_nodes(lab: &Lab, zone: &str) -> anyhow::Result<BTreeSet<String>> {
     let pods = lab.cluster.members().await?.into_iter();
     let own = pods.filter(|pod| {

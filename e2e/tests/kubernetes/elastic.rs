@@ -1,4 +1,4 @@
-//! S: members go and come under load.
+//! Scale-in and scale-out under load.
 
 use anyhow::{Context as _, ensure};
 use dynamo_e2e::{lab::Lab, loader::Loader, report::Line};
@@ -6,12 +6,13 @@ use tokio::time::Instant;
 
 use crate::{Suite, outages, seconds, told};
 
-/// Of an operation. Nothing is taken away here that a client has to wait for; but pods start and volumes are erased on a machine
-/// that all k8s nodes share, which may stand still for longer than the two seconds that a client waits when a zone is lost.
+/// Deadline of an operation. Scaling itself does not block clients, but pod starts and volume deletions can
+/// stall the host that all Kubernetes nodes share for longer than the two-second deadline of the zone loss
+/// tests.
 const DEADLINE_S: u64 = 5;
 
-/// D24, K5, K6, K25: six members become three and six again by `kubectl scale`, while a client writes and reads: no operation
-/// fails, no acknowledged write is missing.
+/// Scales from six members to three and back with `kubectl scale`, while a client writes and reads. No
+/// operation fails and no acknowledged write is lost.
 pub(crate) async fn s_d24_k25_members_go_and_come_under_load(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.all_serve().await?;
@@ -33,6 +34,6 @@ pub(crate) async fn s_d24_k25_members_go_and_come_under_load(suite: &Suite) -> a
     let lines = loader.stopped("elastic", seconds(90)).await?;
     let failure = lines.iter().find(|line| matches!(line, Line::Failure { .. }));
     ensure!(failure.is_none(), "an operation failed: {failure:?}");
-    // No moment of which failures are forgiven.
+    // There is no fault window in which failures are tolerated.
     outages::check(&lines, 0)
 }

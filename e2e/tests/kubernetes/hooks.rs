@@ -1,4 +1,4 @@
-//! Images: those of users have no fault hooks, those of fault tests do.
+//! Checks that only the image for fault tests has fault hooks, not the release image.
 
 use anyhow::{Context as _, ensure};
 use dynamo_e2e::{forward, lab::Lab};
@@ -6,10 +6,11 @@ use dynamo_proto::fault::{SetRequest, fault_client::FaultClient};
 
 use crate::{Suite, seconds};
 
-/// What names the service in a program that serves it.
+/// The fault service's package name, which appears in any binary that serves it.
 const SERVICE: &str = "dynamo.fault.v1";
 
-/// Neither the program nor a running node of a release knows the service; the other image has both.
+/// The fault service is absent from the release binary and from a running release node. The fault test image
+/// has it.
 pub(crate) async fn the_release_image_has_no_fault_hooks(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     for (image, expected) in [("dynamo-node:dev", false), ("dynamo-node:dev-faults", true)] {

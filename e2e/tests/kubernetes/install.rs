@@ -1,4 +1,4 @@
-//! Installing, making a cluster, and taking both away.
+//! Installs the operator, creates a cluster, and removes both.
 
 use std::time::Instant;
 
@@ -53,7 +53,7 @@ pub(crate) async fn k1_ten_lines_become_a_ready_cluster(suite: &Suite) -> anyhow
     ] {
         ensure!(wide.contains(column), "a column {column} is missing: {wide}");
     }
-    // As `kubectl proxy` gives it to a browser.
+    // Fetch the web UI through the API server's proxy, as a browser does with `kubectl proxy`.
     let page = format!(
         "/api/v1/namespaces/{}/services/{}-nodes:9700/proxy/",
         cluster.namespace, cluster.name
@@ -102,7 +102,7 @@ pub(crate) async fn k1_ten_lines_become_a_ready_cluster(suite: &Suite) -> anyhow
     Ok(())
 }
 
-/// K15, K2: the volumes carry the cluster's id, so that the nodes come back as who they were.
+/// The volumes carry the cluster ID, so the nodes return with their old identities.
 pub(crate) async fn k15_a_deleted_cluster_returns_with_its_volumes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let id = cluster
@@ -129,11 +129,11 @@ pub(crate) async fn k15_a_deleted_cluster_returns_with_its_volumes(suite: &Suite
     data::all_there(&verify.finished(seconds(90)).await?, suite.records)
 }
 
-/// K15: `storage.whenDeleted: Retain` is the default.
+/// `storage.whenDeleted: Retain` is the default.
 pub(crate) async fn k15_uninstall_leaves_the_volumes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let volumes = delete_cluster(suite).await?;
-    // Those of members that left stay, too.
+    // The volumes of removed members are retained too.
     ensure!(volumes.len() >= 3, "{volumes:?}");
     told(&cluster.kubectl(&["-n", cluster.namespace, "get", "pvc"]).await?);
     for claim in cluster.claims().await? {
@@ -174,7 +174,8 @@ pub(crate) async fn k15_uninstall_leaves_the_volumes(suite: &Suite) -> anyhow::R
     remove(cluster).await
 }
 
-/// Takes away what Helm leaves, volumes included: a cluster that is not thrown away is left as it was found.
+/// Deletes everything that Helm leaves behind, including volumes, so that a reused Kubernetes cluster is left
+/// clean.
 pub(crate) async fn remove(cluster: &Cluster) -> anyhow::Result<()> {
     let namespaces = [
         "delete",
@@ -195,12 +196,13 @@ pub(crate) async fn remove(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&kinds).await.map(drop)
 }
 
-/// What the README applies.
+/// Returns the sample manifest that the README applies.
 pub(crate) fn sample() -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(dynamo_e2e::cluster::root().join(SAMPLE))?)
 }
 
-/// The same without its security, which has a scenario of its own: the suite's clients speak plaintext.
+/// Returns the sample without `security`, because the suite's clients use plaintext. A separate scenario
+/// tests security.
 pub(crate) fn plain_sample() -> anyhow::Result<String> {
     let sample = sample()?;
     let (plain, _) = sample
@@ -209,7 +211,7 @@ pub(crate) fn plain_sample() -> anyhow::Result<String> {
     Ok(plain.to_owned())
 }
 
-/// Applies the sample; seconds until it is Ready.
+/// Applies the sample, and returns the seconds until it is Ready.
 pub(crate) async fn apply_and_wait(suite: &Suite) -> anyhow::Result<f64> {
     let cluster = &suite.cluster;
     let began = Instant::now();
@@ -227,7 +229,8 @@ pub(crate) async fn apply_and_wait(suite: &Suite) -> anyhow::Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
-/// Deletes the DynamoCluster, and waits until its pods are gone. Returns its volumes, which must all be there still.
+/// Deletes the DynamoCluster and waits until its pods are gone. Checks that all its volumes remain, and
+/// returns them.
 pub(crate) async fn delete_cluster(suite: &Suite) -> anyhow::Result<Vec<String>> {
     let cluster = &suite.cluster;
     let before = volume_names(suite).await?;

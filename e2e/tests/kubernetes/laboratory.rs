@@ -1,4 +1,4 @@
-//! The lab is made and taken away.
+//! Creates and deletes the lab cluster.
 
 use anyhow::{Context as _, ensure};
 use dynamo_e2e::{
@@ -8,7 +8,7 @@ use dynamo_e2e::{
 
 use crate::{ANTI_ENTROPY_S, GRACE_S, Suite, seconds};
 
-/// K4 and K38 on the way: two members in each zone, and a status that tells of hints and suspect partitions.
+/// Also checks that each zone has two members, and that the status reports hints and suspect partitions.
 pub(crate) async fn a_lab_of_six_members_with_fault_hooks(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let pace = Pace {
@@ -36,7 +36,7 @@ pub(crate) async fn a_lab_of_six_members_with_fault_hooks(suite: &Suite) -> anyh
     .await
 }
 
-/// `storage.whenDeleted: Delete`: its volumes go with it.
+/// With `storage.whenDeleted: Delete`, the volumes are deleted with the cluster.
 pub(crate) async fn the_lab_goes_with_its_volumes(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.delete().await?;

@@ -1,4 +1,4 @@
-//! What a person does who has a kubeconfig, and nothing else.
+//! Uses `dynamoctl` from outside the cluster, with only a kubeconfig.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use crate::{Suite, install, outages, seconds, told};
 
 const RECORDS: usize = 10_000;
 
-/// K31, D69: with TLS and grants, and while a pod restarts.
+/// Runs against a cluster with TLS and grants, including during a pod restart.
 pub(crate) async fn k31_d69_a_kubeconfig_is_enough(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("laptop");
     let sample = install::sample()?.replace("name: demo", "name: laptop");

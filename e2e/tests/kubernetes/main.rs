@@ -1,11 +1,11 @@
-//! A real Kubernetes, end to end: install, serve, lose pods and a zone, uninstall.
+//! End-to-end tests on a real Kubernetes cluster: install, serve requests, lose pods and a zone, uninstall.
 //!
-//! Scenarios share one installed cluster and run in the order of [`SCENARIOS`]. Tests of faults use a second
-//! `DynamoCluster` of six members. Its image has fault hooks; the image for users has none.
+//! Scenarios share one installed cluster and run in the order of [`SCENARIOS`]. Fault tests use a second
+//! `DynamoCluster` with six members, the lab. Its image has fault hooks, which the release image lacks.
 //!
-//! Arguments choose the scenarios whose names contain one of them, and those that they need. Without
-//! arguments the program runs what fits into `make test`, and with `DYNAMO_TEST_WHOLE=1` the rest, too. It
-//! needs a cluster that has the images: `e2e/kind/up` makes one, or `KUBECONFIG` names one.
+//! Arguments select scenarios by substring, along with their prerequisites. Without arguments, the scenarios
+//! for `make test` run; `DYNAMO_TEST_WHOLE=1` adds the rest. The tests need a Kubernetes cluster that has the
+//! images: create one with `e2e/kind/up`, or set `KUBECONFIG`.
 
 mod cancelled_restore;
 mod clients;
@@ -38,16 +38,16 @@ use dynamo_e2e::{cluster::Cluster, evidence, loader::Image, records};
 use dynamo_history::is_whole;
 use futures::future::LocalBoxFuture;
 
-/// Seconds in which the lab compares partitions.
+/// The lab's anti-entropy interval.
 const ANTI_ENTROPY_S: u32 = 2;
-/// Seconds that the lab keeps tombstones.
+/// The lab's grace period for tombstones.
 const GRACE_S: u32 = 1;
 
-/// What scenarios share.
+/// State shared by all scenarios.
 struct Suite {
     cluster: Cluster,
     image: Image,
-    /// Records in the image.
+    /// Number of records in the loader's image.
     records: usize,
 }
 
@@ -58,15 +58,15 @@ type Run = for<'a> fn(&'a Suite) -> LocalBoxFuture<'a, anyhow::Result<()>>;
 enum When {
     /// In every run.
     Always,
-    /// In every run, and before all that follow, which need it.
+    /// In every run, as a prerequisite of all later scenarios.
     Needed,
     /// Only with `DYNAMO_TEST_WHOLE=1`, which `make soak` sets.
     Whole,
-    /// Only if it is named, as it needs what not every machine has.
+    /// Only if selected by name, because it has requirements that not every host meets.
     Named,
 }
 
-/// Name, when it runs, and what it does.
+/// A scenario's name, run condition and function.
 type Scenario = (&'static str, When, Run);
 
 macro_rules! scenario {
@@ -205,7 +205,7 @@ async fn run(scenarios: &[&Scenario]) -> Vec<&'static str> {
             Err(error) => {
                 println!("test {name} ... FAILED ({seconds:.1} s)\n    {error:#}");
                 evidence::keep(&suite.cluster, &folder().join(name)).await;
-                // Nobody tells its loader to stop any more.
+                // Delete leftover loader Jobs, which would never receive their stop signal.
                 let jobs = [
                     "-n",
                     suite.cluster.namespace,
@@ -247,12 +247,12 @@ async fn prepare() -> anyhow::Result<Suite> {
     })
 }
 
-/// Where evidence of failures goes.
+/// Returns the directory for failure diagnostics.
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("e2e-evidence")
 }
 
-/// A line about the running scenario.
+/// Prints indented progress output for the running scenario.
 fn told(text: &str) {
     text.lines().for_each(|line| println!("    {line}"));
 }

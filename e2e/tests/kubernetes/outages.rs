@@ -1,4 +1,4 @@
-//! Pods that are killed, all pods gone, no operator.
+//! Outages: a killed pod, the loss of all pods, a rolling restart, and a missing operator.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use kube::ResourceExt as _;
 
 use crate::{Suite, data, placement, seconds, told};
 
-/// Keys whose copies are compared before and after.
+/// Number of keys whose replicas are compared before and after a kill.
 const COMPARED: usize = 100;
 
-/// K11: its copies are the same, and so is the ring; only its incarnation may be another.
+/// The pod returns with the same records and the same ring. Only its incarnation may change.
 pub(crate) async fn k11_a_killed_pod_returns_with_its_data_and_the_same_ring(
     suite: &Suite,
 ) -> anyhow::Result<()> {
@@ -50,7 +50,7 @@ pub(crate) async fn k11_a_killed_pod_returns_with_its_data_and_the_same_ring(
     ready(cluster).await
 }
 
-/// K19: nodes start in any order and find each other, with nobody's help.
+/// Nodes start in any order and discover each other without intervention.
 pub(crate) async fn k19_all_pods_deleted_at_once_return_with_the_data(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = identities(&cluster.members().await?);
@@ -71,7 +71,7 @@ pub(crate) async fn k19_all_pods_deleted_at_once_return_with_the_data(suite: &Su
     data::all_there(&verify.finished(seconds(90)).await?, suite.records)
 }
 
-/// K12: all pods restart one after the other, as `kubectl rollout restart` asks, and no operation fails.
+/// A rolling restart, requested with `kubectl rollout restart`, fails no operation.
 pub(crate) async fn k12_all_pods_restart_under_load_and_nothing_fails(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = identities(&cluster.members().await?);
@@ -99,11 +99,11 @@ pub(crate) async fn k12_all_pods_restart_under_load_and_nothing_fails(suite: &Su
     let lines = loader.stopped("rolling", seconds(90)).await?;
     let failure = lines.iter().find(|line| matches!(line, Line::Failure { .. }));
     ensure!(failure.is_none(), "an operation failed: {failure:?}");
-    // No moment of which failures are forgiven.
+    // There is no fault window in which failures are tolerated.
     check(&lines, 0)
 }
 
-/// K35 in part: without an operator requests go on, also through the loss and return of a pod with another address.
+/// Requests are served without the operator, even while a pod is lost and returns with a new address.
 pub(crate) async fn k35_data_are_served_without_the_operator(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     operators(cluster, "0").await?;
@@ -127,7 +127,7 @@ async fn served(suite: &Suite) -> anyhow::Result<()> {
     check(&lines, killed_ms)
 }
 
-/// No acknowledged write is missing, and nothing failed but in the 5 s after a fault.
+/// Checks that no acknowledged write is missing, and that operations failed only in the 5 s after `fault_ms`.
 pub(crate) fn check(lines: &[Line], fault_ms: u64) -> anyhow::Result<()> {
     let mut looks = 0;
     for line in lines {
@@ -164,7 +164,7 @@ pub(crate) fn check(lines: &[Line], fault_ms: u64) -> anyhow::Result<()> {
         _ => None,
     });
     let seconds: Vec<_> = seconds.collect();
-    // The rate is 100 a second; a busy machine may not keep it, but a load that stands still shows nothing.
+    // The target rate is 100 per second. A busy host may fall short, but a stalled load would prove nothing.
     ensure!(
         *ops >= 50 * seconds.len() as u64,
         "only {ops} operations in {} s",
@@ -187,14 +187,14 @@ pub(crate) async fn ready(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.ready(seconds(120)).await
 }
 
-/// Name and uid.
+/// Returns the pods' UIDs, by name.
 pub(crate) fn identities(pods: &[Pod]) -> BTreeMap<String, String> {
     pods.iter()
         .map(|pod| (pod.name_any(), pod.uid().unwrap_or_default()))
         .collect()
 }
 
-/// Deletes pods without any grace.
+/// Force-deletes pods, without a grace period.
 pub(crate) async fn kill(cluster: &Cluster, pods: &[&str]) -> anyhow::Result<()> {
     let mut args = vec!["-n", cluster.namespace, "delete", "pod", "--wait=false"];
     args.extend(["--grace-period=0", "--force"]);
@@ -202,7 +202,7 @@ pub(crate) async fn kill(cluster: &Cluster, pods: &[&str]) -> anyhow::Result<()>
     cluster.kubectl(&args).await.map(drop)
 }
 
-/// Waits until there are other pods of these names, and they are ready.
+/// Waits until the named pods have been recreated and are ready.
 pub(crate) async fn returned(
     cluster: &Cluster,
     before: &BTreeMap<String, String>,
@@ -228,7 +228,7 @@ pub(crate) async fn returned(
     .await
 }
 
-/// Sets the number of operators, and waits until it is so.
+/// Scales the operator's Deployment to `count` replicas and waits for the result.
 pub(crate) async fn operators(cluster: &Cluster, count: &str) -> anyhow::Result<()> {
     let replicas = format!("--replicas={count}");
     cluster
@@ -254,7 +254,7 @@ pub(crate) async fn operators(cluster: &Cluster, count: &str) -> anyhow::Result<
     .await
 }
 
-/// The digests of this member's own copies of some records.
+/// Returns the digests of a member's local replicas of a sample of the records.
 async fn copies(suite: &Suite, member: &str) -> anyhow::Result<BTreeMap<String, u64>> {
     let (_forward, mut admin) = forward::admin(&suite.cluster, member).await?;
     let (_, records) = records::collect().await?;

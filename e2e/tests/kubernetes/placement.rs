@@ -1,4 +1,4 @@
-//! Where members and replicas are, and what their pods may do.
+//! Checks the placement of members and replicas, and the privileges of the members' pods.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +14,8 @@ use kube::ResourceExt as _;
 
 use crate::{Suite, told};
 
-/// K4: the zone that the ring has for each member is that of its k8s node. D30: the primaries of every partition are in
-/// three zones. Both by every member's own `admin.Ring`.
+/// Each member's zone in the ring is the zone of its Kubernetes node, and every partition's primaries are in
+/// three zones. Both are checked against every member's `admin.Ring` response.
 pub(crate) async fn k4_d30_members_and_replicas_are_spread_over_zones(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let mut zones = BTreeMap::new();
@@ -62,7 +62,7 @@ pub(crate) async fn k4_d30_members_and_replicas_are_spread_over_zones(suite: &Su
     Ok(())
 }
 
-/// K17, K32: the namespace enforces `restricted`; the pods run in it, and cannot speak with the API server.
+/// The pods run under the `restricted` Pod Security Standard and have no access to the API server.
 pub(crate) async fn k17_k32_nodes_are_restricted_and_have_no_token(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let enforced = "jsonpath={.metadata.labels.pod-security\\.kubernetes\\.io/enforce}";
@@ -90,7 +90,7 @@ pub(crate) async fn k17_k32_nodes_are_restricted_and_have_no_token(suite: &Suite
             spec.security_context.and_then(|context| context.run_as_non_root) == Some(true),
             "{name} may run as root"
         );
-        // Nobody may do anything in its name, token or not.
+        // The service account has no permissions, even if a token were available.
         let account = format!(
             "--as=system:serviceaccount:{}:{}",
             cluster.namespace,
@@ -114,7 +114,7 @@ pub(crate) async fn k17_k32_nodes_are_restricted_and_have_no_token(suite: &Suite
     Ok(())
 }
 
-/// What a member says of the ring, checked.
+/// Fetches and validates a member's view of the ring.
 pub(crate) async fn ring_of(cluster: &Cluster, pod: &str) -> anyhow::Result<Arc<Placement>> {
     let (_forward, mut admin) = forward::admin(cluster, pod).await?;
     let answer = admin

@@ -1,4 +1,4 @@
-//! Who gets in, with nothing but what Kubernetes gives a pod.
+//! Authentication and authorization with only the credentials that Kubernetes gives a pod.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,10 +15,10 @@ use crate::{
     seconds, told,
 };
 
-/// Nobody has granted it anything.
+/// A service account without any grants.
 const STRANGER: &str = "{apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}";
 
-/// K21, D69.
+/// Pods are authenticated and authorized by their service account tokens.
 pub(crate) async fn k21_d69_a_pod_is_known_by_its_service_account(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("safe");
     let sample = install::sample()?.replace("name: demo", "name: safe");
@@ -55,7 +55,8 @@ pub(crate) async fn k21_d69_a_pod_is_known_by_its_service_account(suite: &Suite)
     cluster.delete().await
 }
 
-/// D69: a cluster that serves goes over to TLS, and gets new certificates, while the operator dies. Nobody notices.
+/// A serving cluster migrates to TLS and renews its certificates while the operator is killed. No client
+/// request fails.
 pub(crate) async fn d69_tls_comes_and_is_renewed_under_load(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("turns");
     let sample = install::plain_sample()?.replace("name: demo", "name: turns");
@@ -124,7 +125,7 @@ pub(crate) async fn d69_tls_comes_and_is_renewed_under_load(suite: &Suite) -> an
     cluster.delete().await
 }
 
-/// Waits until all members take this step, with the newest certificates.
+/// Waits until all members have reached this step of the TLS rollout, with the latest certificates.
 async fn takes(cluster: &Cluster, step: &str) -> anyhow::Result<()> {
     wait::until("all members take the step", seconds(360), || async {
         let status = cluster.dynamo_cluster().await?.status.unwrap_or_default();
@@ -138,8 +139,8 @@ async fn takes(cluster: &Cluster, step: &str) -> anyhow::Result<()> {
     .await
 }
 
-/// Does something while pods put and get, one after the other, each with connections of its own. Returns how often
-/// they did, if they never failed.
+/// Runs `change` while successive pods put and get, each over new connections. Returns the number of calls,
+/// or an error if any failed.
 async fn unnoticed(
     cluster: &Cluster,
     change: impl Future<Output = anyhow::Result<()>>,
@@ -178,8 +179,8 @@ async fn unnoticed(
     calls
 }
 
-/// Runs dynamoctl in a pod that has the credentials of a service account, or none; whether it succeeded, and
-/// what it said.
+/// Runs `dynamoctl` in a pod with the credentials of the service account `account`, or with none if it is
+/// empty. Returns whether it succeeded, and its output.
 async fn dynamoctl(cluster: &Cluster, account: &str, args: &[&str]) -> anyhow::Result<(bool, String)> {
     let (namespace, name) = (cluster.namespace, cluster.name);
     let (mounts, volumes) = if account.is_empty() {

@@ -1,4 +1,5 @@
-//! H, Q, F, Z1: members of the lab stop, or cannot be reached one way, and come back.
+//! Sloppy quorums, hinted handoff and tombstones in the lab cluster, while members are down or partitioned in
+//! one direction.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::{GRACE_S, Suite, seconds, told};
 
-/// Keys of a scenario.
+/// Number of keys per scenario.
 const KEYS: usize = 20;
 
 fn w(count: u32) -> WriteOptions {
@@ -26,14 +27,14 @@ fn w(count: u32) -> WriteOptions {
     }
 }
 
-/// The lab, and who is who for the keys of a scenario.
+/// The lab, and the roles that its members have for a scenario's keys.
 struct Cast {
     lab: Lab,
-    /// Member and zone.
+    /// Each member's zone.
     members: BTreeMap<String, String>,
     /// A primary of all the keys.
     primary: String,
-    /// The other member of its zone, which stands in for it first (D41).
+    /// The other member in the primary's zone, which is its first fallback node.
     neighbour: String,
     /// A member of another zone.
     elsewhere: String,
@@ -106,8 +107,9 @@ impl Cast {
     }
 }
 
-/// H: a primary is away, so its neighbour keeps a hint of every write, also over its own restart; when the primary is back,
-/// it has the values within 30 s, and the neighbour neither hints nor copies.
+/// While a primary is down, its neighbour stores a hint for every write, and the hints survive the
+/// neighbour's restart. Within 30 s of its return the primary has the values, and the neighbour has neither
+/// hints nor replicas.
 pub(crate) async fn h_hints_outlive_their_holder_and_reach_their_owner(suite: &Suite) -> anyhow::Result<()> {
     let cast = Cast::of(suite, "hints").await?;
     let Cast {
@@ -166,7 +168,7 @@ async fn hinted(cast: &Cast) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How many of the keys a member has a copy of.
+/// Returns how many of the keys the member has a local record for.
 async fn copies(admin: &Admin, keys: &[String]) -> anyhow::Result<usize> {
     let mut count = 0;
     for key in keys {
@@ -175,8 +177,8 @@ async fn copies(admin: &Admin, keys: &[String]) -> anyhow::Result<usize> {
     Ok(count)
 }
 
-/// Q: with two of three primaries away a write to two nodes succeeds and says that fallbacks were counted; one to two
-/// primaries fails and says what it did.
+/// With two of three primaries down, a write with W=2 succeeds and reports a sloppy quorum. A write with PW=2
+/// fails and reports its outcome.
 pub(crate) async fn q_two_primaries_down_leave_writes_and_truth(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members = lab.members().await?;
@@ -207,7 +209,7 @@ async fn with_one_primary(lab: &Lab, up: &str) -> anyhow::Result<()> {
         written.acks >= 2 && written.primaries == 1 && written.info.fallbacks_counted >= 1,
         "{written:?}"
     );
-    // A key of its own beside it, so that both are compared in the end.
+    // Write a second key, so that both are compared at the end.
     client.put_with("other", "value", &Context::none(), &w(2)).await?;
     let read = ReadOptions {
         r: Some(Replicas::Count(2)),
@@ -234,8 +236,8 @@ async fn with_one_primary(lab: &Lab, up: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// F: one way only, what A sends to B is lost. A puts hints of B's share elsewhere, C still writes to B, the ring stays as it
-/// is, and everything is where it belongs afterwards.
+/// Messages from A to B are dropped, but not the reverse. A sends B's writes to a fallback node as hints, C
+/// still writes to B, and the ring does not change. After healing, all replicas converge.
 pub(crate) async fn f_a_one_way_cut_is_the_senders_business(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members: Vec<String> = lab.members().await?.into_keys().collect();
@@ -283,7 +285,7 @@ async fn one_way(
     for (member, primaries) in [(a, 2), (c, 3)] {
         let (_forward, client) = lab.client(member).await?;
         let client = client.with_bucket("one-way");
-        // Primaries of the same partition as the first key, by taking that key: its siblings are told apart by their values.
+        // Reuse the first key to get the same primaries. The values distinguish its siblings.
         let written = client
             .put_with("key", member.clone(), &Context::none(), &w(3))
             .await?;
@@ -328,8 +330,8 @@ async fn epochs(admins: &BTreeMap<String, Admin>) -> anyhow::Result<BTreeMap<&St
     Ok(epochs)
 }
 
-/// Z1: what is deleted while a primary is away stays deleted when it returns after ten times the grace; then the tombstones
-/// go everywhere.
+/// Keys deleted while a primary is down stay deleted when it returns after ten grace periods. The tombstones
+/// are then garbage-collected on all nodes.
 pub(crate) async fn z1_deleted_keys_stay_deleted_and_their_tombstones_go(
     suite: &Suite,
 ) -> anyhow::Result<()> {
@@ -337,7 +339,7 @@ pub(crate) async fn z1_deleted_keys_stay_deleted_and_their_tombstones_go(
     let lab = &cast.lab;
     let (_forward, client) = lab.client(&cast.elsewhere).await?;
     let client = client.with_bucket("deletes");
-    // All primaries hold them, so that there is something to come back.
+    // Write to all primaries, so that the stopped primary has values that could be resurrected.
     let all = WriteOptions {
         pw: Some(Replicas::All),
         ..w(3)

@@ -1,10 +1,11 @@
-//! What the API server refuses, with kubectl's eyes. The full table is in the operator's tests.
+//! Checks the validation errors that kubectl shows for invalid specs. The operator's tests have the full
+//! table.
 
 use anyhow::ensure;
 
 use crate::{Suite, seconds, told};
 
-/// Name, spec, and what the refusal must say.
+/// Name, spec, and expected error text.
 const BAD: [(&str, &str, &str); 7] = [
     ("factor", "{replication: {factor: 8}}", "less than or equal to 7"),
     (
@@ -35,7 +36,7 @@ const BAD: [(&str, &str, &str); 7] = [
     ),
 ];
 
-/// K29; and members cannot be changed yet, which the refusal says.
+/// Invalid specs and invalid changes are rejected with an explanatory message.
 pub(crate) async fn k29_bad_specs_are_refused_with_help(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     for (name, spec, expected) in BAD {

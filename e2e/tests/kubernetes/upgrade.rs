@@ -1,7 +1,8 @@
-//! K13, K39: from an older release to this one, back, and forward again, while plain clients call.
+//! Upgrades from an older release to this one, rolls back, and upgrades again, under load from plain gRPC
+//! clients.
 //!
-//! It needs the programs `dynamo-node` and `dynamo-operator` of that release, with their `librocksdb.so`, in
-//! the folder that `DYNAMO_RELEASED` names. Its chart comes from git.
+//! Needs that release's `dynamo-node` and `dynamo-operator` binaries and their `librocksdb.so` in the
+//! directory `DYNAMO_RELEASED`. The release's chart is taken from git.
 
 use std::path::{Path, PathBuf};
 
@@ -25,11 +26,11 @@ use crate::{
     seconds, told,
 };
 
-/// The release's commit.
+/// The older release's commit.
 const COMMIT: &str = "40932b2";
-/// The image of its nodes.
+/// The older release's node image.
 const OLDER: &str = "dynamo-node:released";
-/// Seconds in which a newer operator would have restarted a member, if it ever did: it looks every ten.
+/// Time to watch for unwanted restarts by the newer operator, which checks the cluster every 10 s.
 const QUIET_S: u64 = 25;
 
 pub(crate) async fn k13_k39_an_older_release_is_upgraded_under_load(suite: &Suite) -> anyhow::Result<()> {
@@ -97,7 +98,7 @@ pub(crate) async fn k13_k39_an_older_release_is_upgraded_under_load(suite: &Suit
     remove(cluster).await
 }
 
-/// Makes the release's images, and puts them on every k8s node.
+/// Builds the older release's images and loads them onto every Kubernetes node.
 async fn images(cluster: &Cluster) -> anyhow::Result<()> {
     let folder = std::env::var_os("DYNAMO_RELEASED")
         .context("DYNAMO_RELEASED must name the folder with the programs of the older release")?;
@@ -113,7 +114,7 @@ async fn images(cluster: &Cluster) -> anyhow::Result<()> {
     image::make(cluster, "dynamo-operator:released", &files).await
 }
 
-/// The folder of its chart.
+/// Extracts the older release's chart from git, and returns its directory.
 async fn chart() -> anyhow::Result<String> {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(COMMIT);
     let folder = folder.to_string_lossy();
@@ -127,7 +128,7 @@ async fn chart() -> anyhow::Result<String> {
     Ok(format!("{folder}/charts/dynamo-operator"))
 }
 
-/// What the newer operator offers, once it has looked.
+/// Waits until the newer operator offers its node image in the status, and returns the image.
 async fn newer_image(cluster: &Cluster) -> anyhow::Result<String> {
     wait::until("the newer operator offers its image", seconds(90), || async {
         let status = cluster.dynamo_cluster().await?.status.unwrap_or_default();
@@ -145,7 +146,7 @@ fn image_of(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// Waits until members of both releases serve; one of the older.
+/// Waits until members of both releases are ready. Returns a member of the older release.
 async fn both_serve(cluster: &Cluster, newer: &str) -> anyhow::Result<String> {
     wait::until("members of both releases serve", seconds(120), || async {
         let pods = cluster.members().await?;
@@ -177,7 +178,7 @@ async fn all_have(cluster: &Cluster, wanted: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ends the way back, which was open until now.
+/// Finishes the upgrade, after which a downgrade is no longer possible.
 async fn finish(cluster: &Cluster) -> anyhow::Result<()> {
     let members = cluster.members().await?;
     let member = members.first().context("no members")?.name_any();

@@ -1,4 +1,4 @@
-//! X: a zone is cut off under load.
+//! Disconnects a zone under load.
 
 use anyhow::{Context as _, ensure};
 use dynamo_e2e::{
@@ -13,13 +13,14 @@ use tokio::time::Instant;
 
 use crate::{Suite, outages, seconds, told};
 
-/// Seconds that the zone is away; in whole runs until Kubernetes has taken its pods for lost, after 50.
+/// Returns the duration of the outage. In full runs it exceeds the 50 s after which Kubernetes considers the
+/// zone's pods lost.
 fn away_s() -> u64 {
     explored(120, 30)
 }
 
-/// X at R=W=2, N=3: nothing fails after the first 5 s, no acknowledged write is missing, during the cut and afterwards; the
-/// status tells what is wrong, and that requests are served (K1).
+/// With N=3 and R=W=2, no operation fails after the first 5 s, and no acknowledged write is missing during or
+/// after the outage. The status reports the outage, and that requests are still served.
 pub(crate) async fn x_zone_loss_costs_no_operation_and_no_write(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let kind = cluster.kind()?;
@@ -27,7 +28,7 @@ pub(crate) async fn x_zone_loss_costs_no_operation_and_no_write(suite: &Suite) -
     told(&format!(
         "the zone to lose is {lost}, the loader is in {load_zone}"
     ));
-    // It looks for acknowledged writes late in the cut, and at its end.
+    // The loader verifies the acknowledged writes late in the outage, and again when it stops.
     let look = (away_s() * 5 / 6).to_string();
     let args = ["steady", "--bucket", "zone-loss", "--verify-at", &look];
     let loader = Loader::start(cluster, &suite.image, "zone-loss", &load_zone, &args).await?;
@@ -55,7 +56,8 @@ pub(crate) async fn x_zone_loss_costs_no_operation_and_no_write(suite: &Suite) -
     outages::check(&lines, cut_ms)
 }
 
-/// While the zone is away: first the status says so, then it stays like that.
+/// Waits until the status reports the outage, then checks that it keeps doing so while the zone is
+/// disconnected.
 async fn cut_off(suite: &Suite, cut_at: Instant, lost: &str) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let ready = wait::until("the status says that a zone is lost", seconds(60), || async {
@@ -103,7 +105,8 @@ async fn cut_off(suite: &Suite, cut_at: Instant, lost: &str) -> anyhow::Result<(
     Ok(())
 }
 
-/// A zone with a member and neither operator nor DNS, and another one with a member, for the loader.
+/// Returns a zone to disconnect, which has a member but neither the operator nor DNS, and another zone with a
+/// member, for the loader.
 pub(crate) async fn choose_zones(suite: &Suite) -> anyhow::Result<(String, String)> {
     let cluster = &suite.cluster;
     let mut busy = cluster.zones_with(cluster.system, "").await?;

@@ -1,8 +1,9 @@
-//! Random faults on a real Kubernetes, under writers whose history is judged at the end: every acknowledged
-//! value is there or replaced by one that has seen it, counters are exact, and all replicas are equal.
+//! A soak test with random faults on a real Kubernetes cluster. At the end it checks the writers' history:
+//! every acknowledged value is present or causally superseded, counters are exact, and all replicas have
+//! converged.
 //!
-//! First there are ten kinds of faults for `SOAK_MINUTES` (30), then `SOAK_CHANGES` (40) changes of the
-//! number of members, with pods killed in between. `SOAK_SEED` repeats the choices of a run, though not its
+//! The test injects ten kinds of faults for `SOAK_MINUTES` (30), then makes `SOAK_CHANGES` (40) changes to
+//! the number of members while killing pods. `SOAK_SEED` reproduces a run's random choices, but not its
 //! timing.
 
 use std::{
@@ -30,7 +31,7 @@ use futures::TryStreamExt as _;
 mod walk;
 
 const NAME: &str = "no_acknowledged_write_is_lost_and_counters_are_exact";
-/// Tombstones stay for longer than any fault; see `spec.reaping.graceSeconds`.
+/// The tombstone grace period is longer than any fault; see `spec.reaping.graceSeconds`.
 const PACE: Pace = Pace {
     anti_entropy: 5,
     reaping: 10,
@@ -98,7 +99,8 @@ async fn soak(lab: &Lab, image: &Image, length_s: u64, changes: u64, seed: u64) 
     judged(verdict.last())
 }
 
-/// Faults, one or two at a time, until `length` is over; then all members serve. How many of each kind there were.
+/// Injects faults, one or two at a time, for `length`, and then waits until the cluster is Ready. Returns the
+/// number of faults of each kind.
 async fn mischief(
     lab: &Lab,
     safe_zone: &str,
@@ -113,7 +115,8 @@ async fn mischief(
         if began.elapsed() >= length {
             break;
         }
-        // Every kind in turn, so that short runs have seen all; whom it hits is chance, and so is what comes with it.
+        // Cycle through the kinds, so that short runs cover all of them. The target and the second fault are
+        // random.
         let fault = Fault::choose(first + round, &members, safe_zone, &mut chance);
         let second = fault.beside(&members, &mut chance);
         let mut faults = vec![fault];
@@ -130,16 +133,16 @@ async fn mischief(
         for fault in &faults {
             *kinds.entry(fault.kind()).or_insert(0) += 1;
         }
-        // The next ones are on top of nothing.
+        // Start the next faults from a healthy cluster.
         lab.all_serve().await?;
-        // As above.
+        // A pause of random length, not a wait for a condition.
         tokio::time::sleep(calm).await;
     }
     lab.cluster.ready(seconds(180)).await?;
     Ok(kinds)
 }
 
-/// Does faults, holds them, and heals all of them, also if one could not be done.
+/// Injects faults, holds them, and heals all of them, even if an injection failed.
 async fn suffer(lab: &Lab, faults: &[Fault], hold: Duration) -> anyhow::Result<()> {
     let mut done = Ok(());
     for fault in faults {
@@ -150,7 +153,7 @@ async fn suffer(lab: &Lab, faults: &[Fault], hold: Duration) -> anyhow::Result<(
                 .with_context(|| format!("cannot do {fault}"));
         }
     }
-    // A moment of chance, in which nothing is waited for.
+    // A pause of random length, not a wait for a condition.
     tokio::time::sleep(hold).await;
     for fault in faults {
         fault
@@ -161,13 +164,13 @@ async fn suffer(lab: &Lab, faults: &[Fault], hold: Duration) -> anyhow::Result<(
     done
 }
 
-/// Tells the writers what to do.
+/// Sends a signal to the writers.
 async fn tell(lab: &Lab, member: &str, signal: &'static str) -> anyhow::Result<()> {
     let (_forward, client) = lab.client(member).await?;
     signal::give(&client.with_bucket(writers::KEYS), signal).await
 }
 
-/// Gives the bucket of counters its policy.
+/// Sets the counter policy on the counters' bucket.
 async fn counters(lab: &Lab, member: &str) -> anyhow::Result<()> {
     let bucket = pb::Bucket {
         name: writers::COUNTERS.into(),
@@ -177,7 +180,7 @@ async fn counters(lab: &Lab, member: &str) -> anyhow::Result<()> {
     let (_forward, mut admin) = lab.admin(member).await?;
     let request = pb::SetBucketRequest { bucket: Some(bucket) };
     admin.set_bucket(request).await?;
-    // Everybody must have heard before anybody counts.
+    // Every member must have the policy before the first increment.
     let admins = lab.admins(lab.members().await?.keys()).await?;
     for (member, (_, admin)) in &admins {
         dynamo_e2e::wait::until(
@@ -198,7 +201,7 @@ async fn counters(lab: &Lab, member: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// All replicas of all live keys are equal; how many there were.
+/// Waits until all replicas of all live keys have converged. Returns the number of keys.
 async fn equal(lab: &Lab, member: &str) -> anyhow::Result<usize> {
     let (_forward, client) = lab.client(member).await?;
     let mut compared = 0;
@@ -250,7 +253,8 @@ fn judged(verdict: Option<&Line>) -> anyhow::Result<()> {
         "{acknowledged} acknowledged puts of {keys} keys: {lost} lost, {invented} invented, {ancestors} beside what replaced \
          them; {counters} counters: {miscounted} miscounted; {unreadable} unreadable"
     ));
-    // A value may stand beside what replaced it: see `dynamo_history::Findings::nothing_lost`.
+    // A superseded value may remain as a sibling of its successor: see
+    // `dynamo_history::Findings::nothing_lost`.
     ensure!(
         *acknowledged > 0 && *counters > 0 && lost + invented + miscounted + unreadable == 0,
         "{examples:#?}"

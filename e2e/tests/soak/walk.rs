@@ -1,4 +1,5 @@
-//! S: members come and go, again and again, before the last change is done, while pods are killed.
+//! Membership churn: rescales the cluster repeatedly, often before the previous change has finished, while
+//! killing pods.
 
 use std::time::{Duration, Instant};
 
@@ -11,26 +12,26 @@ use kube::ResourceExt as _;
 
 use crate::told;
 
-/// As many as there are replicas.
+/// Minimum number of members: the replication factor.
 const LEAST: u64 = 3;
-/// One change in so many is waited for, so that some walks begin with nothing under way.
+/// The test waits for one in this many changes to finish, so that some changes start from a stable ring.
 const WAITED_FOR: u64 = 4;
-/// Longest change, with pods killed meanwhile: those come back first.
+/// Timeout for a change, including the time for killed pods to return.
 const LONGEST_S: u64 = 300;
 
-/// Changes the number of members at random moments; in the end all are back and the DynamoCluster is Ready.
+/// Changes the number of members at random times. Ends with the original size and a Ready DynamoCluster.
 pub(crate) async fn walk(lab: &Lab, changes: u64, seed: u64) -> anyhow::Result<()> {
     let mut chance = Chance(seed ^ 0x5ca1e);
     let (began, mut members, mut killed) = (Instant::now(), MEMBERS as u64, 0);
     for change in 1..=changes {
-        // Any other number than now.
+        // Pick any size other than the current one.
         let step = 1 + chance.below(MEMBERS as u64 - LEAST);
         members = LEAST + (members - LEAST + step) % (MEMBERS as u64 - LEAST + 1);
         lab.scale(members as usize).await?;
         let pause = Duration::from_millis(500 + chance.below(12_000));
         let kills = chance.below(2) == 0;
         let after = pause.mul_f64(if kills { 0.5 } else { 1.0 });
-        // A moment of chance, in which nothing is waited for.
+        // A pause of random length, not a wait for a condition.
         tokio::time::sleep(after).await;
         let mut victim = String::new();
         if kills {
@@ -38,7 +39,7 @@ pub(crate) async fn walk(lab: &Lab, changes: u64, seed: u64) -> anyhow::Result<(
             victim = pods[chance.below(pods.len() as u64) as usize].name_any();
             lab.kill(&[&victim]).await?;
             killed += 1;
-            // As above.
+            // The second half of the random pause.
             tokio::time::sleep(after).await;
         }
         told(&format!(

@@ -1,20 +1,20 @@
-//! Who may do what with which bucket. Grants only add: a caller with several may do all that they allow.
+//! Per-bucket authorization. Grants are additive: a caller has the union of the rights in its grants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
 };
 
-/// Somebody who has shown who they are.
+/// The identity of an authenticated caller.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
-    /// A service account of Kubernetes.
+    /// A Kubernetes service account.
     ServiceAccount { namespace: String, name: String },
-    /// The common name of a client's certificate.
+    /// The common name (CN) of a client certificate.
     Certificate(String),
 }
 
-/// What can be granted for a bucket.
+/// A permission on a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
     /// Get and list.
@@ -25,24 +25,24 @@ pub enum Right {
     Admin,
 }
 
-/// What somebody wants to do.
+/// An action that requires authorization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     Bucket(Right, &'a str),
-    /// To know the ring: everybody may who has any grant.
+    /// Read the ring. Any grant allows this.
     Ring,
-    /// All that administrators do, which shows values of all buckets.
+    /// Use the admin API, which exposes the values of all buckets.
     Administer,
 }
 
-/// How a wish is answered.
+/// The result of an authorization check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessDecision {
-    /// By a grant of the caller's own.
+    /// Allowed by a grant to this caller.
     Granted,
-    /// Only by a grant to everybody.
+    /// Allowed only by a grant to everyone.
     GrantedToEveryone,
-    /// By none.
+    /// No grant allows the action.
     Denied,
 }
 
@@ -54,7 +54,7 @@ pub struct Access {
 
 type Rights = BTreeMap<Right, BucketPattern>;
 
-/// Buckets by name, by the beginning of their names, or all.
+/// Matches buckets by exact name, by name prefix, or by the wildcard `*`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct BucketPattern {
     all: bool,
@@ -63,7 +63,8 @@ struct BucketPattern {
 }
 
 impl Access {
-    /// Adds rights of a caller, or of everybody. `buckets` are names, prefixes such as `team-*`, or `*`.
+    /// Grants `right` to `caller`, or to everyone if `caller` is `None`. `buckets` are names, prefixes such
+    /// as `team-*`, or `*`.
     pub fn grant(&mut self, caller: Option<Caller>, right: Right, buckets: &[String]) {
         if buckets.is_empty() {
             return;
@@ -82,7 +83,7 @@ impl Access {
         }
     }
 
-    /// Whether a caller, or somebody who has not said who they are, may do something.
+    /// Decides whether `caller` may perform the action `wish`. `None` is an unauthenticated caller.
     pub fn answer(&self, caller: Option<&Caller>, wish: Action<'_>) -> AccessDecision {
         let own = caller.and_then(|caller| self.named.get(caller));
         if own.is_some_and(|own| allows(own, wish)) {
@@ -111,7 +112,8 @@ impl BucketPattern {
     }
 }
 
-/// Says who may not do what, and which grant would allow it.
+/// Returns the permission-denied message, which names the caller, the action and the grant that would allow
+/// it.
 pub fn denial(caller: Option<&Caller>, wish: Action<'_>) -> String {
     let (what, grant) = match wish {
         Action::Bucket(Right::Read, bucket) => {
@@ -219,7 +221,7 @@ mod tests {
             access.answer(Some(&all), Action::Administer),
             AccessDecision::Granted
         );
-        // The right to administer is none to read by itself: that is what port 7702 is for.
+        // `admin` does not imply `read`: administrators read values through the admin API (port 7702).
         let read = Action::Bucket(Right::Read, "carts");
         assert_eq!(access.answer(Some(&all), read), AccessDecision::Denied);
         for stranger in [None, Some(&account("none")), Some(&account("other"))] {

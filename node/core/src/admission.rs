@@ -1,87 +1,89 @@
-//! How fast background work may run beside client requests. Paper: §6.5.
+//! Admission control: throttles background work so that it does not slow down client requests. Paper: §6.5.
 //!
-//! Once a second the 99th percentile of client requests over the last minute is compared with a target. Above
-//! the target the rate of background work is halved; below it the rate grows by a step. So background work
-//! yields within seconds and comes back slowly. The rate never falls to zero, or hints and exchanges would
-//! never finish under a steady load.
+//! Once a second, the p99 latency of client requests over the last minute is compared with a target. Above
+//! the target the background rate is halved; otherwise it grows by a fixed step (additive increase,
+//! multiplicative decrease). Background work therefore backs off within seconds and ramps up slowly. The rate
+//! never falls to zero, or hinted handoff and anti-entropy would never finish under sustained load.
 //!
-//! All background tasks share one budget and take small slices of it. One operation costs 1, and so do
-//! [`BYTES_PER_OPERATION`] bytes.
+//! All background tasks share one token bucket, the budget, and draw from it in small amounts. One operation
+//! costs 1, and so do [`BYTES_PER_OPERATION`] bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many bytes cost as much as one operation.
+/// Number of bytes that cost as much as one operation.
 pub const BYTES_PER_OPERATION: u64 = 4 << 10;
-/// The percentile is that of requests of the last minute.
+/// Length of the sliding window over which the p99 latency is computed.
 pub const WINDOW_MS: u64 = 60_000;
-/// A task that is paused, or has to wait, asks again after so long at most.
+/// Maximum time that a paused or throttled task waits before it retries.
 pub const WAIT_MS_MAX: u64 = 250;
 
-/// A backup costs so many times as much while clients ask: they would notice it, and nobody waits for it. It always
-/// gets the least that background work may do, or it would never end beside slow requests.
+/// Cost multiplier for backups while there is client traffic, because clients would notice a backup and it is
+/// not urgent. A backup still gets the minimum background rate, or it would never finish while requests are
+/// slow.
 const BACKUP_COST: u64 = 4;
-/// A task that does not come when it said so has lost its turn after so long.
+/// A throttled task loses its priority if it retries more than this late.
 const GRACE_MS: u64 = 3;
 const SLOTS: usize = 12;
 const SLOT_MS: u64 = WINDOW_MS / SLOTS as u64;
 const ADJUST_INTERVAL_MS: u64 = 1000;
-/// From the lowest rate to the highest in so many steps.
+/// Number of increase steps from the lowest rate to the highest.
 const STEPS: u64 = 20;
-/// Buckets per doubling of the latency.
+/// Histogram buckets per doubling of the latency.
 const PER_OCTAVE: u32 = 4;
 const BUCKETS: usize = 128;
 
 /// A kind of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
-    /// Making Merkle trees from records.
+    /// Rebuilding Merkle trees from the stored records.
     Rebuild,
-    /// Delivering hints (§4.6).
+    /// Hinted handoff (§4.6).
     Hints,
     /// Anti-entropy (§4.7).
     Exchange,
-    /// Making a suspect store whole.
+    /// Recovering a store that has lost writes.
     Recovery,
-    /// Getting what the next ring makes this node hold, and handing over what it holds no more (§4.9).
+    /// Pulling newly assigned partitions in a ring transition, and handing off those that the node no longer
+    /// owns (§4.9).
     Transfer,
-    /// Removing tombstones.
+    /// Tombstone garbage collection.
     Reap,
-    /// Merging a store that was set aside, by an administrator's word.
+    /// Merging a quarantined store back into the cluster, at an administrator's request.
     Salvage,
-    /// Giving records to a backup, or taking them back.
+    /// Reading records for a backup, or restoring them from one.
     Backup,
 }
 
-/// What background work may do.
+/// Rate limits for background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackgroundLimits {
-    /// Operations a second while the foreground is well or idle.
+    /// Maximum operations per second, which applies while client requests are fast or absent.
     pub operations_per_s_max: u64,
-    /// Operations a second that it always may; at least 1.
+    /// Guaranteed minimum of operations per second; at least 1.
     pub operations_per_s_min: u64,
-    /// What the foreground's 99th percentile should stay below, in microseconds.
+    /// Target for the p99 latency of client requests, in microseconds.
     pub p99_target_us: u64,
 }
 
-/// The gate of all background work on one node. Times are milliseconds of one monotonic clock.
+/// The rate limiter for all background work on one node. Times are in milliseconds, from one monotonic clock.
 #[derive(Debug)]
 pub struct Admission {
     limits: BackgroundLimits,
     foreground: LatencyWindow,
-    /// Whether clients asked for anything in the last minute.
+    /// True if there were client requests in the last minute.
     asked: bool,
     rate: u64,
-    /// Thousandths of operations that may be done now; negative while the last slice is paid off.
+    /// Available budget, in thousandths of an operation. Negative while the last grant is being paid off.
     budget: i64,
     refilled_ms: u64,
     adjusted_ms: u64,
     paused: BTreeSet<Task>,
-    /// When those who were refused will ask again.
+    /// The time at which each throttled task is due to retry.
     waiting: BTreeMap<Task, u64>,
 }
 
 impl Task {
-    /// All of them.
+    /// All task kinds.
     pub const ALL: [Self; 8] = [
         Self::Rebuild,
         Self::Hints,
@@ -93,7 +95,7 @@ impl Task {
         Self::Backup,
     ];
 
-    /// A word for people and labels.
+    /// Returns the task's name, for display and labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::Rebuild => "rebuild",
@@ -107,14 +109,14 @@ impl Task {
         }
     }
 
-    /// The task of that [`name`](Self::name).
+    /// Returns the task with the given [`name`](Self::name).
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|task| task.name() == name)
     }
 }
 
 impl Admission {
-    /// Begins at the highest rate: nothing is known against it.
+    /// Creates a limiter that starts at the maximum rate.
     pub fn new(limits: BackgroundLimits) -> Self {
         Self {
             rate: limits.operations_per_s_max.max(1),
@@ -129,16 +131,16 @@ impl Admission {
         }
     }
 
-    /// A client's request took so long.
+    /// Records the latency of a client request.
     pub fn sample(&mut self, latency_us: u64, now_ms: u64) {
         self.foreground.add(latency_us, now_ms);
     }
 
-    /// Takes so much from the budget, or says how long to wait before asking again: 1..=[`WAIT_MS_MAX`] ms. A slice
-    /// larger than what is left is granted once the budget is positive, and paid off by those that follow.
+    /// Charges `operations` and `bytes` to the budget. A request larger than the remaining budget is granted
+    /// as long as the budget is not negative, and later requests wait until the debt is paid off.
     ///
     /// # Errors
-    /// The wait.
+    /// If the task is paused or throttled, returns the time to wait before retrying: 1..=[`WAIT_MS_MAX`] ms.
     pub fn take(&mut self, task: Task, operations: u64, bytes: u64, now_ms: u64) -> Result<(), u64> {
         self.adjust(now_ms);
         if self.paused.contains(&task) {
@@ -170,7 +172,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Stops or continues a task.
+    /// Pauses or resumes a task.
     pub fn pause(&mut self, task: Task, paused: bool) {
         if paused {
             self.paused.insert(task);
@@ -179,22 +181,24 @@ impl Admission {
         }
     }
 
-    /// Whether a task is stopped.
+    /// Returns true if the task is paused.
     pub fn is_paused(&self, task: Task) -> bool {
         self.paused.contains(&task)
     }
 
-    /// The foreground's 99th percentile over the last minute, in microseconds, to within a fifth; 0 without requests.
+    /// Returns the p99 latency of client requests over the last minute, in microseconds, accurate to within
+    /// 20%. Returns 0 if there were no requests.
     pub fn p99_us(&self) -> u64 {
         self.foreground.p99_us()
     }
 
-    /// Operations a second that background work may do at present.
+    /// Returns the current rate limit for background work.
     pub fn operations_per_s(&self) -> u64 {
         self.rate
     }
 
-    /// Whether another task has waited for longer and asks about now: else one that is always quicker would get all.
+    /// Returns true if `task` must yield to another task that has waited longer and is about to retry.
+    /// Otherwise a task that always retries sooner would take the whole budget.
     fn gives_way(&self, task: Task, now_ms: u64) -> bool {
         let mine_ms = self.waiting.get(&task).copied().unwrap_or(u64::MAX);
         let sooner = |(other, due_ms): (&Task, &u64)| {
@@ -208,7 +212,7 @@ impl Admission {
     fn adjust(&mut self, now_ms: u64) {
         let elapsed_ms = now_ms.saturating_sub(self.refilled_ms).min(WAIT_MS_MAX * 4);
         self.refilled_ms = now_ms;
-        // A tenth of a second's work may be saved up: slices, not bursts.
+        // Cap the budget at 100 ms worth of work, to prevent bursts.
         let most = (self.rate * 100).cast_signed();
         self.budget = (self.budget + (self.rate * elapsed_ms).cast_signed()).min(most);
         if now_ms.saturating_sub(self.adjusted_ms) < ADJUST_INTERVAL_MS {
@@ -231,7 +235,7 @@ impl Admission {
     }
 }
 
-/// Latencies of the last minute, in slots that are forgotten one by one.
+/// A latency histogram over a one-minute sliding window, made of time slots that expire one at a time.
 #[derive(Debug, Default)]
 pub struct LatencyWindow {
     slots: [LatencySlot; SLOTS],
@@ -253,7 +257,7 @@ impl Default for LatencySlot {
 }
 
 impl LatencyWindow {
-    /// A request took so long.
+    /// Records the latency of a request.
     pub fn add(&mut self, latency_us: u64, now_ms: u64) {
         let began_ms = now_ms / SLOT_MS * SLOT_MS;
         let slot = &mut self.slots[(now_ms / SLOT_MS) as usize % SLOTS];
@@ -267,7 +271,7 @@ impl LatencyWindow {
         *count = count.saturating_add(1);
     }
 
-    /// Forgets those of more than a minute ago; to be called before [`p99_us`](Self::p99_us).
+    /// Discards samples older than a minute. Call this before [`p99_us`](Self::p99_us).
     pub fn forget(&mut self, now_ms: u64) {
         for slot in &mut self.slots {
             if slot.began_ms + WINDOW_MS <= now_ms {
@@ -276,7 +280,7 @@ impl LatencyWindow {
         }
     }
 
-    /// The 99th percentile in microseconds, to within a fifth; 0 without requests.
+    /// Returns the p99 latency in microseconds, accurate to within 20%, or 0 if there are no samples.
     pub fn p99_us(&self) -> u64 {
         let count =
             |bucket: usize| -> u64 { self.slots.iter().map(|slot| u64::from(slot.counts[bucket])).sum() };
@@ -293,7 +297,7 @@ impl LatencyWindow {
     }
 }
 
-/// Buckets grow by a quarter of a doubling.
+/// Returns the histogram bucket for a latency. There are four buckets per power of two.
 fn bucket(latency_us: u64) -> usize {
     let latency_us = latency_us.max(1);
     let octave = latency_us.ilog2();
@@ -301,7 +305,7 @@ fn bucket(latency_us: u64) -> usize {
     ((octave * PER_OCTAVE + within) as usize).min(BUCKETS - 1)
 }
 
-/// The largest latency of a bucket.
+/// Returns the upper bound of a histogram bucket, in microseconds.
 fn upper_us(bucket: usize) -> u64 {
     let (octave, within) = (bucket as u32 / PER_OCTAVE, bucket as u32 % PER_OCTAVE);
     let quarters = u64::from(PER_OCTAVE + within + 1);

@@ -1,8 +1,9 @@
-//! Which keys can be read and written now, by what every member says of its own data.
+//! Computes which keys can currently be read and written, from the status that each member reports.
 //!
-//! The [state machines](crate::coordinator) that run requests decide it, and each replica answers them as that member
-//! would: whole, with data missing, with a full disk, or not at all. Partitions whose replicas are in the same condition
-//! are judged once. What comes out is told in one sentence, which status, page and Kubernetes show alike.
+//! The computation runs the real request [state machines](crate::coordinator) against simulated replicas.
+//! Each replica responds as its member would: healthy, missing data, out of disk space, or unreachable.
+//! Partitions whose replicas are in the same condition are evaluated only once. The result includes a
+//! one-sentence summary, which `dynamoctl status`, the web page and the Kubernetes status all show.
 
 use std::collections::BTreeMap;
 
@@ -28,79 +29,86 @@ const UNREACHABLE: ReplicaFailure = ReplicaFailure {
     kind: FailureKind::Unreachable,
 };
 
-/// A set of partitions: a bit for each, the lowest bit of the first byte first.
+/// A bitmap of partitions. Partition 0 is the lowest bit of the first byte.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionSet(Vec<u8>);
 
-/// What a member says of itself.
+/// A member's self-reported status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberReport {
-    /// Partitions of the base ring for which its answers fill no quorum of reads.
+    /// Partitions of the base ring for which the member does not count towards a read quorum.
     pub unreadable: PartitionSet,
-    /// Of these, those that no other member can give back.
+    /// The subset of `unreadable` that cannot be recovered from any other member.
     pub stuck: PartitionSet,
-    /// Its disk is full: it takes no writes.
+    /// The member's disk is full, so it rejects writes.
     pub full: bool,
-    /// It keeps no more writes for members that are away: their budget is spent.
+    /// The member's hint budget is exhausted, so it accepts no more hints for unreachable members.
     pub declines_hints: bool,
-    /// A backup that is being restored fills it.
+    /// The member's store is being restored from a backup.
     pub restores: bool,
-    /// It has just started, and waits for a peer's word on its disk: it coordinates no writes, and answers no reads.
+    /// The member has just started and is waiting for a peer to confirm that its store is not stale. Until
+    /// then it coordinates no writes and serves no reads.
     pub starts: bool,
-    /// Until it has got back everything that can be got back.
+    /// Estimated time until the member has recovered all recoverable data.
     pub remaining_ms: Option<u64>,
-    /// When its process began, in milliseconds since 1970.
+    /// Start time of the member's process, in Unix milliseconds.
     pub began_ms: u64,
-    /// For members whose data are not whole: when this one last compared its own data with what they had before.
+    /// For each member that has lost data: the time of this member's last anti-entropy exchange with it
+    /// before the loss, in Unix milliseconds.
     pub last_compared: BTreeMap<MemberId, u64>,
-    /// Of data that were put back to an older state: when they were as they are.
+    /// If the member's store was rolled back: the time of the state that it was rolled back to, in Unix
+    /// milliseconds.
     pub older_since_ms: Option<u64>,
-    /// What it would refuse itself, by the members that it reaches.
+    /// Partitions for which the member would reject requests as coordinator, given the peers that it can
+    /// reach.
     pub refuses: UnavailablePartitions,
 }
 
-/// Of how many partitions some keys cannot be read or written.
+/// Numbers of partitions in which some keys are unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnavailablePartitions {
-    /// Partitions of which some keys cannot be read.
+    /// Number of partitions in which some keys cannot be read.
     pub reads: u32,
-    /// Partitions of which some keys cannot be written.
+    /// Number of partitions in which some keys cannot be written.
     pub writes: u32,
 }
 
-/// What requests in some buckets need.
+/// The quorum requirements shared by a group of buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumNeeds {
-    /// Their names; none for all buckets that go by the cluster's own numbers.
+    /// Names of the buckets. Empty for the group of all buckets that use the cluster's default quorum.
     pub buckets: Vec<String>,
-    /// `None`: the bucket's numbers do not fit the ring, and all its requests are refused.
+    /// `None` if the buckets' replication settings do not fit the ring, in which case all their requests are
+    /// rejected.
     pub quorum: Option<Quorum>,
 }
 
-/// Which keys can be read and written now.
+/// The cluster's current read and write availability.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
-    /// Partitions of the ring.
+    /// Number of partitions in the ring.
     pub partitions: u32,
-    /// Those in which some requests would be refused for want of replicas, in some bucket.
+    /// Partitions in which some requests, in at least one bucket, would be rejected for lack of replicas.
     pub refuses: UnavailablePartitions,
-    /// The members that are missing there, and why: a member and a word.
+    /// The members that cause those rejections, each as `<member> <failure kind>`.
     pub failed: Vec<String>,
-    /// Partitions that have fewer whole copies than replicas.
+    /// Number of partitions with fewer healthy replicas than the replication factor.
     pub degraded: u32,
-    /// Partitions whose copies wait for each other, until a person decides.
+    /// Number of partitions whose recovery is blocked until an administrator accepts the data loss.
     pub stuck: u32,
-    /// When an acknowledged write was made that may be missing there, in milliseconds since 1970.
+    /// The time range, in Unix milliseconds, of acknowledged writes that may be missing from the stuck
+    /// partitions.
     pub lost_ms: Option<(u64, u64)>,
-    /// Until all keys can be read and written, if the cluster gets there by itself.
+    /// Estimated time until all keys can be read and written again, if the cluster recovers without
+    /// intervention.
     pub remaining_ms: Option<u64>,
-    /// All this for people.
+    /// A human-readable summary.
     pub sentence: String,
-    /// What helps, if a person is needed.
+    /// The command to suggest if an administrator must intervene.
     pub command: Option<&'static str>,
 }
 
-/// Why a member's copy is not what it should be, the worst first.
+/// The reason why a replica is unhealthy, ordered from most to least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CopyProblem {
     Stuck,
@@ -111,39 +119,41 @@ enum CopyProblem {
     Full,
 }
 
-/// How a replica of one partition answers.
+/// The requests that one replica of a partition can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReplicaHealth {
     answers: bool,
-    /// Its answer counts for reads.
+    /// The replica counts towards a read quorum.
     reads: bool,
     writes: bool,
-    /// It may name new writes.
+    /// The replica may coordinate writes, that is, assign new dots.
     coordinates: bool,
-    /// It takes writes in place of another one.
+    /// The member accepts hints as a fallback node.
     hints: bool,
 }
 
-/// The rings that are written to, with all that their members say.
+/// The rings that receive writes, with the status reports of their members.
 struct WrittenRings<'a> {
     layouts: &'a Layouts,
     members: Vec<(&'a Member, Option<&'a MemberReport>)>,
-    /// For each ring, the base first: where its members are in `members`.
+    /// For each ring, base ring first: the indexes of its members in `members`.
     places: Vec<(&'a Placement, Vec<usize>)>,
 }
 
-/// What becomes of requests for the keys of one partition.
+/// The predicted outcome of requests for the keys of one partition.
 #[derive(Clone, Copy, Debug, Default)]
 struct PartitionOutcome {
-    /// Some gets are refused.
+    /// At least some gets are rejected.
     refuses_reads: bool,
-    /// Also those of keys that all replicas have.
+    /// Gets are rejected even for keys that exist on all replicas.
     refuses_all_reads: bool,
     refuses_writes: bool,
 }
 
-/// Judges every partition. `says` has all members of the rings; `None` for those that do not answer. `moment` writes down
-/// milliseconds since 1970 for people.
+/// Computes the cluster's availability by evaluating every partition.
+///
+/// `says` has an entry for every member of the rings: its report, or `None` if it did not respond. `moment`
+/// formats a time in Unix milliseconds for display.
 pub fn judge(
     layouts: &Layouts,
     needs: &[QuorumNeeds],
@@ -223,13 +233,13 @@ impl<'a> WrittenRings<'a> {
         }
     }
 
-    /// Whether no member has anything to complain of.
+    /// Returns true if every member has responded and none reports a problem.
     fn is_well(&self) -> bool {
         let is_well = |said: &MemberReport| !said.starts && !said.full && said.unreadable.is_empty();
         self.members.iter().all(|(_, said)| said.is_some_and(is_well))
     }
 
-    /// The primaries of a partition by every ring, the base ring's first.
+    /// Fills `replicas` with the partition's primaries in every ring, base ring first.
     fn replicas(&self, partition: PartitionId, hash: KeyHash, replicas: &mut Vec<(usize, ReplicaHealth)>) {
         replicas.clear();
         for (placement, places) in &self.places {
@@ -292,7 +302,8 @@ impl<'a> WrittenRings<'a> {
         let reads = |record: Option<&KeyState>| {
             can_read(quorum, self.read_by(quorum.n, partition, hash), record, replica)
         };
-        // A key that nobody has needs the most answers, as does one that only those replicas have which do not answer.
+        // Reading a missing key needs the most responses, as does reading a key that only unreachable
+        // replicas have.
         let refuses_reads = !reads(None);
         PartitionOutcome {
             refuses_reads,
@@ -309,7 +320,7 @@ impl<'a> WrittenRings<'a> {
         }
     }
 
-    /// The first `n` replicas of a partition by one ring.
+    /// Returns the first `n` primaries of a partition in one ring.
     fn first(&self, placement: &Placement, n: u32, partition: PartitionId, hash: KeyHash) -> Vec<Candidate> {
         let members = placement.ring().members();
         let primaries = placement.primaries_of(hash).iter().take(n as usize);
@@ -330,7 +341,7 @@ impl<'a> WrittenRings<'a> {
         }
     }
 
-    /// Whom a put goes to.
+    /// Returns the primaries, transition partners and fallback nodes that a put may be sent to.
     fn written_by(&self, n: u32, partition: PartitionId, hash: KeyHash) -> Candidates {
         let primaries = self.first(self.layouts.base(), n, partition, hash);
         let mut partners = Vec::new();
@@ -342,7 +353,7 @@ impl<'a> WrittenRings<'a> {
                 partners.extend(known.map(|(member, _)| (slot, self.candidate(member, partition))));
             }
         }
-        // A leaving member gets no hints any more.
+        // A leaving member no longer receives hints.
         let next = self.layouts.next();
         let stays = |member: &&Member| next.is_none_or(|next| next.ring().index_of(&member.id).is_some());
         let others = self.members.iter().map(|(member, _)| *member).filter(stays);
@@ -354,7 +365,7 @@ impl<'a> WrittenRings<'a> {
         }
     }
 
-    /// Until when what was found goes on, and what may be lost.
+    /// Adds the estimated recovery time and the time range of possibly lost writes to `found`.
     fn recover(&self, found: &mut Findings<'_>) {
         let said = || {
             self.members
@@ -363,7 +374,7 @@ impl<'a> WrittenRings<'a> {
         };
         let lacking = said().filter(|(_, said)| !said.unreadable.is_empty());
         let remaining = lacking.map(|(_, said)| said.remaining_ms);
-        // Of one that does not say, nothing is known.
+        // The total is unknown if any recovering member has no estimate.
         found.remaining_ms = remaining
             .collect::<Option<Vec<u64>>>()
             .and_then(|all| all.into_iter().max());
@@ -380,7 +391,8 @@ impl<'a> WrittenRings<'a> {
         found.lost_ms = from.zip(until).map(|(from, until)| (from, until.max(from)));
     }
 
-    /// Where all is well from here: whether another member would refuse requests, for whom it does not reach.
+    /// If no partition is unavailable from this node's point of view, adds the members that would reject
+    /// requests because they cannot reach enough peers.
     fn ask_others(&self, found: &mut Findings<'a>) {
         if found.refuses != UnavailablePartitions::default() {
             return;
@@ -397,7 +409,8 @@ impl<'a> WrittenRings<'a> {
     }
 }
 
-/// A get of a key of which all primaries have that record, and the others nothing.
+/// Simulates a get and returns true if it meets its quorum. All healthy primaries hold `record`; other nodes
+/// hold nothing.
 fn can_read(
     quorum: Quorum,
     candidates: Candidates,
@@ -440,7 +453,8 @@ fn some_record() -> KeyState {
     KeyState::from_write(&Seen::new(), Dot { actor, counter: 1 }, sibling)
 }
 
-/// A put by the first member that may coordinate it and has room.
+/// Simulates a put and returns true if it succeeds. The coordinator is the first member that may coordinate
+/// and can store the write.
 fn can_write(quorum: Quorum, candidates: Candidates, replica: impl Fn(&MemberId) -> ReplicaHealth) -> bool {
     let takes = |member: &MemberId, is_hint| {
         let replica = replica(member);
@@ -510,22 +524,22 @@ impl ReplicaHealth {
 }
 
 impl PartitionSet {
-    /// As [`as_bytes`](Self::as_bytes) gave it.
+    /// Decodes the output of [`as_bytes`](Self::as_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
 
-    /// Bytes behind the last set bit are left out.
+    /// Returns the bitmap. Bytes after the last set bit are omitted.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Every partition of a ring with the given number of partitions.
+    /// Returns the set of all partitions of a ring with `partitions` partitions.
     pub fn all(partitions: u32) -> Self {
         (0..partitions).map(PartitionId).collect()
     }
 
-    /// Whether it contains a partition.
+    /// Returns true if the set contains the partition.
     pub fn has(&self, partition: PartitionId) -> bool {
         let byte = self.0.get((partition.0 / 8) as usize);
         byte.is_some_and(|byte| byte >> (partition.0 % 8) & 1 == 1)

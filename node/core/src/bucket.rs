@@ -1,10 +1,9 @@
-//! The policy of a bucket: how many replicas its keys have, how conflicts are resolved, and when values
-//! expire.
+//! Bucket policies: the replication factor and quorums, conflict resolution, and time to live (TTL).
 //!
-//! A policy is a value with a version. Nodes gossip all policies. For each bucket they keep the largest
-//! policy, in the order of version and bytes, so all nodes agree whatever order the news came in. A request
-//! carries the version of the policy that it was made under. A node that does not know this version yet
-//! refuses the request and catches up.
+//! Policies are versioned and spread by gossip. For each bucket, a node keeps the greatest policy, ordered by
+//! version and then by encoded bytes, so all nodes converge regardless of delivery order. A request carries
+//! the version of the policy that it was made under. A node that does not have this version yet rejects the
+//! request and catches up.
 
 use std::collections::BTreeMap;
 
@@ -32,58 +31,58 @@ pub(crate) const TOMBSTONE_VERSION_STEP: u64 = 100;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// What holds for the keys of one bucket. `None`: as the cluster is configured.
+/// The configuration of one bucket. Where `n`, `r` or `w` is `None`, the cluster's configuration applies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BucketPolicy {
     /// 1..=63 characters of `[a-z0-9-]`.
     pub name: String,
-    /// 1..=[`BUCKET_VERSION_MAX`]; grows with every change. A bucket without a policy has version 0 until a policy
-    /// is deleted, so use [`Buckets::get`] to test whether it has one.
+    /// 1..=[`BUCKET_VERSION_MAX`]; increases with every change. A bucket without a policy has version 0 only
+    /// until a policy is deleted, so use [`Buckets::get`] to test whether a bucket has a policy.
     pub version: u64,
-    /// Replicas of each key, 1..=[`Quorum::N_MAX`].
+    /// Replication factor, 1..=[`Quorum::N_MAX`].
     pub n: Option<u32>,
-    /// Replicas that a read needs.
+    /// Read quorum.
     pub r: Option<u32>,
-    /// Replicas that must have accepted a write.
+    /// Write quorum.
     pub w: Option<u32>,
-    /// What becomes of concurrent writes. What is stored already keeps its kind when this changes, and stays
+    /// How concurrent writes are resolved. After a change, existing values keep their type and remain
     /// [readable](crate::reading).
     pub conflict: Conflict,
     /// Values expire this many milliseconds after they were written, 1..=[`TTL_MS_MAX`]; `None`: never.
     pub ttl_ms: Option<u64>,
-    /// When replicas that a read finds behind are repaired.
+    /// The read repair mode.
     pub read_repair: ReadRepair,
 }
 
-/// What becomes of concurrent writes, and for data types: what values are.
+/// A bucket's conflict resolution strategy. The CRDT variants also set the data type of the bucket's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Conflict {
-    /// All are kept, the client reconciles. Paper: §4.4.
+    /// Keeps all concurrent values as siblings, for the client to resolve. Paper: §4.4.
     #[default]
     Siblings,
-    /// The largest (stamp, dot) wins: [`lww_winner`](crate::version::KeyState::lww_winner).
+    /// Last write wins, ordered by (stamp, dot); see [`lww_winner`](crate::version::KeyState::lww_winner).
     Lww,
-    /// A [data type](crate::crdt), like all that follow: a sum.
+    /// A counter. This variant and all following variants are [CRDTs](crate::crdt).
     Counter,
-    /// Byte strings, each at most once.
+    /// A set of byte strings.
     Set,
-    /// Named registers, counters, sets and flags.
+    /// A map of named registers, counters, sets and flags.
     Map,
-    /// On or off.
+    /// A boolean flag.
     Flag,
-    /// One byte string; of concurrent ones the largest (stamp, dot).
+    /// A single byte string. Among concurrent assignments, the largest (stamp, dot) wins.
     Register,
 }
 
-/// When replicas that a read finds behind are brought up to date. Paper: §5.
+/// When a read repairs the stale replicas that it finds. Paper: §5.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadRepair {
-    /// Never by reads.
+    /// No read repair.
     Off,
     /// After the reply.
     #[default]
     Async,
-    /// Before the reply: what one read returned, every later one returns too.
+    /// Before the reply. This makes reads monotonic: a later read never returns an older value.
     Blocking,
 }
 
@@ -93,30 +92,31 @@ pub struct Buckets {
     policies: BTreeMap<String, BucketPolicy>,
     /// The versions of deleted policies that are not purged yet.
     tombstones: BTreeMap<String, u64>,
-    /// The version of every other bucket: at least that of every purged policy.
+    /// The version of any bucket without a policy or a tombstone. At least the version of every purged
+    /// policy.
     floor: u64,
 }
 
-/// Why a policy is not one, or was not taken.
+/// The reason why a policy is invalid or could not be stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    /// The name breaks its rule.
+    /// The bucket name is invalid.
     #[error("the bucket name {0:?} must have 1 to 63 characters of a-z, 0-9, '-'")]
     Name(String),
-    /// The version breaks its rule.
+    /// The version is out of range.
     #[error("the bucket's version is {0}, it must be in 1..={max}", max = BUCKET_VERSION_MAX)]
     Version(u64),
-    /// The time to live breaks its rule.
+    /// The time to live is out of range.
     #[error("the bucket's time to live is {0} ms, it must be in 1..={max} ms", max = TTL_MS_MAX)]
     Ttl(u64),
-    /// The numbers of replicas contradict each other.
+    /// `n`, `r` or `w` is out of range.
     #[error("the bucket's replicas cannot be so: {0}")]
     Quorum(#[from] QuorumError),
-    /// Somebody changed the policy meanwhile.
+    /// The policy was changed concurrently.
     #[error("the bucket {name} is at version {found}, so its next is {next}; read it and try again", next = found + 1)]
     Outdated {
         name: String,
-        /// Its version here.
+        /// The bucket's current version on this node.
         found: u64,
     },
     /// All [`BUCKETS_MAX`] slots are in use.
@@ -135,7 +135,7 @@ impl Conflict {
         Self::Register,
     ];
 
-    /// What the values are, if they are made by operations only.
+    /// Returns the CRDT type of the bucket's values, or `None` if they are plain bytes.
     pub fn data_type(self) -> Option<DataType> {
         match self {
             Self::Siblings | Self::Lww => None,
@@ -165,7 +165,7 @@ impl ReadRepair {
 }
 
 impl BucketPolicy {
-    /// The policy of a bucket that has none: version 0, everything as the cluster is configured, siblings.
+    /// Returns the default policy of a bucket: version 0, the cluster's quorum settings, and siblings.
     pub fn unset(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -179,10 +179,10 @@ impl BucketPolicy {
         }
     }
 
-    /// Checks every field for itself, and the numbers of replicas against each other as far as they are set here.
+    /// Validates each field, and checks `r` and `w` against `n` where this policy sets them.
     ///
     /// # Errors
-    /// If a field breaks its rule.
+    /// If a field is invalid.
     pub fn check(&self) -> Result<(), PolicyError> {
         let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if !(1..=BUCKET_NAME_BYTES_MAX).contains(&self.name.len()) || !self.name.chars().all(good) {
@@ -199,12 +199,13 @@ impl BucketPolicy {
         Ok(())
     }
 
-    /// The numbers for a request that asks for none: the cluster's, with this bucket's in their place. A bucket with
-    /// an N of its own that leaves `r` or `w` open has more than half of N there; the cluster's further conditions
-    /// hold as far as N allows.
+    /// Returns the default quorum for requests to this bucket: `configured`, overridden by this policy.
+    ///
+    /// If the policy sets an N that differs from the cluster's, an unset `r` or `w` defaults to a majority of
+    /// that N, and the cluster's `pr`, `pw` and `dw` are capped at N.
     ///
     /// # Errors
-    /// If this bucket asks for more replicas than there are.
+    /// If `r` or `w` exceeds N.
     pub fn quorum(&self, configured: &Quorum) -> Result<Quorum, QuorumError> {
         let mut quorum = *configured;
         if let Some(n) = self.n.filter(|n| *n != configured.n) {
@@ -218,22 +219,22 @@ impl BucketPolicy {
         quorum.with(&QuorumOverrides::default())
     }
 
-    /// When a value expires that is written at `wall_ms`, in milliseconds since 1970.
+    /// Returns the expiry of a value written at `wall_ms`, in Unix milliseconds, or `None` without a TTL.
     pub fn expires_at_ms(&self, wall_ms: u64) -> Option<u64> {
         self.ttl_ms.map(|ttl_ms| wall_ms.saturating_add(ttl_ms))
     }
 
-    /// The policy in a frame: format version, checksum, fields.
+    /// Encodes the policy as a frame: format version, checksum, fields.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         seal_frame(&mut out, FORMAT_VERSION, |out| put_policy(out, self));
         out.into()
     }
 
-    /// Reads a policy.
+    /// Decodes a policy.
     ///
     /// # Errors
-    /// If the bytes are not what [`encode`](Self::encode) writes for a policy that [`check`](Self::check) approves.
+    /// If the bytes are not the [encoding](Self::encode) of a policy that passes [`check`](Self::check).
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
         let policy = read_policy(&mut reader)?;
@@ -255,7 +256,7 @@ impl Buckets {
         }
     }
 
-    /// The policy of a bucket, if one was set.
+    /// Returns the bucket's policy, if one was set.
     pub fn get(&self, name: &str) -> Option<&BucketPolicy> {
         self.policies.get(name)
     }
@@ -292,12 +293,12 @@ impl Buckets {
         replaced.fold(self.deleted_version(), |most, version| most.max(version + 1)) + 1
     }
 
-    /// All policies, by name.
+    /// Iterates over all policies in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &BucketPolicy> {
         self.policies.values()
     }
 
-    /// Takes what the cluster has agreed upon.
+    /// Stores a policy that the cluster has already accepted, without validation or a version check.
     pub fn insert(&mut self, policy: BucketPolicy) {
         self.policies.insert(policy.name.clone(), policy);
     }
@@ -330,7 +331,8 @@ impl Buckets {
     }
 }
 
-/// Name ‖ version ‖ n ‖ r ‖ w ‖ conflict (1 byte) ‖ time to live ‖ read repair (1 byte). 0 stands for what is not set.
+/// Appends name ‖ version ‖ n ‖ r ‖ w ‖ conflict (1 byte) ‖ time to live ‖ read repair (1 byte). Unset fields
+/// are encoded as 0.
 fn put_policy(out: &mut Vec<u8>, policy: &BucketPolicy) {
     put_bytes(out, policy.name.as_bytes());
     put_varint(out, policy.version);
@@ -367,7 +369,7 @@ fn replicas(reader: &mut Reader) -> Result<Option<u32>, DecodeError> {
     Ok(Some(count).filter(|count| *count > 0))
 }
 
-/// The choice whose place among `all` a byte names.
+/// Decodes `byte` as an index into `all`. `what` names the field in the error.
 fn one_of<T: Copy>(all: &[T], byte: u8, what: &'static str) -> Result<T, DecodeError> {
     all.get(usize::from(byte))
         .copied()

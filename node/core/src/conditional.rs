@@ -1,15 +1,18 @@
-//! Writes that succeed only if nothing else is there.
+//! Conditional writes (compare-and-set): a write succeeds only if the key has no value that the client has
+//! not seen.
 //!
 //! ```text
-//!   one after the other      read a primaries ──▶ judge ──▶ write to N - a + 1 primaries
-//!   at one coordinator                              └─────▶ refuse, and show what is there
+//!   serialized at            read k primaries ──▶ judge ──▶ write to N - k + 1 primaries
+//!   one coordinator                                 └─────▶ reject, and return the current value
 //! ```
 //!
-//! All conditional writes of a key are coordinated by the first of its primaries that can be reached. So of several at once
-//! one succeeds at most, while nodes agree on who is up. In a split each side may let one through, and both values stay.
+//! The first reachable primary of a key coordinates all of the key's conditional writes. So at most one of
+//! several concurrent conditional writes succeeds, as long as the nodes agree on which primaries are up.
+//! During a network partition, each side may accept one write, and both values are kept.
 //!
-//! Other writes are not held back. One that arrives between the look and the write is concurrent with the conditional one,
-//! which names nothing that it has not seen. So both stay, or the other one wins where only one can: see [`stamp`].
+//! Unconditional writes are not blocked. A write that arrives between the read and the conditional write is
+//! concurrent with the conditional write, whose context covers only the versions that were read. Both values
+//! are kept, or, where only one value can win, the unconditional write wins: see [`stamp`].
 
 use bytes::Bytes;
 
@@ -21,42 +24,44 @@ use crate::reading;
 use crate::types::{MemberId, OpId};
 use crate::version::{Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
 
-/// A conditional write, as far as the judgement needs it.
+/// The parts of a conditional write that are needed to evaluate its condition.
 #[derive(Debug, Clone, Copy)]
 pub struct ConditionalWrite<'a> {
-    /// How the bucket treats concurrent values.
+    /// The bucket's conflict resolution strategy.
     pub conflict: Conflict,
-    /// All that may be there; empty: no value.
+    /// The versions that the client expects to replace. Empty if the key must have no value.
     pub context: &'a Seen,
     /// The context comes from a read that found no value, or from a delete; see
     /// [`Context::encode_absent`](crate::version::Context::encode_absent).
     pub expects_absent: bool,
-    /// What a retry repeats.
+    /// The client's idempotency key.
     pub op_id: Option<OpId>,
-    /// The plain value that is to be written. None: an operation on a value of the bucket's data type.
+    /// The plain value to write. `None` for an operation on the bucket's CRDT.
     pub value: Option<&'a Bytes>,
 }
 
-/// What becomes of a conditional write.
+/// The result of evaluating a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConditionVerdict {
-    /// Nothing else is there. The write supersedes this: what the client has seen, and what is deleted or has expired.
+    /// The condition holds. The write supersedes these dots: the client's context, plus deleted and expired
+    /// versions.
     Write(Seen),
-    /// An earlier attempt has written under this name, or in the value that has it: it has succeeded.
+    /// The write is a retry, and an earlier attempt with this dot has already succeeded.
     Repeats(Dot),
-    /// Something else is there.
+    /// The condition does not hold.
     Refuse,
 }
 
-/// The node that coordinates the conditional writes of a key: the first primary that can be reached. Never a
-/// fallback, which cannot know what is there.
+/// Returns the coordinator for a key's conditional writes: the first reachable primary. A fallback never
+/// coordinates, because it does not have the key's current value.
 pub fn coordinator(candidates: &Candidates) -> Option<&MemberId> {
     let first = candidates.primaries.iter().find(|primary| primary.reachable);
     first.map(|first| &first.member)
 }
 
-/// The quorum of the look, and that of the write. The look meets every write that was acknowledged by the bucket's own quorum,
-/// and every conditional write, on a primary; so neither counts fallbacks alone.
+/// Returns the read quorum and the write quorum of a conditional write. The read overlaps, on a primary,
+/// every write acknowledged under the bucket's quorum and every conditional write. Fallbacks alone therefore
+/// satisfy neither quorum.
 pub fn quorums(bucket: &Quorum, asked: &Quorum) -> (Quorum, Quorum) {
     let n = bucket.n;
     let looked_at = bucket.absence().max(n / 2 + 1);
@@ -75,8 +80,10 @@ pub fn quorums(bucket: &Quorum, asked: &Quorum) -> (Quorum, Quorum) {
     (look, write)
 }
 
-/// The stamp of a conditional write, from one that was taken before the look. Where the larger stamp wins, it is that much older
-/// as clocks may differ: so every put wins that was not seen because it came at the same time, whichever node took it.
+/// Returns the timestamp of a conditional write. `before` must have been taken before the read.
+///
+/// Where the larger timestamp wins, the result is backdated by the maximum tolerated clock skew. A concurrent
+/// put that the read missed then always wins, whichever node coordinated it.
 pub fn stamp(conflict: Conflict, before: Stamp) -> Stamp {
     match conflict {
         Conflict::Siblings => before,
@@ -87,7 +94,7 @@ pub fn stamp(conflict: Conflict, before: Stamp) -> Stamp {
 /// Decides a conditional write from `found`, the merged record of the primaries that were read.
 ///
 /// An empty context requires that the key has no live value. Any other context must cover every sibling,
-/// tombstones included. A client that read a value is also refused once that value has expired or its
+/// tombstones included. A client that read a value is also rejected once that value has expired or its
 /// tombstone has been garbage-collected, so a conditional write never revives a key.
 pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u64) -> ConditionVerdict {
     let Some(found) = found.filter(|found| !found.siblings().is_empty()) else {
@@ -104,10 +111,11 @@ pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u6
     let may_replace = match &shown {
         None if asked.context.is_empty() => true,
         Some(_) if asked.context.is_empty() => false,
-        // The value has expired. Older nodes and clients do not mark contexts as absent, so a record that
-        // shows nothing at any time falls through: a context that covers its tombstones saw no value.
+        // The value has expired. Older nodes and clients do not mark contexts as absent, so a record that has
+        // only tombstones falls through: a client whose context covers them saw no value.
         None if !asked.expects_absent && reading::show(asked.conflict, found, 0).is_some() => false,
-        // What a get cannot show, its context cannot cover: values of a data type that the bucket had before.
+        // Skip siblings that a get does not return (values of the bucket's former data type), because no
+        // context can cover them.
         shown => {
             let is_shown = |dot: &Dot| shown.as_ref().is_none_or(|shown| shown.context.contains(dot));
             let mut there = found.siblings().keys().filter(|dot| is_shown(dot));
@@ -122,7 +130,8 @@ pub fn judge(asked: &ConditionalWrite<'_>, found: Option<&KeyState>, wall_ms: u6
     ConditionVerdict::Write(covers)
 }
 
-/// The write of the same operation that is there already. One that the context covers was seen, and is to be replaced.
+/// Returns the dot of an earlier attempt of the same operation, if `found` contains one. An attempt that the
+/// context covers is ignored: the client has seen that version and intends to replace it.
 fn earlier_attempt(asked: &ConditionalWrite<'_>, found: &KeyState, wall_ms: u64) -> Option<Dot> {
     let op_id = asked.op_id?;
     let dot = match (asked.value, asked.conflict.data_type()) {

@@ -1,19 +1,21 @@
-//! Which formats a node may write: only those that every release can read that may still run in the cluster.
+//! Gates new data formats during a rolling upgrade. A node writes a format only if every release that may
+//! still run in the cluster can read it.
 //!
-//! Users may go back to the previous release, on one node or on all, until an administrator finishes the
-//! upgrade. Until then no node stores or sends anything that the previous release cannot read. All that a
-//! release writes differently from the one before forms a *generation* of formats. Its encoders ask
-//! [`Formats::may_write`], and use the old format if the answer is no. See
+//! Until an administrator finishes the upgrade, users may downgrade any or all nodes to the previous release,
+//! so no node stores or sends data that the previous release cannot read. The format changes of one release
+//! form a *generation*. Encoders call [`Formats::may_write`] and use the old format if it returns false. See
 //! `docs/adr/0021-formats-wait-for-the-users-word.md`.
 
-/// The generation of the first release. A node that does not say which formats it supports reads this one.
+/// The format generation of the first release. Assumed for a node that does not report its supported formats.
 pub const FORMATS_FIRST: u32 = 1;
-/// The newest generation that this release reads. One more with each release that changes a format.
+/// The newest format generation that this release can read. Incremented by each release that changes a
+/// format.
 pub const FORMATS: u32 = 3;
 /// The generation from which the tombstones of bucket policies may be purged.
 pub const POLICY_PURGE: u32 = 3;
 
-/// How far a cluster has finished its upgrades. Only ever grows, and is the same for all its nodes.
+/// The format generation of the cluster's last finished upgrade. It never decreases and is the same on all
+/// nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Formats(u32);
 
@@ -24,22 +26,24 @@ impl Default for Formats {
 }
 
 impl Formats {
-    /// The cluster whose upgrades are finished up to this generation; 0, from one who does not know of any: none are.
+    /// Creates the state of a cluster that has finished the upgrade to `generation`. 0 means that no finished
+    /// upgrade is known.
     pub fn finished(generation: u32) -> Self {
         Self(generation.max(FORMATS_FIRST))
     }
 
-    /// The newest generation that may be written.
+    /// Returns the newest generation that may be written.
     pub fn generation(self) -> u32 {
         self.0
     }
 
-    /// Whether what belongs to a generation may be written yet.
+    /// Returns true if the formats of `generation` may be written.
     pub fn may_write(self, generation: u32) -> bool {
         generation <= self.0
     }
 
-    /// Whether a node has a place in the cluster that reads up to this generation; 0: it does not say.
+    /// Returns true if a node that can read formats up to generation `reads` may run in the cluster. 0 means
+    /// that the node did not report a generation.
     pub fn admits(self, reads: u32) -> bool {
         reads.max(FORMATS_FIRST) >= self.0
     }

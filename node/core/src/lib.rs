@@ -1,24 +1,34 @@
-//! The protocol of a Dynamo node as plain values and step functions: no I/O, no clock, no randomness, no
-//! threads.
+//! The protocol logic of a Dynamo node, as sans-I/O state machines and pure functions: no I/O, no clock, no
+//! randomness, no threads.
 //!
-//! A *shell* drives it: the node's tokio process, or the simulator. The shell passes in time, random numbers
-//! and everything that arrives, and carries out the effects that come back.
+//! A runtime (the *shell*) drives this crate: either the node's tokio process or the simulator. The shell
+//! passes in the time, random numbers and incoming events, and executes the returned effects.
 //!
 //! ```text
 //!              events                                      effects
-//!   client ──▶ request ──▶ ┌────────────────────────┐ ──▶ write locally, send to a peer
+//!   client ──▶ request ──▶ ┌─────────────────────────┐ ──▶ write locally, send to a peer
 //!   peer   ──▶ reply   ──▶ │ coordinator  put, get   │ ──▶ reply to the client
 //!   disk   ──▶ done    ──▶ │ replica      merge      │ ──▶ record to store
 //!   timer  ──▶ now     ──▶ │ membership   gossip     │ ──▶ digest, delta, probe
-//!                          └────────────────────────┘
-//!                 placed by: ring (a value)   decided by: quorum (a value)
+//!                          └─────────────────────────┘
+//!                 placement: ring (a value)   success criteria: quorum (a value)
 //! ```
 //!
-//! Modules in reading order: [`types`]; [`version`] (§4.4); [`replica`], what one node does to one record;
-//! [`reading`], what a get shows of a record; [`ring`] (§4.2, §4.3, §6.2); [`quorum`] (§4.5); [`coordinator`]
-//! (§4.5, §5); [`trust`], how far a node believes its own store; [`admission`] and [`overload`] (§6.5);
-//! [`listing`]; [`watch`]; [`membership`] (§4.8); [`formats`], what nodes may write while two releases run in
-//! one cluster; [`access`], who may do what. The § marks are sections of the Dynamo paper (SOSP 2007).
+//! Modules in reading order (§ marks refer to sections of the Dynamo paper, SOSP 2007):
+//!
+//! - [`types`]: shared identifiers.
+//! - [`version`]: vector clocks and siblings (§4.4).
+//! - [`replica`]: applying a write to one record on one node.
+//! - [`reading`]: the client-visible view of a record.
+//! - [`ring`]: consistent hashing and preference lists (§4.2, §4.3, §6.2).
+//! - [`quorum`]: N, R and W (§4.5).
+//! - [`coordinator`]: the state machines for gets and puts (§4.5, §5).
+//! - [`trust`]: detecting that the local store may have lost writes.
+//! - [`admission`] and [`overload`]: admission control and load shedding (§6.5).
+//! - [`listing`] and [`watch`]: key listings and watches.
+//! - [`membership`]: gossip and failure detection (§4.8).
+//! - [`formats`]: format compatibility during a rolling upgrade.
+//! - [`access`]: authorization.
 
 pub mod types;
 

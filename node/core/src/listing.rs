@@ -1,9 +1,9 @@
-//! Lists the live keys in a range of the ring by merging the pages of several replicas. Paper: none (§4.1 has
-//! only gets and puts).
+//! Lists the live keys in a range of the ring by merging the pages of several replicas. Not part of the
+//! paper, which has only gets and puts (§4.1).
 //!
-//! A key that W of N replicas have acknowledged is on at least one of any `n - w + 1` of them. The same holds
-//! for a delete. So that many replicas list the range side by side. A key is decided once all of them have
-//! read past its position. The decision merges their states, as everywhere, but without the values.
+//! A put or delete that W of N replicas have acknowledged is on at least one of any `n - w + 1` replicas, so
+//! that many replicas scan the range in parallel. A key is *decided* once all of them have scanned past its
+//! position. Its states are then merged as for a get, but without the values.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,29 +21,29 @@ mod prefixes;
 pub use buffer::ScanBuffer;
 pub use prefixes::PrefixSet;
 
-/// Bytes of a position before the bucket's name.
+/// The offset of the bucket name in an encoded position.
 const BUCKET_START: usize = 9;
 
-/// Where a record stands in the order of the ring: by hash, then by bucket and key. The bytes have the same order:
+/// A record's position in ring order: by hash, then by bucket and key. The encoding preserves this order:
 /// hash (8 bytes, big-endian) ‖ length of the bucket's name (1 byte) ‖ bucket ‖ key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(Bytes);
 
-/// A record as a scan finds it.
+/// A record returned by a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScannedKey {
-    /// Where it stands; names the key.
+    /// The record's position, which includes the key.
     pub position: Position,
-    /// Its state, [without values](KeyState::without_values).
+    /// The record's state, [without values](KeyState::without_values).
     pub state: KeyState,
 }
 
-/// What a replica answers to a [`PageRequest`].
+/// A replica's response to a [`PageRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanPage {
-    /// Records in ascending order, all beyond the requested position.
+    /// Records in ascending order, all after the requested position.
     pub entries: Vec<ScannedKey>,
-    /// The last position looked at; everything up to it is in this or an earlier page.
+    /// The last position scanned. All records up to this position are in this page or an earlier page.
     pub position: Option<Position>,
     /// The range is exhausted.
     pub done: bool,
@@ -52,22 +52,22 @@ pub struct ScanPage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PageRequest {
     pub member: MemberId,
-    /// The page begins beyond this position; `None`: at the start of the range.
+    /// The page starts after this position, or at the start of the range if `None`.
     pub after: Option<Position>,
 }
 
-/// What a listing needs next.
+/// The status of a listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ListingStep {
-    /// Pages that are under way, or that [`RangeListing::next_requests`] names.
+    /// More pages are needed. They are either in flight or available from [`RangeListing::next_requests`].
     Pages,
-    /// Nothing: every live key of the range has been given out.
+    /// The scan is complete: every live key of the range has been emitted.
     Done,
-    /// More replicas than there are. Keys given out so far are right, the range is incomplete.
+    /// Too few replicas are available. The keys emitted so far are correct, but the listing is incomplete.
     Unavailable {
-        /// Replicas that must list the range side by side.
+        /// The number of replicas that must scan the range.
         needed: u32,
-        /// Replicas that can.
+        /// The number of available replicas.
         got: u32,
         failed: Vec<FailedReplica>,
     },
@@ -77,16 +77,16 @@ pub enum ListingStep {
 #[derive(Debug)]
 pub struct RangeListing {
     needed: usize,
-    /// When the listing began: what has expired by then is not listed.
+    /// The start time of the listing, in Unix milliseconds. Values that have expired by then are not listed.
     wall_ms: u64,
-    /// Replicas that list, up to `needed`.
+    /// The replicas that are scanning, at most `needed`.
     sources: BTreeMap<MemberId, ListingSource>,
-    /// Replicas that may take a failed one's place, next one last.
+    /// The replicas that can replace a failed source, in reverse preference order.
     spares: Vec<MemberId>,
     failed: Vec<FailedReplica>,
-    /// Records that not all sources have looked beyond.
+    /// The records that some source has not scanned past yet.
     pending: BTreeMap<Position, KeyState>,
-    /// Every key up to here has been given out.
+    /// Every key up to this position has been emitted.
     decided: Option<Position>,
     decided_keys: VecDeque<ScannedKey>,
 }
@@ -97,7 +97,7 @@ struct ListingSource {
     asked: bool,
 }
 
-/// How far a source has looked. In order.
+/// A source's scan progress, ordered from least to most advanced.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum SourceProgress {
     UpTo(Option<Position>),
@@ -105,7 +105,7 @@ enum SourceProgress {
 }
 
 impl Position {
-    /// Where `key` of `bucket` stands.
+    /// Returns the position of `key` in `bucket`.
     ///
     /// # Errors
     /// If the bucket's name has more than 255 bytes.
@@ -119,15 +119,16 @@ impl Position {
         Ok(Self(bytes.freeze()))
     }
 
-    /// The position of a key whose hash has been checked: the bytes are what [`new`](Self::new) makes.
+    /// Wraps `bytes` without validation. They must be an encoding as produced by [`new`](Self::new), with a
+    /// verified hash.
     pub fn of_checked(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// Reads a position that another node or a client sent.
+    /// Decodes a position that a peer or a client sent.
     ///
     /// # Errors
-    /// If the bytes do not name a key with its own hash.
+    /// If the bytes are malformed, or the hash does not match the bucket and key.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes.clone());
         let hash = KeyHash(reader.fixed_u64()?);
@@ -142,12 +143,12 @@ impl Position {
         }
     }
 
-    /// The bytes, in the order of positions.
+    /// Returns the order-preserving encoding.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The key's place on the ring.
+    /// Returns the key's hash on the ring.
     pub fn hash(&self) -> KeyHash {
         KeyHash(self.0.first_chunk().map_or(0, |hash| u64::from_be_bytes(*hash)))
     }
@@ -160,7 +161,7 @@ impl Position {
         self.0.slice(self.key_start()..)
     }
 
-    /// Both constructors have made sure that the name ends within the bytes.
+    /// Returns the offset of the key. The constructors guarantee that it is within bounds.
     fn key_start(&self) -> usize {
         BUCKET_START + usize::from(self.0[BUCKET_START - 1])
     }
@@ -173,9 +174,10 @@ impl fmt::Debug for Position {
 }
 
 impl RangeListing {
-    /// Lists a range with `needed` of its primaries (in preference order), beyond `after`. `needed` is
-    /// [`Quorum::absence`](crate::quorum::Quorum::absence) for a listing that misses nothing acknowledged.
-    /// Keys whose values have all expired by `wall_ms` are left out.
+    /// Creates a listing that scans a range on `needed` of its primaries, chosen in preference order,
+    /// starting after `after`. To miss no acknowledged write, pass
+    /// [`Quorum::absence`](crate::quorum::Quorum::absence) as `needed`. Keys whose values have all expired by
+    /// `wall_ms` are omitted.
     pub fn new(candidates: Vec<Candidate>, needed: u32, after: Option<Position>, wall_ms: u64) -> Self {
         let mut spares = Vec::with_capacity(candidates.len());
         let mut failed = Vec::new();
@@ -206,14 +208,14 @@ impl RangeListing {
         listing
     }
 
-    /// Pages to fetch now; each is named once.
+    /// Returns the pages to fetch now. Each request is returned once.
     pub fn next_requests(&mut self) -> Vec<PageRequest> {
         if self.sources.len() < self.needed {
             return Vec::new();
         }
         let mut requests = Vec::new();
         for (member, source) in &mut self.sources {
-            // A source that is ahead waits, so that no more than one page of it is held.
+            // A source that is ahead waits, so that at most one page per source is buffered.
             if let SourceProgress::UpTo(after) = &source.looked
                 && *after <= self.decided
                 && !source.asked
@@ -228,8 +230,8 @@ impl RangeListing {
         requests
     }
 
-    /// Takes the answer to a page request. A page that does not advance, or that is out of order, counts as a
-    /// failure of its replica; so does an error.
+    /// Processes the response to a page request. An error, an out-of-order page, or a page that makes no
+    /// progress marks the replica as failed.
     pub fn add_page(&mut self, member: &MemberId, page: Result<ScanPage, FailureKind>) {
         let Some(source) = self.sources.get_mut(member).filter(|source| source.asked) else {
             return;
@@ -252,17 +254,18 @@ impl RangeListing {
         self.decide();
     }
 
-    /// The next live key, in order, as soon as it is certain; its state is what all sources have of it.
+    /// Returns the next decided live key in ring order, with its state merged from all sources.
     pub fn next_key(&mut self) -> Option<ScannedKey> {
         self.decided_keys.pop_front()
     }
 
-    /// Every key up to here has been given out, once [`next_key`](Self::next_key) has no more.
+    /// Returns the position up to which all keys are decided. They have all been returned once
+    /// [`next_key`](Self::next_key) returns `None`.
     pub fn decided(&self) -> Option<&Position> {
         self.decided.as_ref()
     }
 
-    /// What is missing to the next key.
+    /// Returns the status of the listing.
     pub fn progress(&self) -> ListingStep {
         if self.sources.len() < self.needed {
             let (needed, got) = (self.needed as u32, self.sources.len() as u32);
@@ -291,8 +294,8 @@ impl RangeListing {
         self.fill_up();
     }
 
-    /// Puts spares in the place of what failed. They begin where all keys are decided; what the failed one said
-    /// beyond that stays, for it was true.
+    /// Replaces failed sources with spares, which start at the last decided position. Records that a failed
+    /// source returned beyond that position are still valid and are kept.
     fn fill_up(&mut self) {
         while self.sources.len() < self.needed
             && let Some(member) = self.spares.pop()
@@ -307,7 +310,7 @@ impl RangeListing {
         }
     }
 
-    /// Gives out what all sources have looked beyond.
+    /// Emits the live keys that all sources have scanned past.
     fn decide(&mut self) {
         let looked = self.sources.values().map(|source| &source.looked).min();
         let Some(looked) = looked.filter(|_| self.sources.len() >= self.needed).cloned() else {
@@ -327,7 +330,7 @@ impl RangeListing {
     }
 }
 
-/// True if the page goes on where its source had stopped, in order, and leads somewhere.
+/// Returns true if the page starts after the source's previous position, is sorted, and makes progress.
 fn well_formed(before: &SourceProgress, page: &ScanPage) -> bool {
     let SourceProgress::UpTo(after) = before else {
         return false;

@@ -1,22 +1,23 @@
-//! Limits how many client requests a node serves at a time.
+//! Load shedding: an adaptive concurrency limit for client requests.
 //!
-//! A node that accepts more than it can serve in time spends all its time on requests whose clients have
-//! given up. By Little's law, requests in flight are throughput times latency. While the mean latency is
-//! above what a client should wait, the bound is set to what the present throughput can serve in that time.
-//! While the latency is below it and the bound is reached, the bound grows slowly, because a larger bound
-//! changes the latency only after the queue has passed.
+//! A node that accepts more requests than it can serve in time ends up working only on requests whose clients
+//! have timed out. By Little's law, requests in flight equal throughput times latency. While the mean latency
+//! is above the target, the limit (`bound`) is set to the number of requests that the current throughput can
+//! serve within the target. While the latency is below the target and the limit is being reached, the limit
+//! grows slowly, because a higher limit affects latency only after the queue has turned over.
 //!
-//! Refusing a request costs next to nothing, and its client asks another node or waits. Paper: §2.2, §6.5
-//! (background work yields in a similar way: [`admission`](crate::admission)).
+//! Rejecting a request is very cheap, and the client tries another node or backs off. Paper: §2.2, §6.5.
+//! Background work is throttled in a similar way; see [`admission`](crate::admission).
 
-/// Never fewer at a time: a slow disk commits them together.
+/// Lower bound of the concurrency limit. Even a slow disk can commit this many writes in one group commit.
 const LEAST: u64 = 64;
 /// A key with more requests in flight than this is hot.
 pub const HOT_KEY_REQUESTS: u64 = 16;
 /// The interval at which the bound is adjusted.
 const SLOT_MS: u64 = 100;
 
-/// The gate of the client requests of one node. Times are milliseconds of one monotonic clock.
+/// The concurrency limiter for one node's client requests. Times are in milliseconds, from one monotonic
+/// clock.
 #[derive(Debug)]
 pub struct Overload {
     most: u64,
@@ -26,7 +27,7 @@ pub struct Overload {
     slot: LoadSample,
 }
 
-/// What ended since the bound was looked at last.
+/// Statistics of the requests completed since the limit was last adjusted.
 #[derive(Debug, Default)]
 struct LoadSample {
     began_ms: u64,
@@ -36,7 +37,8 @@ struct LoadSample {
 }
 
 impl Overload {
-    /// At most `most` at a time, and fewer while they take longer than `patience_ms` in the mean.
+    /// Creates a limiter that admits at most `most` concurrent requests, and fewer while the mean latency
+    /// exceeds `patience_ms`.
     pub fn new(most: u64, patience_ms: u64, now_ms: u64) -> Self {
         Self {
             most,
@@ -50,7 +52,7 @@ impl Overload {
         }
     }
 
-    /// Takes a place; false if all are taken.
+    /// Tries to admit a request. Returns false if the concurrency limit is reached.
     pub fn begin(&mut self) -> bool {
         let room = self.in_flight < self.bound;
         self.in_flight += u64::from(room);
@@ -58,7 +60,8 @@ impl Overload {
         room
     }
 
-    /// Gives a place back. `took_ms` is left out for what takes as long as its client likes.
+    /// Records the end of an admitted request. `took_ms` is its latency, or `None` if the client controls the
+    /// request's duration.
     pub fn end(&mut self, took_ms: Option<u64>, now_ms: u64) {
         debug_assert!(self.in_flight > 0, "what ends has begun");
         self.in_flight = self.in_flight.saturating_sub(1);
@@ -93,12 +96,12 @@ impl Overload {
         self.in_flight <= self.bound - self.bound / 4
     }
 
-    /// Requests in flight.
+    /// Returns the number of requests in flight.
     pub fn in_flight(&self) -> u64 {
         self.in_flight
     }
 
-    /// How many requests may be in flight at present.
+    /// Returns the current concurrency limit.
     pub fn bound(&self) -> u64 {
         self.bound
     }
@@ -108,8 +111,8 @@ impl Overload {
 mod tests {
     use super::*;
 
-    /// A node that serves `per_s` requests a second in turn, at which `offered` a second arrive; the time that the served
-    /// ones of the last second took at most, and how many they were.
+    /// Simulates a node that serves `per_s` requests per second in FIFO order while `offered` requests per
+    /// second arrive. Returns the maximum latency and the number of the requests served in the last second.
     fn serve(overload: &mut Overload, (from_s, to_s): (u64, u64), offered: u64, per_s: u64) -> (u64, u64) {
         let mut queue = std::collections::VecDeque::new();
         let (mut longest_ms, mut served) = (0, 0);
@@ -138,10 +141,10 @@ mod tests {
     #[test]
     fn what_is_served_under_overload_is_served_in_time() {
         let mut overload = Overload::new(1024, 500, 0);
-        // Without the bound, the queue of 1024 would take two seconds.
+        // Without the adaptive limit, a queue of 1024 requests would take two seconds.
         let (longest_ms, served) = serve(&mut overload, (0, 60), 1500, 500);
         assert!(longest_ms <= 700 && served >= 499, "{longest_ms} ms, {served}");
-        // Less than it can serve: nobody is refused, and the bound does not matter.
+        // Below capacity, no request is rejected and the limit has no effect.
         let (longest_ms, served) = serve(&mut overload, (60, 70), 400, 500);
         assert!(longest_ms <= 2 && served == 400, "{longest_ms} ms, {served}");
         assert_eq!(overload.in_flight(), 0);
@@ -164,7 +167,7 @@ mod tests {
     #[test]
     fn few_slow_requests_are_never_refused() {
         let mut overload = Overload::new(1024, 500, 0);
-        // A disk that takes two seconds, and 60 clients that wait for it.
+        // 60 clients wait for a disk with a latency of two seconds.
         for now_ms in (0..60_000).step_by(2000) {
             assert!((0..60).all(|_| overload.begin()));
             (0..60).for_each(|_| overload.end(Some(2000), now_ms + 2000));

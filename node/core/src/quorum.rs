@@ -1,8 +1,9 @@
-//! How many replicas must answer. Paper: §4.5; §6.1 for durable writes.
+//! Quorum settings: how many replicas must respond to a read or a write. Paper: §4.5; §6.1 for durable
+//! writes.
 
 use std::collections::BTreeSet;
 
-/// What a request asks for in place of a number.
+/// A requested number of replicas, either absolute or relative to N.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaCount {
     Count(u32),
@@ -13,30 +14,30 @@ pub enum ReplicaCount {
     All,
 }
 
-/// The numbers in effect for one request.
+/// The quorum settings in effect for one request.
 ///
-/// `r` and `w` are in `1..=n`, the others in `0..=n`. Two of them that exceed N together have a node in common: if
-/// `r + w > n`, a read meets the last acknowledged write.
+/// `r` and `w` are in `1..=n`, the other fields in `0..=n`. Two quorums whose sizes add up to more than N
+/// overlap: if `r + w > n`, a read sees the last acknowledged write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quorum {
-    /// Replicas of the key.
+    /// Replication factor.
     pub n: u32,
-    /// Replicas that a read needs.
+    /// Responses required for a read.
     pub r: u32,
-    /// Replicas that must have accepted a write.
+    /// Acknowledgements required for a write.
     pub w: u32,
-    /// Primaries that must be among a read's answers; judged on who answered.
+    /// Responses from primaries required for a read. Counts actual responses, not presumed liveness.
     pub pr: u32,
-    /// Primaries that must have accepted a write; judged on who answered.
+    /// Acknowledgements from primaries required for a write. Counts actual responses, not presumed liveness.
     pub pw: u32,
-    /// Replicas that must have synced a write to disk; judged on who answered.
+    /// Acknowledgements required from replicas that have synced the write to disk.
     pub dw: u32,
-    /// Distinct zones that must be among the nodes that have accepted a write; fallbacks' zones count. A cluster
-    /// without zones is one zone.
+    /// Distinct zones required among the nodes that acknowledge a write, including fallbacks. A cluster
+    /// without zones counts as one zone.
     pub zones: u32,
 }
 
-/// What a request changes; `None` leaves the configured number.
+/// Per-request overrides of the quorum settings. `None` keeps the configured value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QuorumOverrides {
     /// See [`Quorum::r`].
@@ -53,13 +54,13 @@ pub struct QuorumOverrides {
     pub zones: Option<ReplicaCount>,
 }
 
-/// A number outside its range.
+/// A quorum setting is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}, it must be in {min}..={max}")]
 pub struct QuorumError {
     /// `n`, `r`, `w`, `pr`, `pw`, `dw` or `zones`.
     pub field: &'static str,
-    /// What was asked for.
+    /// The requested value.
     pub value: u32,
     /// The lowest allowed number.
     pub min: u32,
@@ -68,7 +69,7 @@ pub struct QuorumError {
 }
 
 impl ReplicaCount {
-    /// The number that it means for `n` replicas.
+    /// Resolves this count for the replication factor `n`.
     pub fn of(self, n: u32) -> u32 {
         match self {
             Self::Count(count) => count,
@@ -80,13 +81,14 @@ impl ReplicaCount {
 }
 
 impl Quorum {
-    /// The highest number of replicas. Unreachable: a ring has at most [`FACTOR_MAX`](crate::ring::FACTOR_MAX).
+    /// The upper bound of N. Never reached: a ring has at most [`FACTOR_MAX`](crate::ring::FACTOR_MAX)
+    /// replicas.
     pub const N_MAX: u32 = 64;
 
-    /// `n` replicas of which `r` answer a read and `w` accept a write; no further conditions.
+    /// Creates a quorum with `pr`, `pw`, `dw` and `zones` set to 0.
     ///
     /// # Errors
-    /// If a number is outside its range.
+    /// If a value is out of range.
     pub fn new(n: u32, r: u32, w: u32) -> Result<Self, QuorumError> {
         in_range("n", n, 1, Self::N_MAX)?;
         Self {
@@ -101,10 +103,10 @@ impl Quorum {
         .checked()
     }
 
-    /// These numbers with a request's own in their place.
+    /// Returns these settings with a request's overrides applied.
     ///
     /// # Errors
-    /// If a number is outside its range; the first one in the order of the fields.
+    /// If a value is out of range. The error names the first invalid field.
     pub fn with(&self, overrides: &QuorumOverrides) -> Result<Self, QuorumError> {
         let pick =
             |asked: Option<ReplicaCount>, configured| asked.map_or(configured, |count| count.of(self.n));
@@ -120,19 +122,20 @@ impl Quorum {
         .checked()
     }
 
-    /// Primaries whose answers show that a key is absent: any acknowledged write is on one of `n - w + 1` of them.
+    /// Returns the number of primaries that must respond before a key is reported as not found: `n - w + 1`,
+    /// so that they overlap every acknowledged write, but at least `r` and `pr`.
     pub fn absence(&self) -> u32 {
         self.r.max(self.n - self.w + 1).max(self.pr)
     }
 
-    /// Whether requests by these numbers meet every write that was acknowledged by `earlier` ones: also a get that finds
-    /// nothing, which may ask the fewest primaries.
+    /// Returns true if reads with this quorum overlap every write acknowledged under `earlier`. The bound is
+    /// `n - w + 1` primaries, the fewest on which a not-found result may be based.
     pub fn meets(&self, earlier: &Self) -> bool {
         self.n - self.w + 1 + earlier.w > self.n.max(earlier.n)
     }
 
-    /// Whether the primaries at these places in preference order, the first of them 0, hold together every write that was
-    /// acknowledged by these numbers.
+    /// Returns true if the primaries at `places` (zero-based preference-list indexes) together hold every
+    /// write acknowledged under this quorum.
     pub fn is_covered_by(&self, places: &BTreeSet<usize>) -> bool {
         places.range(..self.n as usize).count() as u32 > self.n - self.w
     }
@@ -171,7 +174,7 @@ mod tests {
         counts
     }
 
-    /// By hand: the formula is easy to get wrong.
+    /// The expected values are listed explicitly, because the formula is easy to get wrong.
     #[test]
     fn a_quorum_is_more_than_half() {
         for (n, quorum) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)] {
@@ -179,7 +182,7 @@ mod tests {
         }
     }
 
-    /// D31: every combination of small numbers is either in range or refused by name.
+    /// Checks every combination of small values. The error names the invalid field.
     #[test]
     fn exactly_the_numbers_in_range_are_accepted() {
         for n in 0..=5 {
@@ -193,7 +196,6 @@ mod tests {
         assert_eq!(Quorum::new(65, 1, 1).unwrap_err().field, "n");
     }
 
-    /// D31, D33, D35.
     #[test]
     fn a_request_s_numbers_replace_the_configured_ones() {
         for n in 1..=5 {
@@ -230,7 +232,7 @@ mod tests {
         }
     }
 
-    /// Any set of `absence` primaries meets any set of W of them, and so does a read with `r + w > n`.
+    /// Any `absence` primaries overlap any W primaries, and so does a read quorum with `r + w > n`.
     #[test]
     fn sets_that_must_meet_do() {
         for n in 1..=5u32 {
@@ -250,9 +252,9 @@ mod tests {
         }
     }
 
-    /// The numbers of a bucket change. Each primary that counts for a read has first heard from enough others
-    /// to cover the earlier numbers, or need not: whichever nodes had taken a write, were asked and answered,
-    /// the read finds it.
+    /// After a bucket's N or W changes, a primary counts towards a read only if the old and new quorums
+    /// overlap, or if it has synchronized with enough other primaries to cover the old quorum. The read then
+    /// finds every earlier write, whichever nodes stored the write and whichever nodes respond.
     #[test]
     fn a_read_by_new_numbers_finds_what_was_written_by_earlier_ones() {
         const PRIMARIES: u32 = 4;
@@ -283,7 +285,7 @@ mod tests {
             }
         }
         assert!(needless > 100 && asked > 100, "{needless} {asked}");
-        // What most buckets do never costs a thing.
+        // The most common quorums overlap, so they need no synchronization.
         let [usual, two, one] = [(3, 2), (2, 2), (1, 1)].map(|(n, w)| Quorum::new(n, n - w + 1, w).unwrap());
         assert!(usual.meets(&usual) && usual.meets(&two) && !two.meets(&usual) && !usual.meets(&one));
     }

@@ -1,9 +1,9 @@
-//! What a get shows of a record. Each value is shown as the kind it was written as, whatever the bucket's
-//! policy is now.
+//! Computes the client-visible view of a record. Each value is returned as the type that it was written as,
+//! regardless of the bucket's current policy.
 //!
-//! Nearly every record holds only values of its bucket's kind: plain bytes, or one data type. A record can
-//! hold other kinds if the policy has changed, or if two administrators set policies on two sides of a split.
-//! A policy says how the next write is carried out. It removes no value.
+//! Nearly every record holds only values of its bucket's type: plain bytes, or one CRDT. A record can hold
+//! other types if the policy has changed, or if administrators set different policies on the two sides of a
+//! network partition. A policy only controls future writes and never removes a value.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use crate::bucket::Conflict;
 use crate::crdt::{self, DataType, Value, ValueView};
 use crate::version::{Dot, KeyState, Seen, Sibling};
 
-/// What a reader gets of a record that has a live value.
+/// The client-visible view of a record that has a live value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VisibleRecord<'a> {
-    /// Plain values, by dot.
+    /// Plain values, in dot order.
     pub plain: Vec<(Dot, &'a Sibling)>,
-    /// The merged value of a data type: of the bucket's, if the record has one. A record with values of several types
-    /// shows one of them at a time.
+    /// The merged CRDT value, preferably of the bucket's data type. If the record has values of several data
+    /// types, only one type is returned at a time.
     pub typed: Option<ValueView>,
-    /// Milliseconds since 1970 from which that one counts as deleted; none: never.
+    /// The expiry of `typed`, in Unix milliseconds. `None` if it never expires.
     pub typed_expires_at_ms: Option<u64>,
-    /// What the reader has seen: all that is shown, and nothing live that is not.
+    /// The reader's causal context. It covers every returned value, and no live value that is withheld.
     pub context: Seen,
 }
 
@@ -32,7 +32,8 @@ struct MergedSiblings {
     ends_ms: u64,
 }
 
-/// What a reader at `wall_ms` gets; `None`: the key is not found. Where the last write wins, only that one is shown.
+/// Returns the view of `state` at `wall_ms`, or `None` if the key is not found. In a last-write-wins bucket,
+/// only the winning value is returned.
 pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<VisibleRecord<'_>> {
     let mut context = state.context_seen();
     let mut plain = Vec::new();
@@ -50,7 +51,7 @@ pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Visibl
         });
         merged.value.merge(&value);
         merged.dots.insert(dot);
-        // Something of it is there as long as one of its siblings.
+        // The merged value expires with its last sibling.
         merged.ends_ms = merged.ends_ms.max(sibling.expires_at_ms.unwrap_or(u64::MAX));
     }
     let chosen = if conflict == Conflict::Lww {
@@ -90,7 +91,8 @@ pub fn show(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<Visibl
     })
 }
 
-/// Whether a live value is of a data type. A reader of plain values only must not read such a record.
+/// Returns true if any sibling holds a CRDT value. A reader that supports only plain values must not read
+/// such a record.
 pub fn has_typed(state: &KeyState) -> bool {
     state
         .siblings()

@@ -1,31 +1,32 @@
-//! How a store that has lost writes becomes whole again. Paper: none (§4.6 and §4.7 trust a returning store).
+//! Recovery of a store that has lost writes. Paper: none (§4.6 and §4.7 trust a returning store).
 //!
-//! A store is *suspect* when it has lost writes that it acknowledged: it is empty where it was not before, or
-//! peers know of later synced writes than it has. A suspect store takes writes at once. But it counts for no
-//! read quorum, is no source for other replicas, and has no say in reaping, until each of its partitions is
-//! whole. A partition is whole when the store has pulled everything from enough other primaries: any W
-//! replicas that acknowledged a write include at least one of them.
+//! A store is *suspect* when it has lost acknowledged writes: it was wiped, or peers know of later synced
+//! writes than it has. A suspect store accepts writes immediately. But until a partition is *whole* (fully
+//! recovered), its replica does not count towards read quorums, is not a source for other replicas, and
+//! cannot agree to tombstone garbage collection. A partition is whole once the store has pulled it from
+//! enough other primaries that any W replicas that acknowledged a write include at least one of them.
 //!
 //! ```text
 //!   start ── longest request deadline ──▶ pull-only exchanges ──▶ whole after min(N - 1, N - W + 1) sources
-//!            a request that counted       begin here, with
-//!            the lost disk's answer       primaries that are not
-//!            may still be under way       suspect themselves
+//!            a request that counted an    with primaries that are
+//!            ack from the lost disk may   not suspect themselves
+//!            still be in flight
 //! ```
 //!
-//! Where too few other primaries are whole, suspect stores would wait for each other forever. Two things end
-//! that:
+//! An exchange must not start before that deadline has passed. Otherwise it could read from a peer just
+//! before the peer receives a write that the lost disk has already acknowledged. That write would then exist
+//! on only one replica, which a read quorum may not include.
 //!
-//! - All copies are *older* ones: volumes that were put back, each from another moment, and nothing was emptied. Then
-//!   nothing better exists. Each store merges what all others have, and is whole after that.
-//! - A person [accepts](Recovery::accept) that writes may be gone. Then each store merges what those have that answer.
+//! If too few other primaries are whole, suspect stores would wait for each other forever. There are two ways
+//! out of this deadlock:
 //!
-//! A cluster that is restored from a backup begins with stores that are suspect, too. They are filled from outside,
-//! and wait for the word that everything is there.
+//! - All replicas are *older* stores: their volumes were rolled back, each to a different time, and none was
+//!   wiped. No better data exists, so each store merges the data of all others and is then whole.
+//! - An administrator [accepts](Recovery::accept) that writes may be lost. Each store then merges the data of
+//!   the primaries that respond.
 //!
-//! An exchange must not begin earlier. Otherwise it could read a peer before a write arrives there that the
-//! lost disk and this peer acknowledge. That write would then be on one replica only, and reads may leave
-//! that replica out.
+//! A cluster that is restored from a backup also starts with suspect stores. The restore fills them, and they
+//! stay suspect until it reports completion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,52 +43,56 @@ use crate::version::{open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 const FORMAT_VERSION: u8 = 1;
-/// Number, wholeness and number of sources.
+/// Minimum encoded size of a partition: its ID, the `whole` flag and the number of sources.
 const PARTITION_BYTES_MIN: usize = 3;
-/// A length and a letter.
+/// Minimum encoded size of a source: a length and a one-byte member ID.
 const SOURCE_BYTES_MIN: usize = 2;
-/// In place of the word whether a restore has finished: there is none.
+/// Value of the encoded "restore finished" byte if there is no restore.
 const NO_RESTORE: u8 = 2;
-/// This many exchanges of a partition with one member may fail before a store whose loss is accepted goes on
-/// without what that one has.
+/// Failure budget per partition and source, equal to 100 failed exchanges. Once it is spent, a store whose
+/// loss was accepted continues without that source's data.
 const FAILURES_MAX: u32 = 100 * FAILURE;
-/// What one counts. One that came too early counts 1, so that it is tried again for ten minutes at least.
+/// Weight of one failed exchange. An exchange whose peer was not ready weighs only 1, so that it is retried
+/// for at least ten minutes.
 const FAILURE: u32 = 24;
-/// Such a store waits this long for a member that has answered before, and may only be starting again.
+/// Time for which a store whose loss was accepted waits for a source that has responded before and may just
+/// be restarting.
 const SILENCE_MS_MAX: u64 = 600_000;
 
-/// What a suspect store has pulled and what it needs before it is believed. Times are monotonic, in milliseconds.
+/// The recovery state of a suspect store: the sources that each partition has been pulled from and still
+/// needs. Times are monotonic, in milliseconds.
 ///
-/// Exists from the moment that a store is found suspect until it [is whole](Self::is_whole) and [may be
-/// trusted](crate::transition::Transition::may_be_trusted). It is persisted whenever [`ended`](Self::ended)
-/// returns true, after the store is synced, and belongs to this one suspicion: a store that is found to have
-/// lost writes *again* starts over and does not read what it has persisted.
+/// Exists from the moment that a store is found to be suspect until it [is whole](Self::is_whole) and [may be
+/// trusted](crate::transition::Transition::may_be_trusted). Whenever [`ended`](Self::ended) returns true, the
+/// caller syncs the store and then persists this state. The state applies to one data loss only: a store that
+/// loses writes *again* starts over and ignores the persisted state.
 #[derive(Debug)]
 pub struct Recovery {
     earliest_ms: u64,
-    /// Partitions of the ring by which they are numbered; 0: none yet.
+    /// Partition count of the ring that the partition IDs refer to; 0 if there is no ring yet.
     ring_partitions: u32,
     partitions: BTreeMap<PartitionId, PartitionRecovery>,
-    /// No placement has been told of: nothing is known to be whole.
+    /// False until the first placement is set. Until then the store is not considered whole.
     placed: bool,
     running: BTreeSet<PartitionId>,
-    /// The restore that fills the store. Until it is forgotten nothing is pulled, and the store is not trusted.
+    /// The restore that is filling the store. While this is set, nothing is pulled and the store is not
+    /// trusted.
     restore: Option<Restore>,
-    /// There if the store was not emptied, but is an older copy.
+    /// Set if the store was rolled back rather than wiped.
     older: Option<OlderStore>,
-    /// Suspect members whose stores are older copies, as they say.
+    /// Suspect members that have reported that their stores were rolled back.
     older_members: BTreeSet<MemberId>,
-    /// Exchanges that count since the beginning of this process.
+    /// Number of exchanges that have counted towards recovery since this process started.
     counted: u64,
-    /// Members that have answered, and since when they do not.
+    /// Members that have responded before, each with the time since which it has been unavailable, if it is.
     answered: BTreeMap<MemberId, Option<u64>>,
 }
 
-/// A restore from a backup, which fills the stores of a whole cluster.
+/// A restore from a backup, which fills the stores of all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Restore {
     pub id: u64,
-    /// All members have everything.
+    /// True once all members have received all their data.
     pub finished: bool,
 }
 
@@ -96,37 +101,38 @@ struct PartitionRecovery {
     whole: bool,
     /// The other primaries.
     others: BTreeSet<MemberId>,
-    /// How many of them must have been pulled from.
+    /// Number of other primaries that must be pulled from.
     needed: usize,
-    /// Those that have been.
+    /// Primaries that have been pulled from completely.
     pulled: BTreeSet<MemberId>,
-    /// Those that were found suspect themselves when they were last asked.
+    /// Primaries that were themselves suspect in their last exchange.
     suspects: BTreeSet<MemberId>,
-    /// Suspect ones that have given all that they have; true: of an older copy that was never emptied.
+    /// Suspect primaries whose data has been merged completely. The value is true if that store was rolled
+    /// back and never wiped.
     merged: BTreeMap<MemberId, bool>,
-    /// A person accepts that nobody can give back the rest.
+    /// An administrator has accepted that the missing data may be unrecoverable.
     accepted: bool,
-    /// Exchanges that have failed since the last one that did not, by member and weight.
+    /// For each member, the total weight of the exchanges that have failed since the last successful one.
     failures: BTreeMap<MemberId, u32>,
 }
 
-/// How far a store has come.
+/// The progress of a store's recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecoveryProgress {
-    /// Partitions that this node is a primary of.
+    /// Number of partitions for which this node is a primary.
     pub partitions: usize,
-    /// Of these, partitions that are whole.
+    /// Number of those partitions that are fully recovered.
     pub whole: usize,
-    /// Exchanges that the others still need.
+    /// Number of exchanges that the remaining partitions still need.
     pub exchanges_left: usize,
-    /// Partitions that no exchange makes whole: every member that could give what is missing is suspect, too.
-    /// Only an administrator can go on.
+    /// Number of partitions that cannot be recovered because every member that could supply the missing data
+    /// is also suspect. These need an administrator's intervention.
     pub stuck: usize,
 }
 
 impl Recovery {
-    /// Begins for a process that started at `start_ms`. `longest_deadline_ms` is the longest time that any request,
-    /// at any node, may take.
+    /// Starts recovery in a process that started at `start_ms`. `longest_deadline_ms` is the longest time
+    /// that any request may take on any node.
     pub fn begin(start_ms: u64, longest_deadline_ms: u64) -> Self {
         Self {
             earliest_ms: start_ms.saturating_add(longest_deadline_ms),
@@ -142,7 +148,7 @@ impl Recovery {
         }
     }
 
-    /// Begins for an empty store that a restore is going to fill.
+    /// Starts recovery of an empty store that the restore `id` will fill from a backup.
     pub fn restoring(id: u64) -> Self {
         Self {
             restore: Some(Restore { id, finished: false }),
@@ -150,12 +156,12 @@ impl Recovery {
         }
     }
 
-    /// The restore that fills the store, if one does.
+    /// Returns the restore that is filling the store, if any.
     pub fn restore(&self) -> Option<Restore> {
         self.restore
     }
 
-    /// The restore has brought everything: all partitions answer reads from now on.
+    /// Marks the restore as finished. All partitions serve reads from now on.
     pub fn restored(&mut self) {
         if let Some(restore) = &mut self.restore {
             restore.finished = true;
@@ -165,17 +171,19 @@ impl Recovery {
         }
     }
 
-    /// All members have heard that everything is there. What another ring has given this node since is pulled as usual.
+    /// Clears the restore once all members know that it has finished. Partitions that a newer ring has
+    /// assigned to this node in the meantime are then pulled as usual.
     pub fn forget_restore(&mut self) {
         self.restore = None;
         self.partitions.values_mut().for_each(PartitionRecovery::settle);
     }
 
-    /// Takes over a ring: the partitions that `me` is a primary of, and their other primaries. `lowest_w` is
-    /// the lowest W that any bucket or request may ask for. What is whole stays whole; of what was pulled,
-    /// only what came from members that are still primaries counts. Nobody waits for the `dead`: what only
-    /// they held is lost. Where the ring has another number of partitions, they are others, and recovery
-    /// starts over.
+    /// Applies a ring: sets the partitions for which `me` is a primary, and their other primaries. `lowest_w`
+    /// is the lowest W that any bucket or request may use.
+    ///
+    /// Recovered partitions stay recovered. For the others, only pulls from members that are still primaries
+    /// count. Recovery does not wait for the `dead` members, so data that only they held is lost. If the ring
+    /// has a different partition count, recovery starts over.
     pub fn place(
         &mut self,
         placement: &Placement,
@@ -189,7 +197,7 @@ impl Recovery {
             self.ring_partitions = ring.partitions();
             self.partitions.clear();
             self.running.clear();
-            // What is under way was begun by the old numbers.
+            // Exchanges in progress use the old partition IDs and must not count.
             self.earliest_ms = self.earliest_ms.max(now_ms + 1);
         }
         let me = ring.index_of(me);
@@ -206,7 +214,7 @@ impl Recovery {
         self.take_over(partitions, lowest_w, dead);
     }
 
-    /// Like [`place`](Self::place), for partitions and other primaries from elsewhere.
+    /// Like [`place`](Self::place), but takes the partitions and their other primaries directly.
     pub fn set_partitions(&mut self, others: BTreeMap<PartitionId, BTreeSet<MemberId>>, lowest_w: u32) {
         self.take_over(others, lowest_w, &BTreeSet::new());
     }
@@ -227,15 +235,16 @@ impl Recovery {
             kept.pulled.retain(|member| others.contains(member));
             kept.merged.retain(|member, _| others.contains(member));
             if resumed && kept.accepted {
-                // The life before has heard from them, perhaps.
+                // The previous process may have received responses from these members.
                 let others = others.iter().map(|member| (member.clone(), None));
                 self.answered.extend(others);
             }
             kept.others = others;
-            // What a restore fills cannot come from other members, however few there are.
+            // Data that a restore supplies cannot come from other members, so the partition is not whole even
+            // if it needs no sources.
             if self.restore.is_none() && !self.is_undecided() {
                 kept.settle();
-                // A member that was still waited for may be dead now.
+                // A member that recovery was waiting for may have been declared dead.
                 let older = self.older.is_some_and(|older| !older.partial);
                 kept.whole |= older && kept.has_all_copies();
             }
@@ -243,25 +252,27 @@ impl Recovery {
         }
     }
 
-    /// Whether this replica of a partition may fill a read's quorum, be a source for others and agree to a reaping.
-    /// Of partitions that it is no primary of by the base ring: not before the suspicion is over, for what another ring
-    /// makes it hold it may never have had.
+    /// Returns true if this replica of the partition may count towards a read quorum, be a source for other
+    /// replicas, and agree to tombstone garbage collection.
+    ///
+    /// Returns false for partitions of which this node is not a primary in the base ring, because the store
+    /// may never have had the data that another ring assigns to it.
     pub fn answers_reads(&self, partition: PartitionId) -> bool {
         let partition = self.partitions.get(&partition);
         partition.is_some_and(|partition| partition.whole)
     }
 
-    /// Nothing is left to get back of what the ring taken over makes this node hold.
+    /// Returns true if all partitions that the applied ring assigns to this node are fully recovered.
     pub fn is_whole(&self) -> bool {
         let whole = || self.partitions.values().all(|partition| partition.whole);
         self.placed && self.restore.is_none() && !self.is_undecided() && whole()
     }
 
-    /// The pull-only exchange to begin now: of a random partition that is not whole, with a random one of its
-    /// primaries that has not been pulled from and is a `source`: reachable, and not suspect as far as is known.
+    /// Returns the next pull-only exchange to start: a random unrecovered partition, and a random primary of
+    /// it that has not been pulled from and satisfies `source` (reachable and not known to be suspect).
     ///
-    /// The caller reports by [`ended`](Self::ended) what became of it; until then its partition is not given
-    /// out again. Each exchange must begin, and copy this replica's tree, no sooner than this call.
+    /// The caller must report the outcome with [`ended`](Self::ended); until then the partition is not
+    /// returned again. The exchange must not start, or copy this replica's Merkle tree, before this call.
     pub fn next(
         &mut self,
         now_ms: u64,
@@ -271,7 +282,7 @@ impl Recovery {
         if now_ms < self.earliest_ms || self.restore.is_some() || self.is_undecided() {
             return None;
         }
-        // A member that was suspect when last asked is asked again only when nobody else is left.
+        // Retry a member that was suspect in its last exchange only if no other source is left.
         let (id, member) = [false, true]
             .into_iter()
             .find_map(|suspect| self.pick(source, suspect, random))?;
@@ -309,7 +320,7 @@ impl Recovery {
         Some((*id, member))
     }
 
-    /// What the exchanges of a partition may do that this store begins to become whole.
+    /// Returns the exchange mode to use for recovering the partition.
     pub fn mode(&self, partition: PartitionId) -> Mode {
         let accepted = || {
             let partition = self.partitions.get(&partition);
@@ -322,16 +333,18 @@ impl Recovery {
         }
     }
 
-    /// Whether an exchange has shown a source to be suspect, which was not known.
+    /// Returns true if `report` shows that `source` is suspect and this was not known before.
     pub fn is_news(&self, partition: PartitionId, source: &MemberId, report: &ExchangeReport) -> bool {
         let known = self.partitions.get(&partition);
         report.peer_suspect && known.is_some_and(|partition| !partition.suspects.contains(source))
     }
 
-    /// An exchange that began at `began_ms` has ended. True if it counts, so that the new state is to be persisted.
+    /// Records the outcome of an exchange that started at `began_ms`. Returns true if it counts towards
+    /// recovery, in which case the caller must persist the new state.
     ///
-    /// It counts if it was complete, which it never is with a suspect source, began in time, and was with a
-    /// primary; or if it was the first that brought all that a suspect primary has, where that is wanted.
+    /// An exchange counts if its source is a primary, it did not start before
+    /// [`earliest_ms`](Self::earliest_ms), and it either was complete (which it never is with a suspect
+    /// source) or was the first to merge all data of a suspect source, in a mode that allows this.
     pub fn ended(
         &mut self,
         partition: PartitionId,
@@ -373,8 +386,9 @@ impl Recovery {
         true
     }
 
-    /// An administrator's word that nobody else can tell more: a partition counts as whole at once. True if it did not before:
-    /// acknowledged writes may be lost, and that must be reported.
+    /// Marks a partition as recovered immediately, because an administrator has stated that no other member
+    /// has more data. Returns true if it was not recovered before; acknowledged writes may then be lost,
+    /// which the caller must report.
     pub fn accept_loss(&mut self, partition: PartitionId) -> bool {
         let partition = self.partitions.get_mut(&partition);
         let accepted = partition.is_some_and(|partition| !std::mem::replace(&mut partition.whole, true));
@@ -384,14 +398,17 @@ impl Recovery {
         accepted
     }
 
-    /// The same word, given to all members: a partition is whole once it has all that the others have who
-    /// answer. So nothing is lost that any copy has, in whatever order they hear it. A member that is silent
-    /// by then is not waited for. True if the partition is not whole.
+    /// Accepts data loss in a partition, as requested by an administrator on all members. The partition
+    /// counts as recovered once it has merged the data of all primaries that respond. So no write that any of
+    /// them has is lost, in whatever order the members receive the request. Recovery does not wait for
+    /// members that are already unresponsive.
+    ///
+    /// Returns true if the partition was not yet recovered.
     pub fn accept(&mut self, partition: PartitionId) -> bool {
         let Some(partition) = self.partitions.get_mut(&partition).filter(|known| !known.whole) else {
             return false;
         };
-        // Of what a restore has not brought, the others have nothing either.
+        // The other members also lack the data that an unfinished restore has not delivered.
         partition.whole = self.restore.is_some();
         partition.accepted = true;
         partition.failures.clear();
@@ -400,8 +417,9 @@ impl Recovery {
         true
     }
 
-    /// Ends the wait of partitions whose loss is accepted, and which have all that those have who are a `source`, or were one a
-    /// short while ago. True if there are any, so that the new state is to be persisted.
+    /// Marks partitions whose loss was accepted as recovered, once they have merged the data of every member
+    /// that satisfies `source` or did so recently. Returns true if any partition changed, in which case the
+    /// caller must persist the new state.
     pub fn settle(&mut self, now_ms: u64, source: &dyn Fn(&MemberId) -> bool) -> bool {
         if now_ms < self.earliest_ms || self.restore.is_some() {
             return false;
@@ -425,13 +443,14 @@ impl Recovery {
         settled
     }
 
-    /// The partitions that are not whole, ascending.
+    /// Returns the partitions that are not yet recovered, in ascending order.
     pub fn open(&self) -> impl Iterator<Item = PartitionId> {
         let open = self.partitions.iter().filter(|(_, partition)| !partition.whole);
         open.map(|(id, _)| *id)
     }
 
-    /// The partitions that nobody can give back, since the other primaries are suspect, too; ascending.
+    /// Returns the partitions that cannot be recovered because the other primaries are also suspect, in
+    /// ascending order.
     pub fn stuck(&self) -> impl Iterator<Item = PartitionId> {
         let older = self.older.is_some_and(|older| !older.partial);
         let stuck = move |(_, partition): &(&PartitionId, &PartitionRecovery)| {
@@ -441,7 +460,7 @@ impl Recovery {
         self.partitions.iter().filter(stuck).map(|(id, _)| *id)
     }
 
-    /// How far it has come.
+    /// Returns the numbers of recovered, pending and stuck partitions.
     pub fn progress(&self) -> RecoveryProgress {
         let left = |partition: &PartitionRecovery| partition.needed.saturating_sub(partition.pulled.len());
         let open = || self.partitions.values().filter(|partition| !partition.whole);
@@ -453,7 +472,8 @@ impl Recovery {
         }
     }
 
-    /// Until everything is here that can be got back, at the pace so far; `None`: it cannot be told yet.
+    /// Estimates the time until all recoverable data has been pulled, from the rate so far. Returns `None` if
+    /// there is no estimate yet.
     pub fn remaining_ms(&self, now_ms: u64) -> Option<u64> {
         let left = |partition: &PartitionRecovery| {
             let left = partition.needed.saturating_sub(partition.pulled.len());
@@ -465,22 +485,22 @@ impl Recovery {
         (left * passed_ms).checked_div(self.counted)
     }
 
-    /// When the first exchange may begin.
+    /// Returns the earliest time at which an exchange may start.
     pub fn earliest_ms(&self) -> u64 {
         self.earliest_ms
     }
 
-    /// What survives a restart, format version 1: a checksummed frame around
+    /// Encodes the state that must survive a restart. Format version 1 is a checksummed frame around:
     /// ```text
     /// varint   number of partitions, then for each, ascending: varint id, 1 byte whole,
-    ///          varint number of sources that were pulled from, then their ids, ascending, with their lengths
-    /// varint   partitions of the ring by which they are numbered
-    /// varint   the restore that fills the store; 1 byte: it has finished, or 2 for none
-    /// varint   for an older copy the sum of 1, 2 if it is merged with others, and 4 if it is partial; 0 for none; varint its moment
+    ///          varint number of sources pulled from, then their length-prefixed ids, ascending
+    /// varint   partition count of the ring that the ids refer to
+    /// varint   id of the restore that fills the store; 1 byte: whether it has finished, or 2 for no restore
+    /// varint   flags: 1 rolled back, 2 merging, 4 partial (0 if not rolled back); varint `as_of_ms`
     /// varint   number of partitions whose loss is accepted, then their ids, ascending
     /// ```
-    /// What comes last is left out where there is nothing to tell.
-    /// A release that does not know one of the last numbers starts over, which is safe.
+    /// Trailing fields are omitted if they are unused. A release that does not know a trailing field starts
+    /// recovery over, which is safe.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         seal_frame(&mut out, FORMAT_VERSION, |out| {
@@ -518,12 +538,12 @@ impl Recovery {
         out.into()
     }
 
-    /// Goes on after a restart with what [`encode`](Self::encode) wrote; [`place`](Self::place) must follow. The times
-    /// are as in [`begin`](Self::begin): of the new process, so that no exchange begins while a request is under way
-    /// that the old one took part in.
+    /// Resumes recovery after a restart from the output of [`encode`](Self::encode). The caller must call
+    /// [`place`](Self::place) next. The times are as in [`begin`](Self::begin) and refer to the new process,
+    /// so that no exchange starts while a request that involved the old process is still in flight.
     ///
     /// # Errors
-    /// If the bytes are not the encoding of a recovery. The store is then suspect from the beginning.
+    /// If the bytes are not a valid encoding. Recovery must then start from the beginning.
     pub fn decode(bytes: Bytes, start_ms: u64, longest_deadline_ms: u64) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
         let mut recovery = Self::begin(start_ms, longest_deadline_ms);
@@ -538,7 +558,7 @@ impl Recovery {
             }
             recovery.partitions.insert(id, read_partition(&mut reader)?);
         }
-        // Earlier releases did not write it: then nothing that was pulled counts.
+        // Earlier releases did not write the partition count. Without it, earlier pulls do not count.
         if reader.remaining() > 0 {
             let partitions = u32::try_from(reader.varint()?).ok();
             let partitions = partitions.filter(|partitions| *partitions <= PARTITIONS_MAX);
@@ -570,7 +590,7 @@ impl Recovery {
 }
 
 impl PartitionRecovery {
-    /// Members that have something to give, and are a `source`.
+    /// Returns the primaries that still need to be pulled from and satisfy `source`.
     fn sources<'a>(&'a self, source: &'a dyn Fn(&MemberId) -> bool) -> impl Iterator<Item = &'a MemberId> {
         let left = self.others.difference(&self.pulled);
         left.filter(move |member| {
@@ -580,7 +600,7 @@ impl PartitionRecovery {
         })
     }
 
-    /// How many of those that have not given everything may be able to.
+    /// Returns the number of primaries that have not been pulled from and are not known to be suspect.
     fn hopeful(&self) -> usize {
         let left = self.others.difference(&self.pulled);
         left.filter(|member| !self.suspects.contains(*member)).count()
@@ -590,13 +610,14 @@ impl PartitionRecovery {
         self.pulled.len() + self.hopeful() < self.needed && !self.suspects.is_empty()
     }
 
-    /// Every other primary has given what it has, and none was ever emptied.
+    /// Returns true if the data of every other primary has been merged and none of them was wiped.
     fn has_all_copies(&self) -> bool {
         let mut others = self.others.iter();
         others.all(|member| self.pulled.contains(member) || self.merged.get(member) == Some(&true))
     }
 
-    /// Whole once, whole for good: what was pulled is here.
+    /// Marks the partition as whole once enough sources have been pulled from. This is never undone, because
+    /// the pulled data remains in the store.
     fn settle(&mut self) {
         self.whole |= self.pulled.len() >= self.needed;
     }

@@ -1,9 +1,9 @@
-//! What one node does to one record: it coordinates a client's write, or merges what another node sent.
-//! Paper: §4.4, §5.
+//! Applies writes to a single record on one node: coordinates a client's write, or merges the state sent by a
+//! peer. Paper: §4.4, §5.
 //!
-//! The functions are pure. The caller is the store's one writer: it reads the record and its epoch entry,
-//! calls, and stores the result as one atomic batch. An *error* while reading the record does not mean that
-//! the record is absent: then the node must not coordinate a write.
+//! The functions do no I/O. The caller is the store's single writer, which reads the record and its epoch
+//! entry, calls the function, and stores the result in one atomic batch. A read *error* does not mean that
+//! the record is absent: after a read error, the node must not coordinate the write.
 
 use bytes::Bytes;
 
@@ -19,68 +19,70 @@ const ENTRY_FORMAT_VERSION: u8 = 1;
 /// The number of siblings at which a delete in a last-write-wins bucket replaces earlier stale deletes.
 const STALE_TOMBSTONES_MAX: usize = 16;
 
-/// Gives the epochs of one incarnation, each once.
+/// Allocates the epochs of one incarnation. No epoch is allocated twice.
 ///
-/// Only a clean stop lets an incarnation live on, with [`next_epoch`](Self::next_epoch) as it was persisted then;
-/// after any other stop the incarnation is new and counts from where it likes.
+/// An incarnation survives only a clean shutdown, which persists [`next_epoch`](Self::next_epoch). After any
+/// other shutdown the node has a new incarnation, whose epochs may start at any number.
 #[derive(Debug)]
 pub struct Minter {
     incarnation: Incarnation,
     next_epoch: u64,
 }
 
-/// Where a node's own counting for one record stands. Stored beside the record, in a key space of its own; never
-/// replicated, exported or taken in from elsewhere, so that a copy of the data is not a copy of the right to count.
+/// This node's dot counter for one record. Stored next to the record in a separate key space, and never
+/// replicated, exported or imported, so that a copy of the data cannot issue the same dots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EpochEntry {
-    /// The node's present actor for the record.
+    /// The node's current actor for the record.
     pub actor: Actor,
-    /// The last counter it gave.
+    /// The last counter that the actor issued.
     pub counter: u64,
 }
 
-/// A client's put or delete, as the coordinator carries it out.
+/// A client's put or delete, as input to the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Update {
-    /// The new value; or a tombstone, which is how a delete is written.
+    /// The new value, or a tombstone for a delete.
     pub content: Content,
-    /// What the client has seen, and so supersedes. Empty for a blind put, which supersedes nothing.
+    /// The versions that the client has seen, which the write supersedes. Empty for a blind put.
     pub context: Seen,
-    /// What the client repeats when it retries.
+    /// The client's idempotency key.
     pub op_id: Option<OpId>,
-    /// Taken from this node's clock.
+    /// The timestamp from this node's clock.
     pub stamp: Stamp,
-    /// Milliseconds since 1970.
+    /// The value's expiry, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
 }
 
-/// A write that a coordinator has given its place among the versions.
+/// A write to which the coordinator has assigned a dot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoordinatedWrite {
     /// The record to store, together with `entry`.
     pub state: KeyState,
-    /// The epoch entry to store in the same batch. `None` if `replayed`: nothing is to be stored.
+    /// The epoch entry to store in the same batch. `None` if `replayed` is set, in which case nothing is
+    /// stored.
     pub entry: Option<EpochEntry>,
-    /// What to send to the other replicas: this write alone, however large the record is.
+    /// The state to send to the other replicas. Contains only this write, regardless of the record's size.
     pub delta: KeyState,
-    /// The write's name.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// A retry of a write that the record already has: `state` is the stored one, `dot` and `delta` are the first
-    /// write's, to be sent again. Acknowledge it no sooner than the first write would have been.
+    /// True for a retry of a write that the record already contains. `state` is then the stored record, and
+    /// `dot` and `delta` belong to the original write and must be sent again. Do not acknowledge the retry
+    /// sooner than the original write could be acknowledged.
     pub replayed: bool,
 }
 
-/// How large a record may be for a write to add a sibling to it.
+/// Limits on a record's size, enforced when a client's write would add a sibling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SiblingCaps {
-    /// Siblings, the new one included.
+    /// Maximum number of siblings, including the new sibling.
     pub siblings: usize,
-    /// Bytes of their values, the new one included.
+    /// Maximum total size of the siblings' values, including the new value.
     pub bytes: usize,
 }
 
 impl SiblingCaps {
-    /// Everything may be added.
+    /// No limits.
     pub const NONE: Self = Self {
         siblings: usize::MAX,
         bytes: usize::MAX,
@@ -105,24 +107,24 @@ impl SiblingCaps {
     }
 }
 
-/// Why a client's write was not given a place. Nothing changes.
+/// The reason why a client's write was rejected. The record is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateRefused {
-    /// The write would add a sibling to a key that has as many as are allowed.
+    /// The write would exceed the limit on the number of siblings.
     #[error(
         "the key has {siblings} siblings, {siblings_max} at most can be added to; get it, and put one value with the context that the get returns"
     )]
     TooManySiblings {
-        /// Siblings of the record.
+        /// The record's current number of siblings.
         siblings: usize,
         siblings_max: usize,
     },
-    /// The write would add a sibling to a key whose siblings have as many bytes as are allowed.
+    /// The write would exceed the limit on the total size of the siblings.
     #[error(
         "the key's siblings have {bytes} bytes, {bytes_max} at most with the new one; get it, and put one value with the context that the get returns"
     )]
     SiblingsTooLarge {
-        /// Of the values of the record.
+        /// The current total size of the record's values.
         bytes: usize,
         bytes_max: usize,
     },
@@ -133,21 +135,21 @@ pub enum UpdateRefused {
 pub struct MergedRecord {
     /// The record to store.
     pub state: KeyState,
-    /// False: the stored record already had everything, and nothing needs to be written.
+    /// False if the stored record already contained the incoming state, so that no write is needed.
     pub changed: bool,
 }
 
-/// Gives a client's write its dot and puts it into the record.
+/// Assigns a dot to a client's write and applies the write to the record.
 ///
-/// Drops the siblings that the context covers, adds the context to what the record has seen, and adds the new value
-/// under this node's next dot. The dot may leave the node as soon as this returns, before anything is on disk: after
-/// a crash the incarnation is another one, so the dot is never given again.
+/// Drops the siblings that the context covers, adds the context to the record's vector clock, and adds the
+/// new value under this node's next dot. The dot may be sent to peers before the write is on disk: after a
+/// crash the node has a new incarnation, so the dot is never reused.
 ///
-/// `minter` has advanced if the returned entry's epoch is a new one. A write that would add a sibling beyond
-/// the `caps` is refused; one that supersedes at least one sibling never is.
+/// Advances `minter` if the write starts a new epoch.
 ///
 /// # Errors
-/// If the key has too many siblings, or too large ones.
+/// If the write would add a sibling beyond `caps`. A write that supersedes at least one sibling is never
+/// rejected.
 pub fn coordinate(
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
@@ -187,7 +189,7 @@ pub fn coordinate(
     };
     sibling.op_id = sibling.op_id.or_else(|| plain_op_id(&sibling.content, dot));
     let delta = KeyState::from_write(&context, dot, sibling);
-    // Coordinating is merging one's own delta: the dot is new, so the record drops exactly what the context covers.
+    // The dot is new, so merging the delta drops exactly the siblings that the context covers.
     let MergedRecord { state, .. } = merge(stored.cloned(), &delta);
     Ok(CoordinatedWrite {
         state,
@@ -198,17 +200,18 @@ pub fn coordinate(
     })
 }
 
-/// As [`coordinate`], in a bucket whose last write wins: the write also supersedes every sibling here, whatever the clocks
-/// say, so that a record keeps one value however many blind puts it gets. A retry of a sibling that is here is found as
-/// such, and supersedes nothing. Row D48.
+/// Like [`coordinate`], for a last-write-wins bucket. The write also supersedes every local sibling,
+/// regardless of timestamps, so blind puts do not accumulate siblings. A retry of a stored write is
+/// recognized and supersedes nothing.
 ///
-/// Its stamp counts against writes that this node has not heard of. As a hybrid logical clock does, it passes those that are
-/// here, so that clocks which differ a little never hide the later of two writes from those who know both. But a stamp far
-/// ahead comes from a wrong clock, and ends with the write that it names: were it passed, all later writes of the key would
-/// have stamps of that time, and replicas that were away for a while could not tell which of them is the last.
+/// The timestamp orders the write against writes that this node has not received. As in a hybrid logical
+/// clock, it is advanced past the timestamps of the local siblings, so small clock skew never hides the later
+/// of two writes. A timestamp far in the future comes from a wrong clock and is ignored. Advancing past it
+/// would propagate the wrong time to all later writes of the key, and replicas that were offline could no
+/// longer determine the latest write.
 ///
 /// # Errors
-/// None: no clock is so wrong that a write is refused.
+/// Never fails: a write is not rejected because of clock skew.
 pub fn coordinate_lww(
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
@@ -217,11 +220,12 @@ pub fn coordinate_lww(
     wall_ms: u64,
 ) -> Result<CoordinatedWrite, UpdateRefused> {
     if !update.stamp.is_plausible(wall_ms) {
-        // The clock was put right since it gave the stamp.
+        // The wall clock was corrected after the timestamp was taken.
         update.stamp = Stamp::from_ms(wall_ms);
     }
     if let Some(stored) = stored {
-        // Before anything is added to its context: the first attempt must not supersede what the retry could.
+        // Check for a retry before extending the context: the original write must not supersede siblings that
+        // only the retry has seen.
         if let Some(first) = replay(stored, &update) {
             return Ok(first);
         }
@@ -232,21 +236,22 @@ pub fn coordinate_lww(
             let older: Seen = older.map(|(dot, _)| *dot).collect();
             update.context.union(&older);
         } else {
-            // The same, in fewer bytes.
+            // Also covers every sibling, but encodes more compactly than a list of dots.
             update.context.union(stored.seen());
         }
     }
     coordinate(stored, entry, minter, update, SiblingCaps::NONE)
 }
 
-/// The first stamp from `stamp` on that is larger than those of the record, but for what lies too far ahead.
+/// Returns the smallest timestamp that is at least `stamp` and exceeds all timestamps in the record, ignoring
+/// those implausibly far in the future.
 fn passing(stored: &KeyState, mut stamp: Stamp) -> Stamp {
     let next_beyond = |stamp: Stamp| {
         let known = stored.siblings().values().map(|sibling| sibling.stamp);
         let near = known.filter(|known| known.is_plausible(stamp.ms()));
         near.map(Stamp::next).max().filter(|next| *next > stamp)
     };
-    // A write that passes one may find the next one near.
+    // Advancing past one timestamp can make a later timestamp plausible.
     while let Some(next) = next_beyond(stamp) {
         stamp = next;
     }
@@ -291,7 +296,8 @@ pub fn plan_lww_delete(stored: Option<&KeyState>, context: &Seen, wall_ms: u64) 
     (overwritten, stamp)
 }
 
-/// Merges what another node sent into the record: the one replica operation. Never refused.
+/// Merges the state sent by a peer into the record. This is the only operation that a replica performs for a
+/// write, and it is never rejected.
 pub fn merge(stored: Option<KeyState>, incoming: &KeyState) -> MergedRecord {
     let mut state = stored.unwrap_or_default();
     let changed = state.merge(incoming);
@@ -304,14 +310,15 @@ impl Update {
         self.content.is_tombstone(self.expires_at_ms)
     }
 
-    /// True if it is a retry of the write that made `sibling`; see [`Sibling::same_operation`].
+    /// Returns true if the update is a retry of the write that created `sibling`; see
+    /// [`Sibling::same_operation`].
     fn repeats(&self, sibling: &Sibling) -> bool {
         self.op_id.is_some() && self.op_id == sibling.op_id && self.content == sibling.content
     }
 }
 
 impl Minter {
-    /// Continues an incarnation's epochs at `next_epoch`.
+    /// Creates a minter for `incarnation` that resumes at `next_epoch`.
     pub fn new(incarnation: Incarnation, next_epoch: u64) -> Self {
         Self {
             incarnation,
@@ -319,12 +326,12 @@ impl Minter {
         }
     }
 
-    /// The epoch that will be given next: what a clean stop must persist.
+    /// Returns the next epoch to be allocated. A clean shutdown must persist this value.
     pub fn next_epoch(&self) -> u64 {
         self.next_epoch
     }
 
-    /// Whose epochs these are.
+    /// Returns the incarnation that the epochs belong to.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -340,7 +347,7 @@ impl Minter {
 }
 
 impl EpochEntry {
-    /// The entry as it is stored.
+    /// Encodes the entry for storage.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(24);
         seal_frame(&mut out, ENTRY_FORMAT_VERSION, |out| {
@@ -350,7 +357,7 @@ impl EpochEntry {
         out.into()
     }
 
-    /// Reads a stored entry.
+    /// Decodes a stored entry.
     ///
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
@@ -369,8 +376,9 @@ impl EpochEntry {
     }
 }
 
-/// The first write, if this one is its retry: the same operation is live, the context does not cover it, and all
-/// that the context covers is known here. Otherwise there is something new to store, so it is a write of its own.
+/// Returns the original write if `retry` repeats it: a sibling has the same op id and content, the retry's
+/// context does not cover that sibling, and the record has seen the whole context. Otherwise the update
+/// carries new information and must be stored as a new write.
 fn replay(stored: &KeyState, retry: &Update) -> Option<CoordinatedWrite> {
     let (dot, first) = stored
         .siblings()
@@ -389,11 +397,13 @@ fn replay(stored: &KeyState, retry: &Update) -> Option<CoordinatedWrite> {
     })
 }
 
-/// The entry of the next write.
+/// Returns the epoch entry for the next write. `known_max` returns an actor's highest counter in the record
+/// or the context.
 ///
-/// The stored entry counts on, unless it belongs to another life of this node, or `known_max` says that somebody
-/// knows a write of its actor which the entry does not: then this node's memory is older than its name, counting on
-/// could give a dot twice, and a new epoch begins. The same test holds for the new epoch, against forged contexts.
+/// Increments the stored entry, unless it belongs to another incarnation, its counter is exhausted, or
+/// `known_max` is ahead of it. In the last case the entry is stale and incrementing it could reuse a dot. In
+/// all three cases a new epoch starts. The new epoch is also checked against `known_max`, to guard against
+/// forged contexts.
 pub(crate) fn next_entry(
     entry: Option<&EpochEntry>,
     minter: &mut Minter,
@@ -410,7 +420,7 @@ pub(crate) fn next_entry(
     }
     loop {
         let actor = minter.mint();
-        // Ends: a set names finitely many actors, and every round asks for another one.
+        // The loop terminates: only finitely many actors are known, and each iteration tries a new actor.
         if known_max(actor) == 0 {
             return EpochEntry { actor, counter: 1 };
         }

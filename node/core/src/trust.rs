@@ -1,12 +1,14 @@
-//! Which life of its data a member begins with, and how far its own store is believed. Paper: §4.4, §4.8.1.
+//! Chooses a member's incarnation at startup and tracks whether its local store can be trusted. Paper: §4.4,
+//! §4.8.1.
 //!
-//! A volume can be emptied or put back in time, and nothing on it shows that. The member's peers can tell: they remember
-//! how much of it they have seen. A process therefore begins with doubts, which end one after the other:
+//! A volume can be wiped or rolled back without leaving any trace on the volume itself. Only peers can detect
+//! this, because they remember the state that the member has announced. A process therefore starts with an
+//! unconfirmed store and moves through these states:
 //!
 //! ```text
-//!   waits      answers no reads                            until a peer has answered, or nobody seems to be there
-//!   doubtful   keeps each write a second time, as a hint   until a peer has compared the store
-//!   compared   -
+//!   waits      serves no reads                    until a peer responds, or the wait times out
+//!   doubtful   also stores each write as a hint   until a peer confirms that the store is not stale
+//!   compared   normal operation
 //! ```
 
 use std::collections::BTreeSet;
@@ -16,51 +18,55 @@ use crate::types::{Incarnation, MemberId, PartitionId};
 
 /// The first epoch of an incarnation.
 pub const EPOCH_FIRST: u64 = 1;
-/// A start waits at most this long for a peer's word before it answers reads,
+/// Time after startup for which a node rejects reads while it waits for a peer to confirm its store.
 const WAIT_MS_MAX: u64 = 3000;
-/// once it has asked this often: a process that stood still has not waited.
+/// Minimum number of gossip rounds before the wait can time out, so that a paused process does not time out
+/// without contacting any peer.
 const ROUNDS_MIN: u64 = 3;
 
-/// What the last process left on a store.
+/// The state that the previous process left in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastRun {
-    /// Its life.
+    /// The incarnation of the previous process.
     pub incarnation: Incarnation,
-    /// The next epoch, if its stop was clean, so that nothing was coordinated afterwards; else why that is not certain.
+    /// The next epoch if the shutdown was clean, meaning that no write was coordinated afterwards. Otherwise,
+    /// the reason why a clean shutdown cannot be proven.
     pub stopped: Result<u64, &'static str>,
 }
 
-/// What a process begins with.
+/// The incarnation and epoch that a process starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// The life of its data.
+    /// The incarnation to run as.
     pub incarnation: Incarnation,
-    /// The first epoch that it may give.
+    /// The first epoch that the process may assign.
     pub next_epoch: u64,
-    /// How it came to that life.
+    /// How the incarnation was chosen.
     pub life: LifeOrigin,
 }
 
-/// How a start came to its incarnation.
+/// The reason for keeping or replacing the incarnation at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LifeOrigin {
-    /// The store was empty.
+    /// The store was empty, so this is its first incarnation.
     First,
-    /// The last stop was clean.
+    /// The last shutdown was clean, so the incarnation is kept.
     Kept,
-    /// It was, but the node has another address since: it may run on a copy, whose original goes on with that life.
+    /// The last shutdown was clean, but the node's address has changed. The store may be a copy whose
+    /// original still runs with the old incarnation, so a new one starts.
     Moved,
-    /// It was not, or cannot be proven to have been.
+    /// The last shutdown was not provably clean, so a new incarnation starts.
     Renewed {
-        /// For the log.
+        /// The reason, for logging.
         because: &'static str,
     },
 }
 
 impl Start {
-    /// Decides on the life of a store. `random_id` names it if it is to be another one. A write's name that
-    /// left before its own sync, and was lost with the power, is never given again: the node that lost it is
-    /// another incarnation.
+    /// Chooses the incarnation at startup. `random_id` becomes its ID if a new incarnation is needed.
+    ///
+    /// Starting a new incarnation after an unclean shutdown ensures that a dot is never reused, even if it
+    /// was sent to peers before the local sync and then lost in a power failure.
     pub fn after(last: Option<LastRun>, at_home: bool, random_id: u64) -> Self {
         let Some(last) = last else {
             return Self {
@@ -88,34 +94,37 @@ impl Start {
     }
 }
 
-/// What a process knows of its own store.
+/// Tracks whether peers have confirmed that the local store is not stale.
 #[derive(Clone, Debug)]
 pub struct Trust {
-    /// No peer had ever compared the store before this start.
+    /// No peer had ever confirmed the store before this start.
     fresh: bool,
     life: LifeOrigin,
-    /// A peer has compared the store since the start.
+    /// A peer has confirmed the store since this start.
     compared: bool,
-    /// It waits for nobody any more.
+    /// The node no longer needs to wait for confirmation before serving reads.
     open: bool,
     speaks_since_ms: u64,
     rounds: u64,
-    /// Peers that have answered since this start, and remember no more of this member than it does.
+    /// Peers that have responded since this start and remember no later state of this member than the store
+    /// has.
     heard_from: BTreeSet<MemberId>,
 }
 
-/// What it means that peers remember more of a member than its store does.
+/// The kind of data loss detected when peers remember a later state of a member than its store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
-    /// The volume was emptied. The member goes on as another incarnation, and gets back what it lost.
+    /// The volume was wiped. The member continues as a new incarnation and recovers its data from other
+    /// replicas.
     Emptied,
-    /// The volume was put back in time. What it holds may have been removed everywhere else since, so it is set aside where the
-    /// other copies are whole: see [`OlderStoreFate`](crate::recovery::OlderStoreFate).
+    /// The volume was rolled back. It may hold keys that have since been deleted and garbage-collected
+    /// everywhere else, so it may be quarantined if the other replicas are intact. See
+    /// [`OlderStoreFate`](crate::recovery::OlderStoreFate).
     Old,
 }
 
 impl Trust {
-    /// `compared`: a peer had compared the store before this start.
+    /// Creates the state at startup. `compared` is true if a peer had confirmed the store before this start.
     pub fn new(life: LifeOrigin, compared: bool, now_ms: u64) -> Self {
         Self {
             fresh: !compared,
@@ -128,44 +137,48 @@ impl Trust {
         }
     }
 
-    /// The node speaks for its member from now on, and not before.
+    /// Records that the node has begun to act as its member. The confirmation timeout counts from this
+    /// moment.
     pub fn speaks(&mut self, now_ms: u64) {
         self.speaks_since_ms = now_ms;
     }
 
-    /// A round of gossip is over, answered or not.
+    /// Records the end of a gossip round, whether or not the peer responded.
     pub fn asked(&mut self) {
         self.rounds += 1;
     }
 
-    /// A peer has compared what it remembers of this member with what the store holds, and found nothing amiss.
+    /// Records that a peer has confirmed the store: the peer remembers no later state of this member than the
+    /// store has.
     pub fn compared(&mut self) {
         self.compared = true;
         self.open = true;
     }
 
-    /// This peer has told what it remembers of this member, and that is no more than the store has. True if it had not before.
+    /// Records that `peer` remembers no later state of this member than the store has. Returns true the first
+    /// time for each peer.
     pub fn heard_from(&mut self, peer: &MemberId) -> bool {
         !self.heard_from.contains(peer) && self.heard_from.insert(peer.clone())
     }
 
-    /// Those of the given members that have not compared the store. Until all have, the store may still be
-    /// found to be older than what one of them remembers, no matter which spoke first.
+    /// Returns the first of `others` that has not confirmed the store yet. Until all have, the store may
+    /// still turn out to be rolled back, regardless of which peer responded first.
     pub fn not_heard_from<'a>(&self, mut others: impl Iterator<Item = &'a MemberId>) -> Option<&'a MemberId> {
         others.find(|other| !self.heard_from.contains(*other))
     }
 
-    /// Whether a peer has compared the store since the start.
+    /// Returns true if a peer has confirmed the store since this start.
     pub fn is_compared(&self) -> bool {
         self.compared
     }
 
-    /// The ring lists no other member that could compare the store.
+    /// Ends the wait for confirmation, because the ring has no other member that could confirm the store.
     pub fn is_alone(&mut self) {
         self.open = true;
     }
 
-    /// Whether the node still waits for a peer's word, and answers no reads.
+    /// Returns true while the node is waiting for a peer to confirm its store. The node rejects reads during
+    /// that time.
     pub fn waits(&self, now_ms: u64) -> bool {
         !self.open && !self.has_waited(now_ms)
     }
@@ -174,42 +187,52 @@ impl Trust {
         now_ms - self.speaks_since_ms > WAIT_MS_MAX && self.rounds >= ROUNDS_MIN
     }
 
-    /// Whether the node may coordinate writes, that is name them. A life that goes on after a clean stop may be that of an
-    /// old copy, whose next names were given already. And a store that has taken the place of one that was set aside knows
-    /// rings that may be retired: where one replica's word is enough it would acknowledge what nobody reads.
+    /// Returns true if the node may coordinate writes, that is, assign dots. It must wait in two cases:
+    ///
+    /// - It kept its incarnation after a clean shutdown and is still awaiting confirmation. The store may be
+    ///   a rolled-back copy whose next dots have already been used.
+    /// - Its store has just replaced a quarantined store, so the rings that it knows may have been retired.
+    ///   With W = 1 it would acknowledge writes that no read would find.
     pub fn may_coordinate(&self, waits: bool, suspect: bool, now_ms: u64) -> bool {
         let outdated = suspect && self.is_fresh() && !self.has_waited(now_ms);
         !(outdated || (self.life == LifeOrigin::Kept && waits))
     }
 
-    /// Whether the store began empty and no peer has compared it yet: it cannot vouch for others.
+    /// Returns true if the store started empty and no peer has confirmed it yet. Such a node cannot confirm
+    /// the stores of other members.
     pub fn is_fresh(&self) -> bool {
         self.fresh && !self.compared
     }
 
-    /// Whether the store may yet be found to be an old copy, and be set aside. One that begins another life, and that no peer
-    /// has ever compared, is no copy of anything.
+    /// Returns true if the store may still turn out to be rolled back, and be quarantined. A store that has
+    /// never been confirmed, and whose incarnation is neither `Kept` nor `Moved`, is not treated as a
+    /// possible copy.
     pub fn is_doubtful(&self, alone: bool) -> bool {
         let may_be_old = !self.fresh || matches!(self.life, LifeOrigin::Kept | LifeOrigin::Moved);
         may_be_old && !self.compared && !alone
     }
 
-    /// Whether a peer's answer compares the store. The word of a peer that has nothing to remember this member by counts only
-    /// after a while: then nobody else seems to be there, as when a cluster begins.
+    /// Returns true if a peer's response confirms the still unconfirmed store. A response from a peer that
+    /// has no record of this member's past (`peer_is_forgetful`) counts only after the timeout, when no
+    /// better-informed peer seems to exist, as in a new cluster.
     pub fn counts(&self, peer_is_forgetful: bool, now_ms: u64) -> bool {
         !self.compared && (!peer_is_forgetful || self.has_waited(now_ms))
     }
 
-    /// Whether this node's own answer compares nobody's store. `vouches`: its view remembers what earlier
-    /// lives were told. A peer that asks without a ring begins with nothing: a node that still waits itself
-    /// would know it only by its own word, and vouch for it afterwards.
+    /// Returns true if this node's gossip response must not count as confirmation of the requester's store.
+    /// `vouches` is true if this node's view still has the state that its earlier incarnations received.
+    ///
+    /// A requester without a ring started empty. A node that is itself awaiting confirmation would know that
+    /// requester only from the requester's own announcements, and would later confirm it on that basis.
     pub fn is_forgetful(&self, vouches: bool, waits: bool, asker_has_ring: bool) -> bool {
         self.is_fresh() || !vouches || (waits && !asker_has_ring)
     }
 
-    /// Peers remember a life of this member that the store does not, or more of its own.
+    /// Classifies the data loss after a peer has reported an incarnation of this member that the store does
+    /// not know, or a later state of the store's own incarnation.
     pub fn exposed(&self, own: Incarnation, remembered: Incarnation) -> DataLoss {
-        // More of the very life that it goes on with, or went on with elsewhere: then it is an old copy, be it ever so young.
+        // If peers remember a later state of the current incarnation, or the store has moved, the store is a
+        // rolled-back copy even if it has never been confirmed.
         if self.fresh && remembered.id != own.id && self.life != LifeOrigin::Moved {
             DataLoss::Emptied
         } else {
@@ -218,8 +241,10 @@ impl Trust {
     }
 }
 
-/// Whether a copy of a partition fills no quorum of reads, since its store has lost writes. `remembers`: the member knows of
-/// all rings that an earlier life may have given marks for; else it has not pulled from the present owners.
+/// Returns true if a recovering store must not count towards a read quorum for `partition`.
+///
+/// `remembers` is true if the member knows all rings for which an earlier incarnation may have confirmed
+/// transition steps. Otherwise it may not have pulled from the current owners.
 pub fn is_suspect(recovery: &Recovery, partition: PartitionId, remembers: bool) -> bool {
     !recovery.answers_reads(partition) || !remembers
 }

@@ -1,4 +1,4 @@
-//! Names and numbers that all modules share.
+//! Identifier and hash types shared by all modules.
 
 use std::{fmt, sync::Arc};
 
@@ -8,15 +8,16 @@ use sha2::{Digest as _, Sha256};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// A member's identity: 1..=63 characters of `[a-z0-9.-]`. It stays with the data, whatever the address. Clones share it.
+/// A member's identity: 1..=63 characters of `[a-z0-9.-]`. It belongs to the member's data and survives
+/// address changes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(Arc<str>);
 
-/// A failure domain: up to 63 characters of `[A-Za-z0-9_.-]`. The empty name is the zone of a cluster without zones.
+/// A failure domain: up to 63 characters of `[A-Za-z0-9_.-]`. A cluster without zones uses the empty name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Zone(Arc<str>);
 
-/// A name that breaks its rule.
+/// An invalid member id or zone name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {name:?} is not {rule}")]
 pub struct NameError {
@@ -25,24 +26,27 @@ pub struct NameError {
     rule: &'static str,
 }
 
-/// One life of a member's data: new with an empty or restored directory and after every unclean stop.
+/// Identifies one continuous history of a member's data. A new incarnation starts with an empty or restored
+/// data directory and after every unclean shutdown.
 ///
-/// `generation` orders the lives of one member; `id` is random and makes actors unique across the cluster.
+/// `generation` orders the incarnations of one member; `id` is random and makes actors unique across the
+/// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
-    /// 1 for the first life of a member.
+    /// Starts at 1 for a member's first incarnation.
     pub generation: u32,
     /// 64 random bits.
     pub id: u64,
 }
 
 impl Incarnation {
-    /// The first life of a member.
+    /// Returns a member's first incarnation.
     pub fn first(id: u64) -> Self {
         Self { generation: 1, id }
     }
 
-    /// The life after this one. Peers may remember a later generation of the member, since its disk was put back in time.
+    /// Returns the next incarnation. `remembered` is the member's highest generation known to its peers,
+    /// which can exceed the local generation after a disk rollback.
     #[must_use]
     pub fn next(self, remembered: u32, id: u64) -> Self {
         let generation = self.generation.max(remembered).saturating_add(1);
@@ -59,12 +63,12 @@ pub struct KeyHash(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PartitionId(pub u32);
 
-/// What a client repeats when it retries a write, so that the write counts once.
+/// An idempotency key. A client reuses it when retrying a write, so that the write is applied once.
 pub type OpId = [u8; 16];
 
 impl ClusterId {
-    /// The name of the cluster that copies of this one's data make: the same for all of them, whichever is
-    /// asked first.
+    /// Derives the id of a new cluster formed from copies of this cluster's data. The id is deterministic, so
+    /// all copied nodes agree on it, whichever node starts the new cluster.
     #[must_use]
     pub fn of_copies(&self) -> Self {
         let mut hasher = Sha256::new();
@@ -77,7 +81,7 @@ impl ClusterId {
 }
 
 impl KeyHash {
-    /// The position of a key.
+    /// Returns the ring position of `key` in `bucket`.
     pub fn of(bucket: &str, key: &[u8]) -> Self {
         let mut hasher = Sha256::new();
         hasher.update((bucket.len() as u32).to_be_bytes());
@@ -88,7 +92,7 @@ impl KeyHash {
     }
 }
 
-/// The first 8 bytes, big-endian, of the SHA-256 of `bytes`: how rings and states are compared.
+/// Returns the first 8 bytes of the SHA-256 of `bytes`, big-endian. Used to compare rings and key states.
 pub fn digest_u64(bytes: &[u8]) -> u64 {
     first_u64(&Sha256::digest(bytes))
 }
@@ -101,10 +105,10 @@ fn first_u64(digest: &[u8]) -> u64 {
 }
 
 impl MemberId {
-    /// Checks and takes a name.
+    /// Validates `name` and creates a member id.
     ///
     /// # Errors
-    /// If it is not 1..=63 characters of `[a-z0-9.-]`.
+    /// If `name` is not 1..=63 characters of `[a-z0-9.-]`.
     pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
         let name = name.into();
         let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '.' || c == '-';
@@ -125,10 +129,10 @@ impl MemberId {
 }
 
 impl Zone {
-    /// Checks and takes a name; the empty one stands for "no zones".
+    /// Validates `name` and creates a zone. The empty name means "no zones".
     ///
     /// # Errors
-    /// If it is not up to 63 characters of `[A-Za-z0-9_.-]`.
+    /// If `name` has more than 63 characters, or a character outside `[A-Za-z0-9_.-]`.
     pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
         let name = name.into();
         let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
@@ -173,7 +177,7 @@ impl fmt::Debug for Zone {
 }
 
 impl fmt::Display for ClusterId {
-    /// As a UUID is written.
+    /// Formats the id as a UUID.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, byte) in self.0.iter().enumerate() {
             if matches!(index, 4 | 6 | 8 | 10) {

@@ -1,7 +1,8 @@
-//! The rules of watches: what a node makes of the copies of a key that it reads one after the other.
+//! Keeps the values that a watch delivers monotonic across successive reads of a key.
 //!
-//! Replicas get a write at different times. A node that told whatever it read last would go back and forth
-//! between an old value and a new one. So it merges what it reads into what it holds.
+//! Replicas receive a write at different times. If a node delivered the result of its latest read, watchers
+//! could see a key alternate between an old and a new value. The node therefore merges each read into its
+//! cached state.
 
 mod quota;
 
@@ -11,10 +12,11 @@ use crate::reading::VisibleRecord;
 use crate::types::digest_u64;
 use crate::version::KeyState;
 
-/// What a node holds of a watched key after it has read `read`. Never an older value than before.
+/// Returns the new cached state of a watched key, given the cached state `held` and the latest `read`. The
+/// result is never older than `held`.
 ///
-/// Replicas also forget: they remove deleted keys and shorten histories. A plain merge would keep that
-/// forever, and show an old delete beside the value of a key that was written again.
+/// Replicas garbage-collect tombstones and truncate vector clocks. A plain merge would keep that metadata
+/// forever, and would show an old delete next to the value of a recreated key.
 pub fn advance(held: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
     let written_anew = held.is_deleted(wall_ms)
         && !read.is_deleted(wall_ms)
@@ -28,10 +30,11 @@ pub fn advance(held: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
     }
 }
 
-/// Names what a reader gets of a record, the same on every node. 0: no value.
+/// Returns a digest of the client-visible view of a record, which is the same on every node. Returns 0 if
+/// there is no value.
 pub fn digest(state: &KeyState, shown: Option<&VisibleRecord<'_>>, wall_ms: u64) -> u64 {
     let Some(shown) = shown else { return 0 };
-    // A policy decides how many of the live values are shown.
+    // The number of visible values depends on the bucket's policy, so it is part of the digest.
     let mut bytes = shown.plain.len().to_string().into_bytes();
     bytes.push(u8::from(shown.typed.is_some()));
     for (dot, sibling) in state.siblings() {
@@ -43,7 +46,8 @@ pub fn digest(state: &KeyState, shown: Option<&VisibleRecord<'_>>, wall_ms: u64)
     digest_u64(&bytes).max(1)
 }
 
-/// When the next value of a record expires. No replica writes anything then, so the node must look by itself.
+/// Returns the earliest expiry among a record's live values, in Unix milliseconds. Expiry causes no write on
+/// any replica, so the watching node must re-evaluate the key at that time.
 pub fn next_expiry(state: &KeyState, wall_ms: u64) -> Option<u64> {
     let live = state
         .siblings()
@@ -61,7 +65,7 @@ mod tests {
     use crate::reading::show;
     use crate::version::{Actor, Content, Dot, Hlc, Sibling};
 
-    /// A write of a writer of its own that supersedes `before`. An empty value is a delete.
+    /// Returns a write by the actor `writer` that supersedes `before`. An empty value is a delete.
     fn write(before: &KeyState, writer: u64, value: &'static str, expires_at_ms: Option<u64>) -> KeyState {
         let actor = Actor {
             incarnation: writer,

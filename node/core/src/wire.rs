@@ -1,12 +1,12 @@
-//! Reads and writes the project's own binary encodings: contexts, key states, rings.
+//! Primitives for the project's binary encodings of contexts, key states and rings.
 //!
-//! Numbers are LEB128 varints in their shortest form. A byte string is preceded by its length. Decoders
-//! allocate memory in proportion to their input, whatever lengths it claims. They refuse everything that an
-//! encoder would not have written, so equal values have equal bytes.
+//! Numbers are LEB128 varints in their shortest form. Byte strings are length-prefixed. Decoders allocate
+//! memory in proportion to the actual input size, regardless of its length fields. They reject every
+//! non-canonical encoding, so equal values have equal bytes.
 
 use bytes::{Buf as _, Bytes};
 
-/// Why bytes could not be decoded.
+/// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input ends inside a field.
@@ -15,7 +15,7 @@ pub enum DecodeError {
     /// Bytes follow the last field.
     #[error("bytes follow the last field")]
     Trailing,
-    /// The first byte names a format that this release does not know.
+    /// The format version in the first byte is unknown to this release.
     #[error("format version {0} is not known to this release")]
     UnknownFormat(u8),
     /// A checksum does not match.
@@ -34,25 +34,25 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Appends a byte string with its length.
+/// Appends a length-prefixed byte string.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Reads fields one after another; byte strings share the input's memory.
+/// A sequential, zero-copy field reader: returned byte strings share the input's memory.
 #[derive(Debug)]
 pub struct Reader {
     input: Bytes,
 }
 
 impl Reader {
-    /// Begins at the first byte.
+    /// Creates a reader positioned at the first byte.
     pub fn new(input: Bytes) -> Self {
         Self { input }
     }
 
-    /// Bytes that are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.input.len()
     }
@@ -63,7 +63,7 @@ impl Reader {
         Ok(byte)
     }
 
-    /// A varint in its shortest form.
+    /// Reads a varint, which must be in its shortest form.
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
@@ -84,7 +84,8 @@ impl Reader {
         Err(DecodeError::Invalid("varint"))
     }
 
-    /// A varint that counts items of at least `item_bytes_min` bytes each, so that it cannot exceed what is left.
+    /// Reads an item count. Fails if the remaining input is too short for that many items of at least
+    /// `item_bytes_min` bytes each.
     pub fn count(&mut self, item_bytes_min: usize) -> Result<usize, DecodeError> {
         let count = self.varint()?;
         if count > (self.remaining() / item_bytes_min.max(1)) as u64 {
@@ -93,7 +94,7 @@ impl Reader {
         Ok(count as usize)
     }
 
-    /// Exactly `length` bytes.
+    /// Reads exactly `length` bytes.
     pub fn take(&mut self, length: usize) -> Result<Bytes, DecodeError> {
         if length > self.input.len() {
             return Err(DecodeError::Truncated);
@@ -101,7 +102,7 @@ impl Reader {
         Ok(self.input.split_to(length))
     }
 
-    /// A byte string with its length.
+    /// Reads a length-prefixed byte string.
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.count(1)?;
         self.take(length)
@@ -113,12 +114,12 @@ impl Reader {
         Ok(array)
     }
 
-    /// A big-endian number of 8 bytes, for random ones that a varint would lengthen.
+    /// Reads a big-endian `u64`. Used for random numbers, which would be longer as varints.
     pub fn fixed_u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    /// Nothing may be left.
+    /// Fails if any input is left unread.
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.input.is_empty() {
             Ok(())

@@ -1,10 +1,10 @@
-//! What format version 1 looks like, for ever: every later release reads these bytes, and writes them as long as it
-//! writes version 1.
+//! Golden files for format version 1. Every later release must read these bytes, and must produce them as
+//! long as it writes version 1.
 //!
-//! `UPDATE_GOLDEN=1 cargo test -p dynamo-core --test golden_states` writes the files of new cases. It never rewrites
-//! one: a format that changes gets a new version and files of its own.
+//! `UPDATE_GOLDEN=1 cargo test -p dynamo-core --test golden_states` creates the files for new cases. It never
+//! overwrites a file: a changed format needs a new version and new files.
 
-// Clippy knows test functions, not their helpers in a crate of tests.
+// Clippy's test exemptions do not cover helper functions in an integration test crate.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -136,7 +136,8 @@ fn states() -> Vec<(&'static str, KeyState)> {
     ]
 }
 
-/// Compares with the file, or writes it if it is new and that is wanted.
+/// Compares `encoded` with the golden file and returns the file's bytes. Creates a missing file if
+/// `UPDATE_GOLDEN=1`.
 fn golden(name: &str, encoded: &Bytes) -> Bytes {
     let path = folder().join(format!("{name}.hex"));
     if !path.exists() && std::env::var_os("UPDATE_GOLDEN").is_some_and(|wanted| wanted == "1") {
@@ -150,7 +151,7 @@ fn golden(name: &str, encoded: &Bytes) -> Bytes {
     bytes
 }
 
-/// 32 bytes a line.
+/// Formats `bytes` as hex, 32 bytes per line.
 fn to_hex(bytes: &[u8]) -> String {
     let mut text = String::new();
     for line in bytes.chunks(32) {
@@ -234,7 +235,8 @@ fn bucket_policies() {
     }
 }
 
-/// The value that two nodes have made: one after the other, the second with an op id and a context.
+/// Returns the value produced by two consecutive operations on different nodes, the second with an op id and
+/// a context.
 fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> Value {
     let mut state = KeyState::new();
     let ahead = dot(0x99aa_bbcc_ddee_ff00, 3, 9);
@@ -336,7 +338,7 @@ fn digests_compare_replicas_of_different_releases() {
     golden("digest-v1-of-value-and-siblings", &digests.into());
 }
 
-/// A case that is taken out would leave its file unread.
+/// Detects golden files that are no longer checked because their case was removed.
 #[test]
 fn every_file_has_its_case() {
     let states = states()

@@ -1,8 +1,10 @@
-//! The algebra that replication rests on, by random cases; more than 100,000 in a release build, fewer in debug.
+//! Property tests of the algebraic laws that replication relies on. A release build runs more than 100,000
+//! cases, a debug build fewer.
 //!
-//! Case numbers and seeds are fixed, so a failure repeats; `DYNAMO_TEST_SEED=<number>` tries other cases.
+//! Case counts and seeds are fixed, so failures are reproducible. Set `DYNAMO_TEST_SEED=<number>` to try
+//! other cases.
 
-// Clippy knows test functions, not their helpers in a crate of tests.
+// Clippy's test exemptions do not cover helper functions in an integration test crate.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod laws {

@@ -1,6 +1,6 @@
-//! What the paper says about versions, told with test actors. Paper: §4.1, §4.4. Rows D1-D3, D44-D46, D50, test V.
+//! Tests of the versioning behavior described in the Dynamo paper (§4.1, §4.4), on in-memory nodes.
 
-// Clippy knows test functions, not their helpers in a crate of tests.
+// Clippy's test exemptions do not cover helper functions in an integration test crate.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use dynamo_core::replica::{self, EpochEntry, Minter, Update};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::{Content, Context, KeyState, Seen, Stamp};
 
-/// One node's share in one record.
+/// One node's state for a single record.
 struct Node {
     minter: Minter,
     record: Option<KeyState>,
     entry: Option<EpochEntry>,
 }
 
-/// What a put sends to the other replicas, and what its client gets.
+/// The result of a put: the delta for the other replicas and the context for the client.
 struct Done {
     delta: KeyState,
     context: Seen,
@@ -75,7 +75,7 @@ impl Node {
         self.record.clone().unwrap_or_default()
     }
 
-    /// The values, sorted, and the context of a get.
+    /// Returns the sorted values and the context, as a get would.
     fn get(&self) -> (Vec<String>, Seen) {
         (values(&self.record()), self.record().context_seen())
     }
@@ -90,7 +90,7 @@ fn values(state: &KeyState) -> Vec<String> {
     values
 }
 
-/// A clock as the paper writes it: incarnation and counter.
+/// Converts `seen` to a vector clock in the paper's notation, mapping incarnation to counter.
 fn clock(seen: &Seen) -> BTreeMap<u64, u64> {
     let entries = seen.entries();
     entries
@@ -101,7 +101,7 @@ fn clock(seen: &Seen) -> BTreeMap<u64, u64> {
         .collect()
 }
 
-/// D44, test V: figure 3 of the paper. Each write is a new immutable version under its node's next counter.
+/// Reproduces Figure 3 of the paper. Each write creates a new immutable version with its node's next counter.
 #[test]
 fn the_lecture_example() {
     let (mut sx, mut sy, mut sz) = (Node::new(0x58), Node::new(0x59), Node::new(0x5a));
@@ -122,7 +122,7 @@ fn the_lecture_example() {
     assert!(d3.context.concurrent(&d4.context));
     assert!(d3.context.dominates(&d2.context) && d4.context.dominates(&d2.context));
 
-    // A node that knows D1 or D2 forgets it on receiving D3 or D4, and keeps both of these.
+    // A node that has D1 or D2 discards it on receiving D3 or D4, and keeps both D3 and D4.
     sx.take_in(&d3.delta);
     assert_eq!(sx.get().0, ["D3"]);
     sx.take_in(&d4.delta);
@@ -146,7 +146,6 @@ fn the_lecture_example() {
     assert_eq!(sy.record(), sx.record());
 }
 
-/// D1, test V.
 #[test]
 fn two_blind_puts_are_siblings_and_a_reply_s_context_replaces_its_own_value_alone() {
     let mut node = Node::new(1);
@@ -162,8 +161,9 @@ fn two_blind_puts_are_siblings_and_a_reply_s_context_replaces_its_own_value_alon
     assert_eq!(node.get().0, ["v5"]);
 }
 
-/// D45: two clients that never read each other's values write in turn, each on its own last reply. With clocks of
-/// nodes (and the merged clock in each reply) one would erase the other, or siblings would grow with every put.
+/// Two clients that never read each other's values write alternately, each with the context of its own last
+/// reply. With per-node vector clocks (and the merged clock in each reply), one client would overwrite the
+/// other, or the siblings would grow with every put.
 #[test]
 fn a_thousand_interleaved_put_pairs_leave_exactly_two_siblings() {
     let mut node = Node::new(1);
@@ -173,7 +173,7 @@ fn a_thousand_interleaved_put_pairs_leave_exactly_two_siblings() {
         let from_a = node.put(&a, &format!("a{round}"));
         let from_b = node.put(&b, &format!("b{round}"));
         (a, b) = (from_a.context, from_b.context);
-        // The other replica hears of every second pair, later one first.
+        // The other replica receives every second pair, in reverse order.
         if round % 2 == 0 {
             other.take_in(&from_b.delta);
             other.take_in(&from_a.delta);
@@ -186,7 +186,7 @@ fn a_thousand_interleaved_put_pairs_leave_exactly_two_siblings() {
     assert_eq!(clock(node.record().seen()), BTreeMap::from([(1, 2_000)]));
 }
 
-/// D45 once more, with the two clients at two nodes that tell each other everything.
+/// Two clients write alternately, each through its own node, and the nodes replicate every write.
 #[test]
 fn interleaved_puts_at_two_nodes_leave_two_siblings_as_well() {
     let (mut x, mut y) = (Node::new(1), Node::new(2));
@@ -201,7 +201,7 @@ fn interleaved_puts_at_two_nodes_leave_two_siblings_as_well() {
     assert_eq!(x.record(), y.record());
 }
 
-/// D46: a stale replica's ancestor never appears next to its descendant, whichever arrives first.
+/// A stale replica's version never becomes a sibling of its descendant, whichever arrives first.
 #[test]
 fn an_ancestor_never_stands_beside_its_descendant() {
     let mut writer = Node::new(1);
@@ -225,7 +225,7 @@ fn an_ancestor_never_stands_beside_its_descendant() {
     }
 }
 
-/// D3: a delete is a version. What was put meanwhile stays, and says that a delete was concurrent.
+/// A delete is a version. A concurrent put survives, and the record shows that there was a concurrent delete.
 #[test]
 fn a_delete_supersedes_what_it_saw() {
     let (mut x, mut y) = (Node::new(1), Node::new(2));
@@ -254,8 +254,8 @@ fn a_delete_supersedes_what_it_saw() {
     );
 }
 
-/// Test V, D50: a node that lost its copy, its counting, or its whole disk writes on; no reader takes the new value for
-/// an old one, and no acknowledged value is lost.
+/// A node keeps writing after losing its record, its counter or its whole disk. The new value is never
+/// mistaken for an old one, and no acknowledged value is lost.
 #[test]
 fn a_node_that_forgot_its_counter_loses_nobody_s_value() {
     type Loss = fn(&mut Node);
@@ -276,8 +276,8 @@ fn a_node_that_forgot_its_counter_loses_nobody_s_value() {
     }
 }
 
-/// The same for an old copy of record and entry together, once the node meets its own later writes: in a context that
-/// a client brings, or in another node's record.
+/// A node whose record and epoch entry were both rolled back does not reuse dots once it sees its own later
+/// writes, in a client's context or in another node's record.
 #[test]
 fn an_old_copy_of_a_node_s_disk_does_not_count_again() {
     for by_context in [true, false] {

@@ -1,6 +1,7 @@
-//! Every schedule of a small cluster: two clients with five operations, three replicas, R = W = 2. Each
-//! message arrives, or is lost before or after it was carried out, and a replica may crash between any two
-//! steps. The state machines are the real ones. A state that was met before is counted, not explored again.
+//! Exhaustive model check of a small cluster: two clients with five operations, three replicas, R = W = 2.
+//! Each message is delivered, or lost before or after it is processed, and a replica may crash between any
+//! two steps. The model uses the production state machines. A state that was already visited is counted but
+//! not explored again. Invariant numbers refer to `docs/simulation.md`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,20 +24,20 @@ const LOST: ReplicaFailure = ReplicaFailure {
     kind: FailureKind::TimedOut,
 };
 
-/// What a client does next.
+/// A client operation.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Step {
     Get,
-    /// With the context of what it saw last.
+    /// A put with the client's latest context.
     Put,
-    /// With none.
+    /// A put without a context.
     Blind,
     Delete,
 }
 
 use Step::{Blind, Delete, Get, Put};
 
-/// What a client does, and the replica that it asks.
+/// A client's operations and the index of its coordinator.
 type Script = (&'static [Step], usize);
 
 #[derive(Clone, Debug)]
@@ -45,11 +46,13 @@ struct Replica {
     entry: Option<EpochEntry>,
     incarnation: Incarnation,
     next_epoch: u64,
-    /// A coordinated write whose dot has left, and which a crash takes: client, state, entry.
+    /// A coordinated write that has been sent to other replicas but is not yet synced, so a crash loses it.
+    /// Holds (client, state, epoch entry).
     unsynced: Option<(usize, KeyState, EpochEntry)>,
 }
 
-/// A request of one replica to another; `client` waits for it, if it is still that operation.
+/// A request between replicas. `operation` identifies the client and the operation that may still be waiting
+/// for the response.
 #[derive(Clone, Debug)]
 enum Message {
     Write {
@@ -74,16 +77,16 @@ enum Running {
 #[derive(Clone, Debug)]
 struct Client {
     script: &'static [Step],
-    /// The replica that it asks.
+    /// The index of the client's coordinator.
     at: usize,
     next: usize,
     running: Option<Running>,
     context: Seen,
-    /// What it was truly shown.
+    /// The writes that the client has actually seen.
     truth: Seen,
 }
 
-/// What truly happened.
+/// The ground truth about a write.
 #[derive(Clone, Debug)]
 struct Write {
     dot: Dot,
@@ -101,7 +104,7 @@ struct World {
     crashes_left: u32,
 }
 
-/// States met, and in how many ways each can go on.
+/// The visited states, with the number of schedules that continue from each.
 #[derive(Default)]
 struct Explored {
     schedules: BTreeMap<u128, u128>,
@@ -206,7 +209,7 @@ impl World {
                         let (number, dot, _) = given.as_ref().unwrap();
                         let write = &mut self.writes[*number as usize];
                         write.acked = true;
-                        // I4: the reply's context is the request's and the new dot.
+                        // Invariant I4: the reply's context is the request's context plus the new dot.
                         client.context = Context::of_reply(&client.context, *dot).seen;
                         client.truth = write.past.clone();
                         client.truth.insert(*dot);
@@ -217,7 +220,7 @@ impl World {
         }
     }
 
-    /// The dot may leave before the write is synced.
+    /// Coordinates client `who`'s write. The dot may be sent to other replicas before the write is synced.
     fn coordinate(&mut self, who: usize) {
         let client = &mut self.clients[who];
         let step = client.script[client.next - 1];
@@ -249,7 +252,7 @@ impl World {
         .unwrap();
         replica.next_epoch = minter.next_epoch();
         replica.unsynced = Some((who, done.state, done.entry.unwrap()));
-        // I3: no dot is given twice.
+        // Invariant I3: no dot is issued twice.
         assert!(self.writes.iter().all(|write| write.dot != done.dot), "{self:?}");
         self.writes.push(Write {
             dot: done.dot,
@@ -317,7 +320,7 @@ impl World {
             GetResult::Unavailable { .. } => return,
         };
         self.check(&state);
-        // I15: R + W > N.
+        // Invariant I15: with R + W > N, a read sees every write acknowledged before it began.
         assert!(
             state.seen().descends(promised),
             "{state:?} lacks {promised:?}: {self:?}"
@@ -331,14 +334,14 @@ impl World {
             truth.insert(write.dot);
             truth.union(&write.past);
         }
-        // I4: nothing is covered that the reader was not shown.
+        // Invariant I4: the context covers only writes that the reader has actually seen.
         assert!(truth.descends(state.seen()), "{state:?}: {self:?}");
         let client = &mut self.clients[who];
         client.context = state.context_seen();
         client.truth = truth;
     }
 
-    /// I2 and I5: siblings are writes, and none was written with knowledge of another.
+    /// Checks invariants I2 and I5: every sibling is a real write, and no sibling causally follows another.
     fn check(&self, state: &KeyState) {
         for dot in state.siblings().keys() {
             let write = self.writes.iter().find(|write| write.dot == *dot).unwrap();
@@ -354,7 +357,8 @@ impl World {
         self.replicas[at].stored = Some(merged);
     }
 
-    /// A message is carried out, or not; its sender hears of it, or not.
+    /// Delivers or loses a message. `carried_out` is whether the recipient processes it, and `heard` is
+    /// whether the sender gets the response.
     fn arrive(&mut self, number: usize, carried_out: bool, heard: bool) {
         let message = self.messages.swap_remove(number);
         self.losses_left -= u32::from(!carried_out || !heard);
@@ -392,7 +396,7 @@ impl World {
         }
     }
 
-    /// What is not synced is gone, and so are the requests; the next life is another one.
+    /// Crashes a replica. Its unsynced write and running requests are lost, and it starts a new incarnation.
     fn crash(&mut self, at: usize) {
         self.crashes_left -= 1;
         let replica = &mut self.replicas[at];
@@ -433,7 +437,7 @@ impl World {
         }
         for (number, message) in self.messages.iter().enumerate() {
             let (Message::Write { to, .. } | Message::Read { to, .. }) = message;
-            // One writer: what comes behind an unsynced write waits for it.
+            // There is a single writer, so messages wait behind an unsynced write.
             if self.replicas[*to].unsynced.is_none() {
                 with(&|world| world.arrive(number, true, true));
             }
@@ -447,7 +451,7 @@ impl World {
         next
     }
 
-    /// I1: what was acknowledged is there, or something that truly superseded it.
+    /// Checks invariant I1: every acknowledged write is present or was causally superseded.
     fn check_end(&self) {
         let mut merged = KeyState::new();
         for state in self.replicas.iter().filter_map(|replica| replica.stored.as_ref()) {
@@ -463,7 +467,7 @@ impl World {
         }
     }
 
-    /// Equal for equal states; the order of messages is none, and answers that nobody waits for change nothing.
+    /// Returns a fingerprint of the state. It ignores message order and reads that no client is waiting for.
     fn digest(&mut self) -> u128 {
         let clients = &self.clients;
         self.messages.retain(|message| match message {
@@ -505,7 +509,7 @@ impl World {
 
 #[test]
 fn every_schedule_of_a_small_scope_holds() {
-    // What the two clients do and whom they ask, losses and crashes at most.
+    // Each scope has both clients' scripts, the maximum message losses and the maximum crashes.
     let scopes: [([Script; 2], u32, u32); 4] = [
         ([(&[Get, Put], 0), (&[Blind, Put], 1)], 1, 1),
         ([(&[Blind, Put, Put], 0), (&[Get, Delete], 0)], 1, 0),

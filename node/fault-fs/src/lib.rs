@@ -1,14 +1,14 @@
-//! RocksDB on a disk that fails on demand, for tests: its own `FaultInjectionTestFS`, extended in `shim.cc`.
+//! A fault-injecting file system for RocksDB tests: RocksDB's `FaultInjectionTestFS`, extended in `shim.cc`.
 //!
 //! ```text
 //!   let fs = FaultFs::new();
 //!   store opened with fs.env() ── fs.fail_after(Fault::PowerOff, 40) ──▶ every operation fails from the 41st on
-//!   store dropped ── fs.lose_power(Unsynced::Torn { seed }) ──▶ the files are what a machine finds that starts again
+//!   store dropped ── fs.lose_power(Unsynced::Torn { seed }) ──▶ the files are as after a reboot
 //! ```
 //!
-//! The files are real ones, in the directory in which the store is opened. Bytes reach them only by a sync: so a store
-//! that is copied or opened by someone else while it is open looks as if the power had gone. The `LOG` file of RocksDB and
-//! whatever is done without it, such as renaming directories, is out of reach.
+//! The files are real files in the store's directory, but data reaches them only on a sync. A copy or second
+//! opening of an open store therefore looks as it would after a power failure. Faults do not affect RocksDB's
+//! `LOG` file, or operations that bypass RocksDB, such as renaming directories.
 
 use std::{
     ffi::{CStr, c_char, c_int, c_void},
@@ -17,44 +17,45 @@ use std::{
 
 use rocksdb::Env;
 
-/// What goes wrong.
+/// A fault to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing can be done any more; [`FaultFs::lose_power`] is what follows.
+    /// All modifying operations fail. Call [`FaultFs::lose_power`] next.
     PowerOff,
-    /// Creating files and writing to them fails, for want of space; syncing, renaming and deleting go on.
+    /// Creating and writing files fails with a no-space error. Syncs, renames and deletes succeed.
     NoSpace,
     /// Creating files, writing and syncing fail.
     Writes,
-    /// Syncing files and directories fails, and what they were to sync stays unsynced.
+    /// Syncing files and directories fails, and their data stays unsynced.
     Syncs,
 }
 
-/// What the disk still has of what was not synced.
+/// The fate of unsynced data in a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unsynced {
-    /// Nothing: neither bytes nor new names.
+    /// All unsynced bytes and new directory entries are lost.
     Lost,
-    /// Of every file a random prefix, of some logs followed by zeros; of new names all or none.
+    /// Each file keeps a random prefix of its unsynced bytes, followed by zeros in some logs. New directory
+    /// entries either all survive or are all lost.
     Torn {
-        /// Decides it.
+        /// Seed for the random choices.
         seed: u32,
     },
 }
 
-/// What a loss of power took.
+/// Statistics of the data lost in a simulated power failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Loss {
     /// Files that had unsynced bytes.
     pub files: u64,
-    /// Bytes that are gone.
+    /// Unsynced bytes that were lost.
     pub lost_bytes: u64,
     /// Files that kept some of their unsynced bytes, and lost some.
     pub torn_files: u64,
 }
 
-/// A file system; stores that use it keep it alive.
+/// A handle to a fault-injecting file system. Stores that use the file system keep it alive.
 pub struct FaultFs {
     handle: *mut c_void,
 }
@@ -82,62 +83,63 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Room for a message of RocksDB.
+/// Buffer size for a RocksDB error message.
 const MESSAGE_BYTES: usize = 512;
 /// No fault.
 const NONE: c_int = 0;
 
 impl FaultFs {
-    /// A file system that does what it is asked.
+    /// Creates a file system with no active fault.
     pub fn new() -> Self {
-        // SAFETY: takes nothing; `drop` frees what it returns.
+        // SAFETY: the function takes no arguments, and `drop` frees the returned handle.
         let handle = unsafe { dynamo_fault_fs_new() };
         Self { handle }
     }
 
-    /// For the options of a store.
+    /// Returns a RocksDB environment that uses this file system, for opening a store.
     pub fn env(&self) -> Env {
-        // SAFETY: the shim returns an env with the layout of RocksDB's own, on the heap, which nobody else owns; it keeps
-        // the file system alive by itself.
+        // SAFETY: the shim returns a heap-allocated env with RocksDB's own layout and no other owner. The env
+        // keeps the file system alive.
         unsafe { Env::from_raw(dynamo_fault_fs_env(self.handle).cast::<librocksdb_sys::rocksdb_env_t>()) }
     }
 
-    /// From now on.
+    /// Activates `fault` immediately.
     pub fn fail(&self, fault: Fault) {
         // SAFETY: the handle is valid until `drop`.
         unsafe { dynamo_fault_fs_fail(self.handle, fault.code()) }
     }
 
-    /// Once so many operations that change something have begun (files created, written, synced, renamed, deleted;
-    /// directories synced), with the next one. Replaces an earlier plan.
+    /// Activates `fault` after `operations` more modifying operations, starting with the next one. Creating,
+    /// writing, syncing, renaming or deleting a file counts, and so does syncing a directory. Replaces any
+    /// scheduled fault.
     pub fn fail_after(&self, fault: Fault, operations: u32) {
         // SAFETY: the handle is valid until `drop`.
         unsafe { dynamo_fault_fs_fail_after(self.handle, fault.code(), i64::from(operations)) }
     }
 
-    /// Ends every fault, planned ones too.
+    /// Clears the active fault and any scheduled fault.
     pub fn heal(&self) {
         // SAFETY: the handle is valid until `drop`.
         unsafe { dynamo_fault_fs_fail(self.handle, NONE) }
     }
 
-    /// Whether a fault has begun.
+    /// Returns true if a fault is active.
     pub fn is_failing(&self) -> bool {
         // SAFETY: the handle is valid until `drop`.
         unsafe { dynamo_fault_fs_failing(self.handle) != NONE }
     }
 
-    /// Operations that changed something, or were to, so far.
+    /// Returns the number of modifying operations attempted so far.
     pub fn operations(&self) -> u64 {
         // SAFETY: the handle is valid until `drop`.
         unsafe { dynamo_fault_fs_operations(self.handle) }
     }
 
-    /// Makes the files what they are after a loss of power, and ends every fault. Only after [`Fault::PowerOff`] and after
-    /// the stores have been dropped.
+    /// Puts the files into their state after a power failure, and clears all faults. Call this only after
+    /// [`Fault::PowerOff`], once the stores have been dropped.
     ///
     /// # Panics
-    /// If the file system is still on, or files cannot be changed.
+    /// Panics if `PowerOff` is not active, or if the files cannot be modified.
     pub fn lose_power(&self, unsynced: Unsynced) -> Loss {
         // SAFETY: the handle is valid until `drop`.
         let failing = unsafe { dynamo_fault_fs_failing(self.handle) };
@@ -148,13 +150,13 @@ impl FaultFs {
         };
         let mut loss = Loss::default();
         let mut message = [0; MESSAGE_BYTES];
-        // SAFETY: the pointers are to places that live longer than the call, of the length that is given.
+        // SAFETY: both pointers outlive the call, and `message` has the given length.
         let failed = unsafe {
             let message = message.as_mut_ptr();
             dynamo_fault_fs_lose_power(self.handle, tear, seed, &raw mut loss, message, MESSAGE_BYTES)
         };
         if failed != 0 {
-            // SAFETY: the shim ended the message with a zero.
+            // SAFETY: the shim NUL-terminates the message.
             let message = unsafe { CStr::from_ptr(message.as_ptr()) };
             panic!("losing the power: {}", message.to_string_lossy());
         }
@@ -170,7 +172,7 @@ impl Default for FaultFs {
 
 impl Drop for FaultFs {
     fn drop(&mut self) {
-        // SAFETY: nobody uses the handle after this; envs hold the file system itself.
+        // SAFETY: the handle is not used after this. Each env holds its own reference to the file system.
         unsafe { dynamo_fault_fs_free(self.handle) }
     }
 }
@@ -185,7 +187,7 @@ impl fmt::Debug for FaultFs {
 }
 
 impl Fault {
-    /// As in `shim.cc`.
+    /// Returns the value of the matching `Fault` constant in `shim.cc`.
     fn code(self) -> c_int {
         match self {
             Self::PowerOff => 1,
@@ -201,16 +203,17 @@ mod tests {
     use std::ffi::c_char;
 
     unsafe extern "C" {
-        /// What RocksDB checks its log and tables with, wherever it comes from: `rocksdb::crc32c::Extend`.
+        /// `rocksdb::crc32c::Extend`, the checksum function for logs and tables, in whichever implementation
+        /// is linked.
         #[link_name = "_ZN7rocksdb6crc32c6ExtendEjPKcm"]
         fn extend(crc: u32, data: *const c_char, size: usize) -> u32;
     }
 
-    /// Stores would be unreadable for programs with another build of RocksDB.
+    /// A nonstandard checksum would make stores unreadable for binaries with another RocksDB build.
     #[test]
     fn checksums_are_those_of_the_standard() {
         let crc = |crc: u32, data: &[u8]| {
-            // SAFETY: it reads so many bytes from there and keeps nothing.
+            // SAFETY: the function reads `data.len()` bytes and does not retain the pointer.
             unsafe { extend(crc, data.as_ptr().cast(), data.len()) }
         };
         // RFC 3720, B.4.
@@ -218,7 +221,7 @@ mod tests {
         assert_eq!(crc(0, &[0xff; 32]), 0x62a8_ab43);
         let ascending: Vec<u8> = (0..32).collect();
         assert_eq!(crc(0, &ascending), 0x46dd_794e);
-        // In parts of every length.
+        // Split the input at every position.
         for middle in 0..=32 {
             let (left, right) = ascending.split_at(middle);
             assert_eq!(crc(crc(0, left), right), 0x46dd_794e);

@@ -1,13 +1,14 @@
-//! Judges a history: was every acknowledged write kept, and every increment counted?
+//! A history checker for tests: verifies that no acknowledged write was lost and every increment was counted.
 //!
-//! Plain code over what clients did and what was found at the end, after all faults were healed; how it was done and found
-//! is somebody else's. A value is *covered* when a write that is there, or a delete, had seen it, itself or through others
-//! in between (paper: §4.4): the context that such a write passes back names everything that it replaces.
+//! It compares the clients' recorded operations with the final state after all faults are healed. The caller
+//! runs the operations and reads that state. A value is *covered* if a surviving write or a delete had seen
+//! it, directly or transitively (paper: §4.4). The context of such a write includes every version that the
+//! write replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `assert_eq!` for what was read and what has to be there. Its words tell `.ci/run-tests` that a value is lost, invented or stale:
-/// a slow machine excuses much, but not that.
+/// `assert_eq!` for a value that was read and the expected value. `.ci/run-tests` recognizes the message as a
+/// lost, phantom or stale value, a failure that it never attributes to a slow machine.
 #[macro_export]
 macro_rules! assert_read {
     ($read:expr, $wanted:expr $(,)?) => {
@@ -18,20 +19,22 @@ macro_rules! assert_read {
     };
 }
 
-/// Whether tests explore all that they can (`DYNAMO_TEST_WHOLE`), as `make soak` does, or a fixed part that everybody runs often.
+/// Returns true if tests should run exhaustively (`DYNAMO_TEST_WHOLE`, as in `make soak`) instead of the
+/// fixed subset for routine runs.
 pub fn is_whole() -> bool {
     std::env::var_os("DYNAMO_TEST_WHOLE").is_some()
 }
 
-/// How much of something long a test explores: seeds, cases, schedules.
+/// Returns the number of seeds, cases or schedules to run: `whole` in exhaustive runs, otherwise `part`.
 pub fn explored(whole: u64, part: u64) -> u64 {
     if is_whole() { whole } else { part }
 }
 
-/// Random inputs that a decoder has to survive: a million in whole runs, or `DYNAMO_FUZZ_INPUTS`.
+/// Returns the number of random inputs for fuzzing a decoder: `DYNAMO_FUZZ_INPUTS` if set, otherwise up to a
+/// million in exhaustive runs.
 ///
 /// # Panics
-/// If that is no number.
+/// Panics if `DYNAMO_FUZZ_INPUTS` is not a number.
 #[allow(clippy::expect_used, reason = "only tests call this")]
 pub fn fuzz_inputs() -> u64 {
     let default = if cfg!(debug_assertions) {
@@ -42,59 +45,60 @@ pub fn fuzz_inputs() -> u64 {
     std::env::var("DYNAMO_FUZZ_INPUTS").map_or(default, |text| text.parse().expect("a number of inputs"))
 }
 
-/// Findings that keep an example.
+/// Maximum number of examples in [`Findings`].
 const EXAMPLES: usize = 10;
 
-/// Which write made a value. Unique in a history; the value itself should be nothing else.
+/// Identifies the write that created a value. Unique within a history. The stored value should consist of
+/// this id only.
 pub type ValueId = u64;
 
-/// What a client was told about its write.
+/// The outcome of a write, as reported to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Its quorum accepted it.
+    /// A quorum accepted the write.
     Acknowledged,
-    /// Nobody holds it.
+    /// No replica has the write.
     NotApplied,
-    /// Some may hold it.
+    /// Some replicas may have the write.
     Unknown,
 }
 
 /// A put, or a delete if it has no value.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// What it put.
+    /// The value written, or `None` for a delete.
     pub value: Option<ValueId>,
-    /// The values that the get returned whose context it passed back; none for a blind put.
+    /// The values returned by the get whose context this write passed. Empty for a blind put.
     pub saw: Vec<ValueId>,
-    /// What became of it.
+    /// The outcome that the client observed.
     pub outcome: Outcome,
 }
 
-/// Everything that clients did to keys and counters.
+/// All client operations on keys and counters.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     keys: BTreeMap<String, Vec<Write>>,
     counters: BTreeMap<String, Vec<(i64, Outcome)>>,
 }
 
-/// What is wrong, counted, with examples.
+/// The checker's result: counts of checks and violations, with examples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Keys that were judged.
+    /// Number of keys checked.
     pub keys: u64,
-    /// Counters that were judged.
+    /// Number of counters checked.
     pub counters: u64,
-    /// Acknowledged puts that were looked for.
+    /// Number of acknowledged puts checked.
     pub acknowledged: u64,
-    /// Acknowledged values that are neither there nor covered.
+    /// Acknowledged values that are neither present nor covered.
     pub lost: u64,
-    /// Values that nobody wrote, or whose writer was told that nobody holds them.
+    /// Phantom values: never written, or written by a put that was reported as not applied.
     pub invented: u64,
-    /// Values beside a value that covers them, which should have replaced them.
+    /// Obsolete values that are still siblings of a value that covers them.
     pub ancestors: u64,
-    /// Counters out of their bounds.
+    /// Counters whose value is outside the possible range.
     pub miscounted: u64,
-    /// Some of these, for people.
+    /// Human-readable descriptions of the first violations.
     pub examples: Vec<String>,
 }
 
@@ -110,7 +114,7 @@ impl History {
         all.push((by, outcome));
     }
 
-    /// Adds what somebody else did.
+    /// Adds the operations of another history, such as another client's.
     pub fn merge(&mut self, other: Self) {
         for (key, writes) in other.keys {
             self.keys.entry(key).or_default().extend(writes);
@@ -120,24 +124,25 @@ impl History {
         }
     }
 
-    /// Keys that were written.
+    /// Returns the keys that were written.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
         self.keys.keys()
     }
 
-    /// Counters that were incremented.
+    /// Returns the counters that were incremented.
     pub fn counters(&self) -> impl Iterator<Item = &String> {
         self.counters.keys()
     }
 
-    /// How many writes and increments had this outcome.
+    /// Returns the number of writes and increments with this outcome.
     pub fn count(&self, outcome: Outcome) -> u64 {
         let writes = self.keys.values().flatten().map(|write| write.outcome);
         let increments = self.counters.values().flatten().map(|(_, outcome)| *outcome);
         writes.chain(increments).filter(|one| *one == outcome).count() as u64
     }
 
-    /// Judges the siblings that a key has at the end; none: it has no live value.
+    /// Checks a key's final siblings and adds the results to `findings`. `found` is empty if the key has no
+    /// live value.
     pub fn judge(&self, key: &str, found: &BTreeSet<ValueId>, findings: &mut Findings) {
         let writes = self.keys.get(key).map_or(&[][..], Vec::as_slice);
         let made: BTreeMap<ValueId, &Write> = writes
@@ -159,7 +164,8 @@ impl History {
             findings.ancestors += 1;
             findings.example(format!("{key}: value {value} stands beside one that replaced it"));
         }
-        // A delete leaves nothing to be seen: one that may have been applied excuses what it covers.
+        // A delete leaves no visible value, so any delete that may have been applied explains the absence of
+        // the values that it covers.
         let deletes = writes
             .iter()
             .filter(|write| write.value.is_none() && write.outcome != Outcome::NotApplied);
@@ -177,8 +183,8 @@ impl History {
         }
     }
 
-    /// Judges what a counter says at the end; `None`: it is not there. Exact: every acknowledged increment counts once, one
-    /// whose outcome is unknown once or not at all.
+    /// Checks a counter's final value, which is `None` if the counter does not exist. Every acknowledged
+    /// increment must count exactly once, and an increment with an unknown outcome at most once.
     pub fn judge_counter(&self, counter: &str, found: Option<i64>, findings: &mut Findings) {
         let all = self.counters.get(counter).map_or(&[][..], Vec::as_slice);
         let sum = |outcome: Outcome, counts: fn(i64) -> bool| -> i64 {
@@ -200,13 +206,14 @@ impl History {
 }
 
 impl Findings {
-    /// Nothing is wrong, and something was judged.
+    /// Returns true if there are no violations and at least one acknowledged put was checked.
     pub fn is_clean(&self) -> bool {
         self.nothing_lost() && self.ancestors == 0
     }
 
-    /// The same, but values may stand beside what replaced them. That happens where coordinators die: the client tries a write
-    /// again at another one, replaces what that made, and then the first comes back with what it had made of the write.
+    /// Like [`Findings::is_clean`], but allows obsolete siblings. These occur when a coordinator dies: the
+    /// client retries the write on another coordinator and then overwrites the result, and the first
+    /// coordinator later returns with its own version of the write.
     pub fn nothing_lost(&self) -> bool {
         self.acknowledged > 0 && self.lost + self.invented + self.miscounted == 0
     }
@@ -218,7 +225,7 @@ impl Findings {
     }
 }
 
-/// Everything that these writes have seen, themselves or through what they have seen.
+/// Returns all values that `writes` have seen, directly or transitively.
 fn covered<'a>(
     writes: impl Iterator<Item = &'a Write>,
     made: &BTreeMap<ValueId, &'a Write>,
@@ -251,7 +258,7 @@ mod tests {
         history
     }
 
-    /// Lost, invented, ancestors.
+    /// Returns the numbers of lost, phantom and obsolete values.
     fn judged(history: &History, found: &[ValueId]) -> (u64, u64, u64) {
         let mut findings = Findings::default();
         history.judge("k", &found.iter().copied().collect(), &mut findings);
@@ -274,9 +281,9 @@ mod tests {
             (Some(3), &[2], Acknowledged),
         ]);
         assert_eq!(judged(&chain, &[3]), (0, 0, 0));
-        // The unknown one is there, and the acknowledged one after it is not.
+        // The write with the unknown outcome is present, but the later acknowledged write is missing.
         assert_eq!(judged(&chain, &[2]), (1, 0, 0));
-        // What nobody can see covers nothing.
+        // A put that did not survive covers nothing.
         let unseen = history(&[(Some(1), &[], Acknowledged), (Some(2), &[1], Unknown)]);
         assert_eq!(judged(&unseen, &[]), (1, 0, 0));
         assert_eq!(judged(&unseen, &[1]), (0, 0, 0));

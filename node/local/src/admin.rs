@@ -1,4 +1,4 @@
-//! What is asked of one node over `dynamo.admin.v1`.
+//! Calls to a node's `dynamo.admin.v1` API.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -15,20 +15,21 @@ use tonic::{
 };
 use tower::service_fn;
 
-/// For one call: above what a node needs to mint or adopt a ring, below what a person waits.
+/// Timeout per call. Long enough for a node to bootstrap or join a ring, and short enough for interactive
+/// use.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a call failed.
+/// A human-readable error message.
 pub(crate) type Failure = String;
 
-/// An admin port, and who asks; nobody in particular where there is no TLS.
+/// An admin address and the caller's credentials, which are `None` without TLS.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct At<'a> {
     pub(crate) admin: SocketAddr,
     pub(crate) who: Option<&'a Credentials>,
 }
 
-/// What the node is and how it is.
+/// Fetches the node's identity and state.
 pub(crate) async fn status(at: At<'_>) -> Result<StatusResponse, Failure> {
     connect(at)
         .await?
@@ -38,7 +39,7 @@ pub(crate) async fn status(at: At<'_>) -> Result<StatusResponse, Failure> {
         .map_err(|status| failure(&status))
 }
 
-/// All members as the node sees them, itself among them.
+/// Fetches the node's view of all members, including itself.
 pub(crate) async fn peers(at: At<'_>) -> Result<Vec<PeerInfo>, Failure> {
     let answer = connect(at).await?.peers(PeersRequest {}).await;
     answer
@@ -46,7 +47,7 @@ pub(crate) async fn peers(at: At<'_>) -> Result<Vec<PeerInfo>, Failure> {
         .map_err(|status| failure(&status))
 }
 
-/// Mints the first ring.
+/// Creates the first ring.
 pub(crate) async fn bootstrap(at: At<'_>, request: BootstrapRequest) -> Result<(), Failure> {
     connect(at)
         .await?
@@ -56,7 +57,7 @@ pub(crate) async fn bootstrap(at: At<'_>, request: BootstrapRequest) -> Result<(
         .map_err(|status| failure(&status))
 }
 
-/// Tells the node which member it is.
+/// Assigns the node its member identity and seeds.
 pub(crate) async fn join(
     at: At<'_>,
     cluster_id: &[u8],

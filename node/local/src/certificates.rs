@@ -1,4 +1,4 @@
-//! Certificates of a local ring, and folders that change as Kubernetes changes them.
+//! TLS certificates for a local ring, and atomic directory updates in the style of Kubernetes volumes.
 
 use std::{
     fs::{self, DirBuilder},
@@ -12,26 +12,26 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
-/// Signs certificates.
+/// A certificate authority (CA).
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// What somebody shows, and proves with. Both in PEM.
+/// A certificate and its private key, both in PEM format.
 #[derive(Debug, Clone)]
 pub struct Pair {
     /// The certificate.
     pub certificate: String,
-    /// Its key.
+    /// The private key.
     pub key: String,
 }
 
 impl Authority {
-    /// A new one.
+    /// Creates a self-signed CA with the common name `name`.
     ///
     /// # Errors
-    /// If no key can be made.
+    /// If key generation fails.
     pub fn new(name: &str) -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate()?;
         let mut params = named(name, &[])?;
@@ -44,15 +44,15 @@ impl Authority {
         })
     }
 
-    /// Its own certificate.
+    /// Returns the CA certificate in PEM format.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// Signs a certificate for a new key.
+    /// Generates a key and signs a certificate for it.
     ///
     /// # Errors
-    /// If no key can be made.
+    /// If key generation fails.
     pub fn sign(&self, params: &CertificateParams) -> Result<Pair, rcgen::Error> {
         let key = KeyPair::generate()?;
         Ok(Pair {
@@ -62,18 +62,18 @@ impl Authority {
     }
 }
 
-/// A certificate of nodes on this machine, for either end of a connection.
+/// Returns certificate parameters for nodes on localhost, valid for both server and client authentication.
 ///
 /// # Errors
-/// Never, as its names are good.
+/// Never, because the host names are fixed and valid.
 pub fn of_nodes() -> Result<CertificateParams, rcgen::Error> {
     of_hosts(&["localhost", "127.0.0.1", "::1"])
 }
 
-/// As [`of_nodes`], for servers at these names or addresses.
+/// Like [`of_nodes`], for the given DNS names or IP addresses.
 ///
 /// # Errors
-/// If one of them is neither.
+/// If a host is neither a valid name nor an address.
 pub fn of_hosts(hosts: &[&str]) -> Result<CertificateParams, rcgen::Error> {
     let mut params = named("nodes", hosts)?;
     params.extended_key_usages = vec![
@@ -83,10 +83,10 @@ pub fn of_hosts(hosts: &[&str]) -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-/// A client's certificate.
+/// Returns the parameters of a client certificate with the common name `name`.
 ///
 /// # Errors
-/// Never: it is good for no address.
+/// Never, because the certificate has no host names to validate.
 pub fn of_client(name: &str) -> Result<CertificateParams, rcgen::Error> {
     let mut params = named(name, &[])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -101,12 +101,13 @@ fn named(name: &str, hosts: &[&str]) -> Result<CertificateParams, rcgen::Error> 
     Ok(params)
 }
 
-/// Gives a folder these files and no others, all at once, as Kubernetes does it with a volume.
+/// Atomically replaces the contents of `folder` with `files` by swapping a symlink, as Kubernetes updates a
+/// volume.
 ///
 /// # Errors
-/// If they cannot be written.
+/// If the files cannot be written.
 pub fn exchange(folder: &Path, files: &[(&str, &str)]) -> io::Result<()> {
-    // They hold keys.
+    // Owner-only permissions, because the directories contain private keys.
     let private = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
     private(folder)?;
     let data = folder.join("..data");
@@ -115,7 +116,7 @@ pub fn exchange(folder: &Path, files: &[(&str, &str)]) -> io::Result<()> {
         .as_ref()
         .and_then(|last| last.to_str()?.strip_prefix("..")?.parse::<u64>().ok());
     let next = format!("..{}", number.unwrap_or(0) + 1);
-    // What an interrupted exchange has left.
+    // Remove leftovers of an interrupted update.
     let _ = fs::remove_dir_all(folder.join(&next));
     private(&folder.join(&next))?;
     for (name, content) in files {

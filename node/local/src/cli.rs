@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments of `dynamo-local`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,17 +6,17 @@ use clap::{Parser, ValueEnum};
 use dynamo_local::{Layout, Settings, Wanted};
 use tempfile::TempDir;
 
-/// Starts a small Dynamo cluster on this machine, on loopback, to try it out.
+/// Starts a small Dynamo cluster on this machine's loopback interface, for trying Dynamo out.
 ///
-/// The data stay in a directory, whose name the program prints: the next start finds them again. Ctrl-C stops
-/// all nodes.
+/// Data is kept in a directory that is printed at startup and reused by the next start. Ctrl-C stops all
+/// nodes.
 #[derive(Debug, Parser)]
 #[command(name = "dynamo-local", version, after_help = EXAMPLES)]
 pub(crate) struct Cli {
     /// Number of nodes, 1..=64 [default: 6]
     #[arg(long, value_name = "COUNT")]
     nodes: Option<u32>,
-    /// Number of zones, to which the nodes are assigned in turn [default: 3, or fewer with fewer nodes]
+    /// Number of zones; nodes are assigned round-robin [default: 3, or fewer with fewer nodes]
     #[arg(long, value_name = "COUNT")]
     zones: Option<u32>,
     /// N: number of replicas of every key [default: 3, or fewer with fewer nodes]
@@ -25,46 +25,46 @@ pub(crate) struct Cli {
     /// Q: number of partitions of the ring, a power of two [default: 256]
     #[arg(long, value_name = "Q")]
     partitions: Option<u32>,
-    /// R: replicas that must answer a get, if neither request nor bucket says it [default: a majority of N]
+    /// R: responses that a get needs, unless the request or bucket sets it [default: a majority of N]
     #[arg(long, value_name = "R")]
     read_quorum: Option<u32>,
-    /// W: replicas that must accept a put, if neither request nor bucket says it [default: a majority of N]
+    /// W: acknowledgements that a put needs, unless the request or bucket sets it [default: a majority of N]
     #[arg(long, value_name = "W")]
     write_quorum: Option<u32>,
-    /// When a replica counts a write as accepted [default: every]
+    /// When a replica acknowledges a write [default: every]
     #[arg(long)]
     durability: Option<Durability>,
-    /// Let the nodes speak TLS, and serve only who has the credentials that the program prints
+    /// Enable TLS, and serve only clients that use the credentials printed at startup
     #[arg(long)]
     tls: bool,
-    /// Listen on every address of this machine, as a container must, and not only on loopback
+    /// Listen on all interfaces instead of only loopback, as required in a container
     ///
-    /// Without --tls, whoever reaches the machine may then read, write and administer the ring.
+    /// Without --tls, anyone who can reach this machine can then read, write and administer the ring.
     #[arg(long)]
     expose: bool,
-    /// Origin whose pages may use the HTTP API, such as `http://localhost:5173`; repeatable
+    /// Allow web pages from this origin to use the HTTP API, such as `http://localhost:5173`; repeatable
     #[arg(long, value_name = "ORIGIN")]
     cors_origin: Vec<String>,
     /// First port [default: the first free block from 7700]
     ///
-    /// Node 1 uses four ports from here, node 2 uses four ports that begin ten higher, and so on.
+    /// Each node uses four consecutive ports. Node 1 starts at PORT, node 2 at PORT + 10, and so on.
     #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
     /// Directory for data and logs [default: in ~/.local/share/dynamo-kubernetes/local]
     ///
-    /// By default, each combination of node and zone numbers has a directory of its own.
+    /// By default, each combination of node count and zone count has its own directory.
     #[arg(long, value_name = "DIR", conflicts_with = "temporary")]
     data: Option<PathBuf>,
-    /// Keep the data in a temporary directory, which is removed at the end
+    /// Keep the data in a temporary directory that is removed on exit
     #[arg(long)]
     temporary: bool,
     /// Log filter of the nodes: a level, or `target=level,...`
     #[arg(long, default_value = "info", value_name = "LEVEL")]
     log_level: String,
-    /// Directory of the programs dynamo-node and dynamoctl [default: that of this program]
+    /// Directory of the dynamo-node and dynamoctl binaries [default: the directory of dynamo-local]
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Option<PathBuf>,
-    /// Run the guided tour without asking, then stop; the exit code is 0 only if every step worked
+    /// Run the guided tour non-interactively, then stop; the exit code is 0 only if every step succeeded
     #[arg(long)]
     pub(crate) tour: bool,
     /// Run this command with DYNAMO_ENDPOINT and DYNAMO_ADMIN set, then stop with its exit code
@@ -91,14 +91,14 @@ pub(crate) enum Durability {
     Buffered,
 }
 
-/// Where a ring lives.
+/// The directory for a ring's data and logs.
 #[derive(Debug)]
 pub(crate) enum Place {
     Kept(PathBuf),
     Temporary(TempDir),
 }
 
-/// No directory can be chosen.
+/// An error in choosing the data directory.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoPlace {
     #[error(
@@ -112,7 +112,7 @@ pub(crate) enum NoPlace {
 }
 
 impl Cli {
-    /// The directory that was asked for, or the one of this shape.
+    /// Returns the requested directory, or the default directory for this number of nodes and zones.
     pub(crate) fn place(&self) -> Result<Place, NoPlace> {
         if self.temporary {
             let dir = tempfile::Builder::new().prefix("dynamo-local.").tempdir();
@@ -121,7 +121,8 @@ impl Cli {
         if let Some(dir) = &self.data {
             return Ok(Place::Kept(dir.clone()));
         }
-        // One for each shape, so that `make run` and `make run ZONES=2 NODES=4` both find their own data again.
+        // Each layout has its own directory, so that `make run` and `make run ZONES=2 NODES=4` both keep
+        // their data.
         let Layout { nodes, zones, .. } = self.wanted().to_layout()?;
         let dir = data_home().ok_or(NoPlace::NoHome)?;
         Ok(Place::Kept(dir.join(format!(

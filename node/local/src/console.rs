@@ -1,6 +1,7 @@
-//! The prompt of a running ring: takes nodes and zones away and back, shows how they are, gives the tour.
+//! The interactive prompt of a running ring: kills, stops, pauses and restarts nodes and zones, shows their
+//! status, and runs the tour.
 //!
-//! It reads lines from standard input, be that a terminal or a pipe.
+//! Commands are read from standard input, which may be a terminal or a pipe.
 
 use std::{
     io::{BufRead as _, IsTerminal as _, Write as _},
@@ -17,24 +18,24 @@ use crate::{
     tour::{Ctl, Pace, Tour, TourEnd},
 };
 
-/// Between two looks whether a node has ended by itself.
+/// Interval between checks for nodes that exited unexpectedly.
 const WATCH: Duration = Duration::from_millis(500);
-/// Lines that were typed ahead.
+/// Maximum number of buffered input lines.
 const LINES_MAX: usize = 64;
 
-/// Standard input, line by line.
+/// A line reader for standard input.
 pub(crate) struct Console {
     lines: mpsc::Receiver<String>,
     interactive: bool,
 }
 
-/// Why the console ended.
+/// The reason the console ended.
 pub(crate) enum Ended {
-    /// `quit`, or the end of a terminal's input.
+    /// The user entered `quit`, or the terminal reached end of input.
     Quit,
 }
 
-/// A line, understood.
+/// A parsed input line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Command {
     Kill(String),
@@ -60,10 +61,11 @@ const HELP: &str = "\
   quit             stops all nodes and ends (as Ctrl-C does); the data stay";
 
 impl Console {
-    /// Begins to read.
+    /// Starts reading standard input in the background.
     pub(crate) fn new() -> Self {
         let (sender, lines) = mpsc::channel(LINES_MAX);
-        // A thread of its own, because a blocking read cannot be cancelled; it ends with the process.
+        // Use a dedicated thread, because a blocking read cannot be cancelled. The thread ends with the
+        // process.
         std::thread::spawn(move || {
             for line in std::io::stdin().lock().lines() {
                 let Ok(line) = line else { return };
@@ -76,12 +78,13 @@ impl Console {
         Self { lines, interactive }
     }
 
-    /// Whether a person is there.
+    /// Returns true if standard input and standard output are both terminals.
     pub(crate) fn interactive(&self) -> bool {
         self.interactive
     }
 
-    /// Obeys until told to quit. The end of a pipe is no word to quit: a ring without input runs until a signal comes.
+    /// Executes commands until the user quits. End of input on a pipe does not quit: the ring then runs until
+    /// the process receives a signal.
     pub(crate) async fn run(&mut self, ring: &mut LocalRing, ctl: Ctl) -> Ended {
         let mut watch = tokio::time::interval(WATCH);
         let mut open = true;
@@ -103,7 +106,7 @@ impl Console {
         }
     }
 
-    /// Does what a line says; `true` to quit.
+    /// Executes one input line. Returns true if the command was `quit`.
     async fn obey(&mut self, line: &str, ring: &mut LocalRing, ctl: &Ctl) -> bool {
         let result = match parse(line) {
             Err(problem) => {
@@ -168,7 +171,7 @@ impl Console {
     }
 }
 
-/// Says how a tour ended.
+/// Prints the outcome of a tour and returns the matching exit code.
 pub(crate) fn report(end: Result<(), TourEnd>) -> ExitCode {
     match end {
         Ok(()) => {

@@ -1,29 +1,29 @@
-//! Why a ring cannot be started or changed.
+//! Errors in starting or controlling a ring.
 
 use std::{io, path::PathBuf};
 
 use crate::{layout::LayoutError, ports::PortError};
 
-/// What went wrong, with what to do about it.
+/// An error in starting or controlling a ring. Messages include a remedy where there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A shape that cannot be.
+    /// The requested layout is invalid.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// Ports that cannot be had.
+    /// The ports are unavailable.
     #[error(transparent)]
     Ports(#[from] PortError),
-    /// A file that cannot be read or written.
+    /// A file operation failed.
     #[error("cannot {what} {}: {source}", path.display())]
     File {
-        /// What was attempted.
+        /// The operation, as a verb phrase.
         what: &'static str,
-        /// Where.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file that describes the stored ring is damaged or of another release.
+    /// `ring.json` is corrupt or has an unsupported format version.
     #[error(
         "cannot use the ring stored in {dir}: {reason}; delete it with `rm -r {dir}`, or pass another directory (DATA=...)",
         dir = dir.display()
@@ -31,10 +31,10 @@ pub enum Error {
     Stored {
         /// The ring's directory.
         dir: PathBuf,
-        /// What is wrong with it.
+        /// The problem with the file.
         reason: String,
     },
-    /// The stored ring has another shape than what was asked for.
+    /// The stored ring's layout differs from the requested layout.
     #[error(
         "{dir} holds a ring of {stored}, which does not change, but you asked for {differences}; \
          leave that out, or pass another directory (DATA=...), or delete this one with `rm -r {dir}`",
@@ -43,12 +43,12 @@ pub enum Error {
     OtherLayout {
         /// The ring's directory.
         dir: PathBuf,
-        /// Its shape.
+        /// The stored layout.
         stored: String,
-        /// What was asked for otherwise.
+        /// The requested settings that differ from the stored layout.
         differences: String,
     },
-    /// Another process runs this ring.
+    /// Another process is already running this ring.
     #[error(
         "a ring runs on {dir} already; use it (at its prompt, `help` shows what it can do), stop it, or pass another \
          directory (DATA=...)",
@@ -58,91 +58,91 @@ pub enum Error {
         /// The ring's directory.
         dir: PathBuf,
     },
-    /// Certificates that cannot be made.
+    /// The TLS certificates could not be created.
     #[error("cannot make certificates for the ring: {0}")]
     Security(String),
-    /// A program that is not built.
+    /// A required binary was not found.
     #[error("cannot find the program {name} in {places}; build it with `cargo build --release --workspace`")]
     NoProgram {
-        /// Its name.
+        /// The name of the binary.
         name: String,
-        /// Where it was looked for.
+        /// The directories that were searched.
         places: String,
     },
-    /// A process that cannot be started, signalled or waited for.
+    /// Starting, signalling or waiting for a process failed.
     #[error("cannot {what} {who}: {source}")]
     Process {
-        /// What was attempted.
+        /// The operation, as a verb phrase.
         what: &'static str,
-        /// Which process.
+        /// The name of the process.
         who: String,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A node that ended by itself.
+    /// A node exited unexpectedly.
     #[error("{member} ended by itself with {status}; its log {} ends:\n{tail}", log.display())]
     Ended {
-        /// Which node.
+        /// The node's member id.
         member: String,
-        /// How.
+        /// The exit status.
         status: String,
-        /// Its log.
+        /// The node's log file.
         log: PathBuf,
-        /// The last lines of it.
+        /// The last lines of the log.
         tail: String,
     },
-    /// A node that did not become valid in time.
+    /// A node did not become ready in time.
     #[error("{member} is not ready after {waited_s} s: {reason}; its log {} ends:\n{tail}", log.display())]
     NotReady {
-        /// Which node.
+        /// The node's member id.
         member: String,
-        /// How long it was waited for.
+        /// The time waited, in seconds.
         waited_s: u64,
-        /// What it said last.
+        /// The most recent reason why the node was not ready.
         reason: String,
-        /// Its log.
+        /// The node's log file.
         log: PathBuf,
-        /// The last lines of it.
+        /// The last lines of the log.
         tail: String,
     },
-    /// A node that did not stop as it should.
+    /// A node did not shut down cleanly.
     #[error("{member} did not stop cleanly: {how}; see its log {}", log.display())]
     Unclean {
-        /// Which node.
+        /// The node's member id.
         member: String,
-        /// What happened instead.
+        /// The exit status, or a note that the node had to be killed.
         how: String,
-        /// Its log.
+        /// The node's log file.
         log: PathBuf,
     },
-    /// A name that is neither a node nor a zone.
+    /// The target is neither a node nor a zone.
     #[error("there is no node or zone '{name}'; there are {known}, and 'all'")]
     Unknown {
-        /// What was asked for.
+        /// The requested target.
         name: String,
-        /// What would work.
+        /// The valid node and zone names.
         known: String,
     },
-    /// An administrator's request that was refused.
+    /// A node rejected an admin request.
     #[error("{member} refused {what}: {reason}")]
     Refused {
-        /// Which node.
+        /// The node's member id.
         member: String,
-        /// Which request.
+        /// The name of the RPC.
         what: &'static str,
-        /// What it said.
+        /// The error that the call returned.
         reason: String,
     },
 }
 
 impl Error {
-    /// For `map_err` at file operations.
+    /// Returns a `map_err` adapter that wraps an I/O error in `Error::File`.
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { what, path, source }
     }
 
-    /// For `map_err` at process operations.
+    /// Returns a `map_err` adapter that wraps an I/O error in `Error::Process`.
     pub(crate) fn process(what: &'static str, who: &str) -> impl FnOnce(io::Error) -> Self {
         let who = who.to_owned();
         move |source| Self::Process { what, who, source }

@@ -1,14 +1,15 @@
-//! What a ring consists of: how many nodes in how many zones, with which N and Q. Fixed once its data exists.
+//! The layout of a ring: node count, zone count, replication factor N and partition count Q. The layout
+//! cannot change once the ring has data.
 
 use serde::{Deserialize, Serialize};
 
-/// What a ring on one machine may have at most; each node is a process with its own RocksDB.
+/// Maximum number of nodes on one machine. Each node is a process with its own RocksDB.
 const NODES_MAX: u32 = 64;
 /// Zones are named by one letter.
 const ZONES_MAX: u32 = 26;
-/// As `dynamo.admin.v1` bounds it.
+/// The limit that `dynamo.admin.v1` enforces.
 const FACTOR_MAX: u32 = 7;
-/// As `dynamo.admin.v1` bounds it.
+/// The range that `dynamo.admin.v1` enforces.
 const PARTITIONS: std::ops::RangeInclusive<u32> = 8..=16384;
 
 const NODES_DEFAULT: u32 = 6;
@@ -16,21 +17,21 @@ const ZONES_DEFAULT: u32 = 3;
 const FACTOR_DEFAULT: u32 = 3;
 const PARTITIONS_DEFAULT: u32 = 256;
 
-/// The shape of a ring.
+/// The node count, zone count, replication factor and partition count of a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Layout {
-    /// Processes, 1..=64.
+    /// Number of node processes, 1..=64.
     pub nodes: u32,
-    /// 1..=26, at most as many as nodes.
+    /// Number of zones, 1..=26 and at most `nodes`.
     pub zones: u32,
-    /// N: replicas of every key, 1..=7, at most as many as nodes.
+    /// Replication factor N, 1..=7 and at most `nodes`.
     pub factor: u32,
-    /// Q: a power of two, 8..=16384, at least as many as nodes.
+    /// Number of partitions Q: a power of two in 8..=16384, and at least `nodes`.
     pub partitions: u32,
 }
 
-/// What a caller asks for; what is left out is taken from the stored ring, or else a default.
+/// A requested layout. Unset fields are taken from the stored ring, or else from the defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Wanted {
     /// As in [`Layout`]; default 6.
@@ -43,65 +44,65 @@ pub struct Wanted {
     pub partitions: Option<u32>,
 }
 
-/// A member before it has a process.
+/// The member id and zone of a node in a layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Planned {
     /// `node-1`, `node-2`, ...
     pub member: String,
-    /// `zone-a`, `zone-b`, ... in turn.
+    /// `zone-a`, `zone-b`, ..., assigned round-robin.
     pub zone: String,
 }
 
-/// A shape that cannot be.
+/// An invalid layout or quorum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// A number outside its range.
+    /// A value is out of range.
     #[error("cannot lay out a ring with {value} {what}: it takes {allowed}")]
     OutOfRange {
-        /// What is counted.
+        /// The name of the quantity.
         what: &'static str,
-        /// What was asked for.
+        /// The requested value.
         value: u32,
-        /// What would work.
+        /// A description of the valid values.
         allowed: String,
     },
-    /// Two numbers that do not fit.
+    /// There are more zones than nodes.
     #[error(
         "cannot spread {zones} zones over {nodes} nodes: every zone needs a node; use ZONES={nodes} or NODES={zones}"
     )]
     ZonesWithoutNodes {
-        /// What was asked for.
+        /// The requested number of zones.
         zones: u32,
-        /// What was asked for.
+        /// The requested number of nodes.
         nodes: u32,
     },
-    /// More replicas than nodes.
+    /// There are more replicas than nodes.
     #[error(
         "cannot keep {factor} replicas (N) on {nodes} nodes: each is on a node of its own; use N={nodes} or NODES={factor}"
     )]
     FactorAboveNodes {
-        /// What was asked for.
+        /// The requested replication factor.
         factor: u32,
-        /// What was asked for.
+        /// The requested number of nodes.
         nodes: u32,
     },
-    /// A quorum that can never be met.
+    /// A quorum is outside 1..=N.
     #[error("a {what} quorum of {value} cannot be: with {factor} replicas (N) it is 1 to {factor}")]
     Quorum {
-        /// Read or write.
+        /// `read` or `write`.
         what: &'static str,
-        /// What was asked for.
+        /// The requested quorum.
         value: u32,
-        /// N.
+        /// The replication factor N.
         factor: u32,
     },
 }
 
 impl Wanted {
-    /// The shape of a new ring.
+    /// Returns the layout for a new ring, with defaults for unset fields.
     ///
     /// # Errors
-    /// If the numbers are out of their ranges or do not fit together.
+    /// If a value is out of range or the values are inconsistent.
     pub fn to_layout(self) -> Result<Layout, LayoutError> {
         let nodes = self.nodes.unwrap_or(NODES_DEFAULT);
         let layout = Layout {
@@ -114,7 +115,7 @@ impl Wanted {
         Ok(layout)
     }
 
-    /// What was asked for otherwise than `stored` has it, as `NODES=4 (stored: 6)`; empty if nothing was.
+    /// Returns the requested values that differ from `stored`, each formatted like `NODES=4 (stored: 6)`.
     pub fn differences(self, stored: Layout) -> Vec<String> {
         let pairs = [
             ("NODES", self.nodes, stored.nodes),
@@ -133,7 +134,7 @@ impl Wanted {
 }
 
 impl Layout {
-    /// The members: zones in turn, so that they differ by one node at most.
+    /// Returns the members, assigned to zones round-robin so that zone sizes differ by at most one.
     pub fn members(&self) -> Vec<Planned> {
         let zones = ('a'..='z').take(self.zones as usize).cycle();
         (1..=self.nodes)
@@ -145,21 +146,21 @@ impl Layout {
             .collect()
     }
 
-    /// R or W where none is given: a majority of N.
+    /// Returns a majority of N, the default for R and W.
     pub fn majority(&self) -> u32 {
         self.factor / 2 + 1
     }
 
-    /// Whether quorums of `quorum` replicas can be met for every key with any one zone gone. The preference lists
-    /// spread the replicas so that no zone holds more than N / zones, rounded up.
+    /// Returns true if every key still has `quorum` replicas after the loss of any one zone. Preference lists
+    /// place at most ceil(N / zones) replicas in one zone.
     pub fn survives_zone(&self, quorum: u32) -> bool {
         self.factor - self.factor.div_ceil(self.zones) >= quorum
     }
 
-    /// Whether a quorum can be asked for.
+    /// Validates a read or write quorum.
     ///
     /// # Errors
-    /// If it is not 1..=N.
+    /// If `value` is not in 1..=N.
     pub fn check_quorum(&self, what: &'static str, value: u32) -> Result<(), LayoutError> {
         let factor = self.factor;
         if (1..=factor).contains(&value) {
@@ -169,7 +170,7 @@ impl Layout {
         }
     }
 
-    /// Whether the numbers fit together.
+    /// Checks that all values are in range and consistent.
     pub(crate) fn check(&self) -> Result<(), LayoutError> {
         let Self {
             nodes,

@@ -1,5 +1,5 @@
-//! Real rings of `dynamo-node` processes on loopback: for a first look (`make run`), for tests that kill and pause
-//! processes, and for benches.
+//! Runs rings of real `dynamo-node` processes on loopback, for trying Dynamo out (`make run`), for tests that
+//! kill and pause processes, and for benchmarks.
 //!
 //! ```no_run
 //! # async fn demo() -> Result<(), dynamo_local::Error> {
@@ -14,10 +14,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! In reading order: `layout` is how many nodes in how many zones, `ports` where they listen, `stored` what
-//! outlives the processes; `process` is one child, `watchdog` what ends children whose parent was killed,
-//! `admin` what is asked of a node; [`certificates`] and `secure` are for rings with TLS; `settings` and
-//! `node` are what [`LocalRing`] is made of, which puts all together.
+//! Modules in reading order:
+//!
+//! - `layout`, `ports`, `stored`: node and zone counts, port allocation, and the ring's persistent state.
+//! - `process`, `watchdog`: a child process, and cleanup of children if the parent is killed.
+//! - `admin`: calls to a node's admin API.
+//! - [`certificates`], `secure`: TLS setup.
+//! - `settings`, `node`, `ring`: [`LocalRing`] and its parts.
 
 mod layout;
 

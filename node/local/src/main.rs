@@ -1,4 +1,5 @@
-//! `dynamo-local`: what `make run` calls. Starts a ring, tells how to talk to it, listens to its prompt, stops it cleanly.
+//! `dynamo-local`, the binary behind `make run`. Starts a ring, prints how to connect to it, runs the prompt,
+//! and shuts the ring down cleanly.
 
 mod cli;
 
@@ -32,7 +33,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Why a run ended early.
+/// An error that ends the run.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -46,7 +47,7 @@ enum Failure {
 }
 
 async fn run(cli: Cli) -> Result<ExitCode, Failure> {
-    // First of all, so that nothing is left behind when a start is interrupted.
+    // Install the signal handlers first, so that an interrupted startup leaves nothing behind.
     let mut signals = Signals::new().map_err(Failure::Signals)?;
     let place = cli.place()?;
     let settings = Settings {
@@ -70,7 +71,7 @@ async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     Ok(if stopped { code } else { ExitCode::FAILURE })
 }
 
-/// Does what the ring was started for; returns when it should stop.
+/// Runs the user's command, the tour or the prompt. Returns when the ring should stop.
 async fn serve(
     cli: &Cli,
     ring: &mut LocalRing,
@@ -100,13 +101,13 @@ async fn serve(
         ended = console.run(ring, ctl) => match ended {
             Ended::Quit => {}
         },
-        // The terminal has put ^C at the start of the line.
+        // The terminal has echoed ^C, so start a new line.
         name = signals.next() => say(format!("\n{name}")),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the command of the command line, which knows the ring by its environment.
+/// Runs the command given after `--`, with the ring's addresses in its environment. Returns its exit code.
 async fn run_command(
     cli: &Cli,
     ring: &mut LocalRing,
@@ -138,7 +139,7 @@ async fn run_command(
     }
 }
 
-/// Stops all nodes; `false` if that did not go as it should.
+/// Stops all nodes. Returns false if the shutdown was not clean.
 async fn stop(mut ring: LocalRing, place: &Place, signals: &mut Signals) -> bool {
     let began = Instant::now();
     show::progress(&format!("stopping {} nodes", ring.nodes().len()));
@@ -163,7 +164,7 @@ async fn stop(mut ring: LocalRing, place: &Place, signals: &mut Signals) -> bool
     result.is_ok()
 }
 
-/// The signals that ask to stop.
+/// The shutdown signals: SIGINT, SIGTERM and SIGHUP.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -179,7 +180,7 @@ impl Signals {
         })
     }
 
-    /// The name of the next one.
+    /// Waits for the next signal and returns its description.
     async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "interrupted",

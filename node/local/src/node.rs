@@ -1,4 +1,4 @@
-//! One member of a local ring, with or without a process.
+//! A member of a local ring, whether or not its process is running.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::{
     settings::Place,
 };
 
-/// One member of the ring.
+/// A member of the ring, with its addresses, directory and process.
 #[derive(Debug)]
 pub struct Node {
     pub(crate) member: String,
@@ -21,50 +21,50 @@ pub struct Node {
     pub(crate) process: Option<Process>,
 }
 
-/// What a node's process does.
+/// The state of a node's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Running {
-    /// It runs.
+    /// The process is running.
     Yes {
-        /// Its process id.
+        /// The process id.
         pid: u32,
     },
-    /// It is stopped by SIGSTOP.
+    /// The process is paused by SIGSTOP.
     Paused {
-        /// Its process id.
+        /// The process id.
         pid: u32,
     },
-    /// There is none.
+    /// The node has no process.
     No,
 }
 
 impl Node {
-    /// Its identity: `node-1`, ...
+    /// Returns the member id, such as `node-1`.
     pub fn member(&self) -> &str {
         &self.member
     }
 
-    /// Its zone: `zone-a`, ...
+    /// Returns the zone, such as `zone-a`.
     pub fn zone(&self) -> &str {
         &self.zone
     }
 
-    /// Where it listens.
+    /// Returns the node's addresses.
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// Its data directory.
+    /// Returns the path of the data directory.
     pub fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Its log file.
+    /// Returns the path of the log file.
     pub fn log(&self) -> PathBuf {
         log_path(&self.dir)
     }
 
-    /// What its process does.
+    /// Returns the state of the node's process.
     pub fn running(&self) -> Running {
         match &self.process {
             Some(process) if process.paused => Running::Paused { pid: process.id },
@@ -73,7 +73,7 @@ impl Node {
         }
     }
 
-    /// As `dynamo.admin.v1` names it.
+    /// Converts the node to a `dynamo.admin.v1` `Member`.
     pub(crate) fn to_member(&self) -> Member {
         Member {
             member_id: self.member.clone(),

@@ -1,4 +1,5 @@
-//! Ports of a ring: one block below the range that the kernel gives to outgoing connections, the same at every start.
+//! Port allocation. A ring uses one block of ports below the kernel's ephemeral range, and the same block at
+//! every start.
 
 use std::{
     fs::{File, OpenOptions},
@@ -6,15 +7,16 @@ use std::{
     path::PathBuf,
 };
 
-/// Node 1 has base, base + 1, ...; node 2 base + 10, ...: easy to remember.
+/// Port stride between nodes. Node 1 starts at the base and node 2 at base + 10, which is easy to remember.
 const PORTS_PER_NODE: u16 = 10;
-/// Ports in use of each node's ten: clients, peers, administrators, HTTP.
+/// Ports that each node uses: client, peer, admin and HTTP.
 const PORTS_USED: u16 = 4;
-/// Blocks are looked for at multiples of this; it is also the unit of reservation.
+/// Alignment of automatically chosen blocks, and the number of ports that one lock file reserves.
 const CELL: u16 = 100;
-/// The base that a machine's first ring gets.
+/// The base port that is tried first.
 const BASE_FIRST: u16 = 7700;
-/// Linux' ephemeral ports begin at 32768: above, a restarted node could find its port taken by a connection.
+/// Highest usable port. Linux's ephemeral ports start at 32768, where a restarted node could find its port
+/// taken by an outgoing connection.
 const PORT_LAST: u16 = 32767;
 
 /// The four addresses of one node.
@@ -30,55 +32,56 @@ pub struct Addresses {
     pub http: SocketAddr,
 }
 
-/// Ports that no other ring on this machine takes, as long as this value lives.
+/// A block of ports, reserved against other local rings until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Block {
     base: u16,
     _locks: Vec<File>,
 }
 
-/// Why a block cannot be had.
+/// An error in reserving a block of ports.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
-    /// Someone listens there.
+    /// Another process is listening on one of the ports.
     #[error(
         "port {port} of {member} is taken; see who has it with `ss -ltnp sport = :{port}`, then end that, or pass {remedy}"
     )]
     Taken {
         /// The port.
         port: u16,
-        /// Whose port it would be.
+        /// The member that needs the port.
         member: String,
-        /// How to choose another.
+        /// A hint on how to choose other ports.
         remedy: &'static str,
     },
-    /// Another ring has reserved it.
+    /// Another ring has reserved the block.
     #[error("ports from {base} belong to another local ring that runs now; stop it, or pass {remedy}")]
     Reserved {
         /// The block's first port.
         base: u16,
-        /// How to choose another.
+        /// A hint on how to choose other ports.
         remedy: &'static str,
     },
-    /// It does not fit into the range.
+    /// The block does not fit into the usable port range.
     #[error(
         "ports from {base} do not fit: {nodes} nodes take {count} ports, and the last may be {PORT_LAST}"
     )]
     OutOfRange {
         /// The block's first port.
         base: u16,
-        /// Nodes of the ring.
+        /// The number of nodes.
         nodes: u32,
-        /// Ports that they take.
+        /// The size of the block.
         count: u32,
     },
-    /// Nothing is free.
+    /// No block of this size is free.
     #[error("no block of {0} free ports between {BASE_FIRST} and {PORT_LAST}")]
     NoneFree(u32),
 }
 
 impl Addresses {
-    /// To listen at: `[::]` is every address to a node, of IPv4 too. Its peers are all on this machine.
+    /// Returns listen addresses for all interfaces; a node treats `[::]` as including IPv4. The peer address
+    /// is unchanged, because all peers are on this machine.
     pub(crate) fn exposed(self) -> Self {
         let everywhere = |address: SocketAddr| (Ipv6Addr::UNSPECIFIED, address.port()).into();
         Self {
@@ -91,7 +94,7 @@ impl Addresses {
 }
 
 impl Block {
-    /// The first block whose ports are all free.
+    /// Reserves the first block whose ports are all free.
     pub(crate) fn find(nodes: u32) -> Result<Self, PortError> {
         let mut base = BASE_FIRST;
         while let Ok(()) = fits(base, nodes) {
@@ -103,7 +106,7 @@ impl Block {
         Err(PortError::NoneFree(count(nodes)))
     }
 
-    /// This very block. `remedy` is what an error tells the reader to pass.
+    /// Reserves the block that starts at `base`. Error messages suggest passing `remedy`.
     pub(crate) fn reserve(base: u16, nodes: u32, remedy: &'static str) -> Result<Self, PortError> {
         fits(base, nodes)?;
         let last = base + (count(nodes) - 1) as u16;
@@ -130,7 +133,7 @@ impl Block {
         self.base
     }
 
-    /// Addresses of the node with this index, from 0.
+    /// Returns the addresses of the node with this zero-based index.
     pub(crate) fn addresses(&self, index: usize, ip: Ipv4Addr) -> Addresses {
         let first = self.base + index as u16 * PORTS_PER_NODE;
         Addresses {
@@ -145,8 +148,9 @@ impl Block {
 /// Another ring holds the lock.
 struct Held;
 
-/// Between looking and the nodes' own binding, another ring could choose the same ports; a lock in the common temporary
-/// folder, which ends with its process, prevents that. Where it cannot be made, the binding decides alone.
+/// Locks one cell of ports, so that another ring cannot choose them between our check and the nodes' `bind`.
+/// The lock file is in the shared temporary directory, and the lock is released when the process exits.
+/// Returns `None` if locking is unavailable; only `bind` then detects conflicts.
 fn lock(cell: u16) -> Result<Option<File>, Held> {
     let path: PathBuf = std::env::temp_dir().join(format!("dynamo-local-ports-{}.lock", cell * CELL));
     let Ok(file) = OpenOptions::new().create(true).append(true).open(path) else {
@@ -180,7 +184,8 @@ fn local(port: u16) -> SocketAddr {
 mod tests {
     use super::*;
 
-    /// Between two looks at a block another ring of this machine may take it; then the next block will do.
+    /// Runs `look` on a free block. Retries with a new block if another ring on this machine takes the ports
+    /// concurrently.
     fn undisturbed(look: impl Fn(Block) -> Result<(), PortError>) {
         for _ in 0..100 {
             match look(Block::find(12).unwrap()) {

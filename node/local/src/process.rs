@@ -1,4 +1,4 @@
-//! One `dynamo-node` as a child process.
+//! Runs one `dynamo-node` as a child process.
 
 use std::{
     ffi::OsStr,
@@ -14,16 +14,16 @@ use tokio::process::{Child, Command};
 
 use crate::{error::Error, ports::Addresses, settings::Place};
 
-/// A log larger than this is set aside at the next start, as `node.log.1`.
+/// A log larger than this is rotated to `node.log.1` at the next start.
 const LOG_BYTES_MAX: u64 = 16 << 20;
-/// For the kernel to take a killed process away.
+/// Time to wait for a killed process to exit.
 const KILL_LIMIT: Duration = Duration::from_secs(2);
-/// Lines of a log that errors show.
+/// Number of log lines included in errors.
 const TAIL_LINES: usize = 15;
-/// Bytes that hold them.
+/// Number of bytes read from the end of the log to find those lines.
 const TAIL_BYTES: u64 = 16 << 10;
 
-/// What a node is started with.
+/// The parameters for starting a node.
 #[derive(Debug)]
 pub(crate) struct Start<'a> {
     pub(crate) binary: &'a Path,
@@ -32,15 +32,15 @@ pub(crate) struct Start<'a> {
     pub(crate) addresses: Addresses,
     pub(crate) seeds: &'a [String],
     pub(crate) options: &'a [String],
-    /// Of the whole ring.
+    /// Number of nodes in the ring.
     pub(crate) nodes: usize,
 }
 
-/// A running child; dropped, it is killed.
+/// A child process. Dropping it kills the process.
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
-    /// The process id it had from the start, also after it has ended.
+    /// The process id, which stays available after the process has exited.
     pub(crate) id: u32,
     pub(crate) paused: bool,
 }
@@ -65,14 +65,14 @@ impl Process {
             .chain([start.binary.as_os_str()]);
         let mut command = Command::new(words.next().unwrap_or_default());
         command.args(words);
-        // A variable of the caller's, meant for another node, must not get in.
+        // Do not inherit the caller's `DYNAMO_*` variables, which may be meant for another node.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("DYNAMO_") {
                 command.env_remove(name);
             }
         }
         command
-            // No flag, which nodes of earlier releases would refuse.
+            // An environment variable, because nodes of earlier releases would reject an unknown flag.
             .env("DYNAMO_NODES_SHARING_MEMORY", start.nodes.to_string())
             .arg("--data-dir")
             .arg(dir.join("data"))
@@ -91,7 +91,8 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(copy)
             .stderr(log)
-            // Away from the terminal's Ctrl-C: we tell the nodes ourselves.
+            // A separate process group keeps the terminal's Ctrl-C from reaching the node. The ring signals
+            // its nodes itself.
             .process_group(0)
             .kill_on_drop(true);
         let child = command.spawn().map_err(Error::process("start", member))?;
@@ -103,14 +104,15 @@ impl Process {
         })
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, or `None` if the process is still running.
     pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// A process that has ended takes no signal.
+    /// Sends a signal. Does nothing if the process has already been reaped.
     pub(crate) fn signal(&mut self, signal: Signal) -> std::io::Result<()> {
-        // An id that was waited for may be another process' by now; `id` is None then.
+        // The pid of a reaped process may have been reused; `Child::id` returns `None` once the process is
+        // reaped.
         let pid = self
             .child
             .id()
@@ -121,12 +123,12 @@ impl Process {
         }
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits until the process has exited.
     pub(crate) async fn kill(&mut self) -> std::io::Result<()> {
         self.child.kill().await
     }
 
-    /// SIGKILL, and waits for a moment, without a runtime.
+    /// Sends SIGKILL and blocks for up to `KILL_LIMIT` until the process has exited. Needs no async runtime.
     pub(crate) fn kill_now(&mut self) {
         let _ = self.child.start_kill();
         let deadline = Instant::now() + KILL_LIMIT;
@@ -135,7 +137,7 @@ impl Process {
         }
     }
 
-    /// Waits until it has ended; None if it has not within the limit.
+    /// Waits for the process to exit. Returns `None` if it is still running after `limit`.
     pub(crate) async fn wait(&mut self, limit: Duration) -> std::io::Result<Option<ExitStatus>> {
         tokio::time::timeout(limit, self.child.wait())
             .await
@@ -144,12 +146,12 @@ impl Process {
     }
 }
 
-/// The log of the node in this directory.
+/// Returns the path of the log file in a node's directory.
 pub(crate) fn log_path(dir: &Path) -> PathBuf {
     dir.join("node.log")
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log, indented for an error message.
 pub(crate) fn log_tail(path: &Path) -> String {
     let text = read_tail(path).unwrap_or_else(|error| format!("(cannot be read: {error})"));
     let lines: Vec<&str> = text.lines().collect();

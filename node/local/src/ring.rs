@@ -1,4 +1,5 @@
-//! [`LocalRing`]: starts the processes, makes them one ring, and takes single nodes and zones away and back.
+//! [`LocalRing`] starts the node processes, forms a ring from them, and kills, stops, pauses and restarts
+//! nodes and zones.
 
 mod admit;
 
@@ -22,25 +23,26 @@ use crate::{
     watchdog::Watchdog,
 };
 
-/// For all nodes of a start to become valid; a start takes a second or two.
+/// Timeout for all nodes to become ready. Startup normally takes a second or two.
 const READY_LIMIT: Duration = Duration::from_mins(1);
-/// Between two looks at a node that is not valid yet.
+/// Interval between readiness checks.
 const POLL: Duration = Duration::from_millis(50);
-/// Between SIGTERM and SIGKILL: above the nodes' own grace of 20 s.
+/// Time between SIGTERM and SIGKILL. Longer than the nodes' own 20 s shutdown grace period.
 const STOP_LIMIT: Duration = Duration::from_secs(25);
-/// Each node is told so many others: the first ones, because node 1 is where the ring begins.
+/// Number of seeds per node. The seeds are the lowest-numbered other nodes, because node 1 bootstraps the
+/// ring.
 const SEEDS: usize = 2;
 
-/// What is waited for.
+/// A condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Until {
-    /// Every running node serves.
+    /// Every running node serves requests.
     Serving,
-    /// Each also reaches all others.
+    /// Every node serves requests and reaches all its peers.
     Acquainted,
 }
 
-/// A ring of child processes. Dropped, it kills them.
+/// A ring of child processes. Dropping it kills them.
 #[derive(Debug)]
 pub struct LocalRing {
     settings: Settings,
@@ -49,20 +51,21 @@ pub struct LocalRing {
     created: bool,
     ports: Block,
     secure: Option<Secure>,
-    // Before the watchdog: children go first.
+    // Declared before `watchdog`, so that the children are dropped first.
     nodes: Vec<Node>,
     watchdog: Watchdog,
 }
 
 impl LocalRing {
-    /// Starts every node of the stored ring, or of a new one, and waits until all of them are valid and reach each other.
+    /// Starts all nodes of the stored ring, or of a new ring, and waits until they are ready and reach each
+    /// other.
     ///
     /// # Errors
-    /// If the shape, the directory or the ports cannot be had, or a node ends or is not valid in time. Nothing is left
-    /// running then; data that is there stays.
+    /// If the layout is invalid, the directory or the ports are unavailable, or a node exits or does not
+    /// become ready in time. No process is left running, and existing data is kept.
     pub async fn start(settings: Settings) -> Result<Self, Error> {
         if !Directory::has_ring(&settings.dir) {
-            // Before anything is made, so that a mistake leaves no directory behind.
+            // Validate before creating anything, so that an invalid layout leaves no directory behind.
             settings.wanted.to_layout()?;
         }
         let directory = Directory::open(&settings.dir)?;
@@ -105,37 +108,38 @@ impl LocalRing {
             watchdog,
         };
         ring.launch("all")?;
-        // One that was asked too early counts as unreachable until it is probed: the first writes would go to fallbacks.
+        // A peer that was contacted before it listened counts as unreachable until the next probe. Wait for
+        // that, or the first writes would go to fallback nodes.
         ring.wait(Until::Acquainted).await?;
         Ok(ring)
     }
 
-    /// The nodes, by number.
+    /// Returns the nodes, ordered by number.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The shape.
+    /// Returns the ring's layout.
     pub fn layout(&self) -> Layout {
         self.description.layout
     }
 
-    /// Where data and logs are, as an absolute path.
+    /// Returns the absolute path of the directory for data and logs.
     pub fn dir(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Whether this start made the ring, rather than found it.
+    /// Returns true if this start created the ring, and false if it reused a stored ring.
     pub fn created(&self) -> bool {
         self.created
     }
 
-    /// First port of its block.
+    /// Returns the first port of the ring's port block.
     pub fn port_base(&self) -> u16 {
         self.ports.base()
     }
 
-    /// R and W of requests that name none.
+    /// Returns the default quorums (R, W).
     pub fn quorums(&self) -> (u32, u32) {
         let majority = self.layout().majority();
         let Settings {
@@ -146,31 +150,31 @@ impl LocalRing {
         (read_quorum.unwrap_or(majority), write_quorum.unwrap_or(majority))
     }
 
-    /// The larger of the two.
+    /// Returns the larger of the default R and W.
     pub fn quorum(&self) -> u32 {
         let (r, w) = self.quorums();
         r.max(w)
     }
 
-    /// `host:port` of every node's client port.
+    /// Returns the `host:port` address of every node's client port.
     pub fn endpoints(&self) -> Vec<String> {
         endpoints(&self.nodes)
     }
 
-    /// The folder of credentials by which its nodes know their user; none without TLS.
+    /// Returns the directory with the user's client credentials, or `None` without TLS.
     pub fn credentials(&self) -> Option<&Path> {
         self.secure.as_ref().map(|secure| secure.user.as_path())
     }
 
-    /// A stub of a node's admin port, for what this program has no method for; the error is for people.
+    /// Connects to a node's admin port, for RPCs that `LocalRing` has no method for.
     ///
     /// # Errors
-    /// If the node cannot be reached.
+    /// A human-readable message if the node is unreachable.
     pub async fn admin(&self, node: &Node) -> Result<AdminClient<Channel>, String> {
         admin::connect(self.at(node)).await
     }
 
-    /// The admin port of a node, as its user reaches it.
+    /// Returns a node's admin address with the user's credentials.
     fn at(&self, node: &Node) -> At<'_> {
         At {
             admin: node.addresses.admin,
@@ -178,7 +182,8 @@ impl LocalRing {
         }
     }
 
-    /// Starts what `target` names (a node, a zone, or `all`) and does not run; [`LocalRing::ready`] waits for it.
+    /// Starts the nodes in `target` (a node, a zone, or `all`) that are not running. Use [`LocalRing::ready`]
+    /// to wait for them.
     ///
     /// # Errors
     /// If there is no such node or zone, or a process cannot be started.
@@ -192,22 +197,22 @@ impl LocalRing {
         Ok(())
     }
 
-    /// [`LocalRing::launch`], and waits until every running node serves.
+    /// Calls [`LocalRing::launch`], then waits until every running node serves requests.
     ///
     /// # Errors
-    /// As both.
+    /// As [`LocalRing::launch`] and [`LocalRing::ready`].
     pub async fn start_again(&mut self, target: &str) -> Result<(), Error> {
         self.launch(target)?;
         self.ready().await
     }
 
-    /// Kills what `target` names with SIGKILL: no goodbye, nothing flushed.
+    /// Kills the nodes in `target` with SIGKILL, so they neither shut down cleanly nor flush.
     ///
     /// # Errors
     /// If there is no such node or zone, or a process cannot be killed.
     pub async fn kill(&mut self, target: &str) -> Result<(), Error> {
         let targets = self.resolve(target)?;
-        // All at once, as a zone goes.
+        // Signal all nodes before waiting for any, so that they fail simultaneously, as in a zone outage.
         for &index in &targets {
             self.signal_node(index, Signal::KILL)?;
         }
@@ -224,16 +229,16 @@ impl LocalRing {
         Ok(())
     }
 
-    /// Stops what `target` names with SIGTERM, all at the same time, and waits until it has gone.
+    /// Sends SIGTERM to all nodes in `target` at once and waits until they have exited.
     ///
     /// # Errors
-    /// If there is no such node or zone; if a node ends otherwise than with status 0, or must be killed after 25 s. All
-    /// are gone then all the same.
+    /// If there is no such node or zone, or a node exits with a non-zero status or has to be killed after 25
+    /// s. In the last two cases all the nodes have still exited.
     pub async fn stop(&mut self, target: &str) -> Result<(), Error> {
         let targets = self.resolve(target)?;
         for &index in &targets {
             self.signal_node(index, Signal::TERM)?;
-            // A paused process takes no other signal.
+            // A paused process handles SIGTERM only after it is resumed.
             self.signal_node(index, Signal::CONT)?;
         }
         let deadline = Instant::now() + STOP_LIMIT;
@@ -245,7 +250,7 @@ impl LocalRing {
         result
     }
 
-    /// Stops what `target` names with SIGSTOP: it keeps its connections and answers nothing.
+    /// Pauses the nodes in `target` with SIGSTOP. They keep their connections open but do not respond.
     ///
     /// # Errors
     /// If there is no such node or zone, or a process cannot be signalled.
@@ -253,7 +258,7 @@ impl LocalRing {
         self.set_paused(target, true)
     }
 
-    /// Lets what `target` names go on.
+    /// Resumes the nodes in `target` with SIGCONT.
     ///
     /// # Errors
     /// If there is no such node or zone, or a process cannot be signalled.
@@ -261,7 +266,7 @@ impl LocalRing {
         self.set_paused(target, false)
     }
 
-    /// Exchanges the places of two nodes that do not run: each comes back at the other's addresses.
+    /// Swaps the network locations of two stopped nodes, so that each restarts at the other's addresses.
     ///
     /// # Errors
     /// If there is no such node.
@@ -273,10 +278,10 @@ impl LocalRing {
         Ok(())
     }
 
-    /// Makes every running node a member and waits until all serve.
+    /// Joins every running node to the ring and waits until all of them serve requests.
     ///
     /// # Errors
-    /// If one ends or does not serve after 60 s: with its last words.
+    /// If a node exits or is not ready within 60 s. The error includes the last lines of its log.
     pub async fn ready(&mut self) -> Result<(), Error> {
         self.wait(Until::Serving).await
     }
@@ -308,13 +313,13 @@ impl LocalRing {
         }
     }
 
-    /// Nodes that ended without being asked to, since the last call.
+    /// Returns an error for each node that has exited unexpectedly since the last call.
     pub fn ended(&mut self) -> Vec<Error> {
         let ended = (0..self.nodes.len()).filter_map(|index| self.ended_node(index));
         ended.collect()
     }
 
-    /// What a node says about itself; the error is for people.
+    /// Fetches a node's status. The error is a human-readable message.
     pub async fn status(&self, member: &str) -> Result<StatusResponse, String> {
         match self.nodes.iter().find(|node| node.member == member) {
             Some(node) => admin::status(self.at(node)).await,
@@ -352,7 +357,7 @@ impl LocalRing {
             log_level,
             ..
         } = &self.settings;
-        // They share this machine's processors.
+        // The nodes share this machine's CPUs.
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
         let share = (processors / self.nodes.len().max(1)).max(1);
         let threads = self.settings.threads.unwrap_or(share);
@@ -452,7 +457,7 @@ impl LocalRing {
         }
     }
 
-    /// Takes note that a process has ended, if it has.
+    /// If the node's process has exited, unregisters it and returns its exit status.
     fn forget_if_ended(&mut self, index: usize) -> Option<ExitStatus> {
         let node = &mut self.nodes[index];
         let process = node.process.as_mut()?;

@@ -1,4 +1,4 @@
-//! The folders of a ring with TLS: one for its nodes, one for whoever uses it.
+//! The TLS directories of a ring: one for the nodes and one with the user's client credentials.
 
 use std::path::{Path, PathBuf};
 
@@ -12,10 +12,10 @@ use crate::{
     error::Error,
 };
 
-/// Whose certificate the user's folder holds.
+/// Common name of the user's client certificate.
 const USER: &str = "you";
 
-/// Where they are, and who uses the ring.
+/// The paths of both TLS directories, and the user's credentials.
 #[derive(Debug)]
 pub(crate) struct Secure {
     pub(crate) nodes: PathBuf,
@@ -24,7 +24,7 @@ pub(crate) struct Secure {
 }
 
 impl Secure {
-    /// Writes both, with new keys: nothing that was signed before holds any more.
+    /// Writes both directories with new keys, which invalidates all earlier certificates.
     pub(crate) fn write(dir: &Path, endpoints: &str) -> Result<Self, Error> {
         let (nodes, user) = (dir.join("security/nodes"), dir.join("security/user"));
         let failed = |error: rcgen::Error| Error::Security(error.to_string());
@@ -62,7 +62,7 @@ impl Secure {
     }
 }
 
-/// The user may do everything, and nobody else anything.
+/// Returns a policy that requires TLS and grants full access to the user only.
 fn policy() -> Policy {
     let all = || vec!["*".to_owned()];
     Policy {

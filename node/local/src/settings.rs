@@ -1,4 +1,4 @@
-//! How a ring is run, and where its programs are.
+//! Settings of a local ring, and lookup of the workspace's binaries.
 
 use std::{
     net::Ipv4Addr,
@@ -7,51 +7,52 @@ use std::{
 
 use crate::{error::Error, layout::Wanted};
 
-/// How a ring is run. What is not fixed with its data may differ from start to start.
+/// Settings of a local ring. All except the layout may change between starts.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Where data, logs and the ring's description are.
+    /// Directory for data, logs and `ring.json`.
     pub dir: PathBuf,
-    /// The shape; must agree with what `dir` holds.
+    /// The requested layout. It must match the ring stored in `dir`, if there is one.
     pub wanted: Wanted,
-    /// The program `dynamo-node`: see [`program`].
+    /// Path of the `dynamo-node` binary; see [`program`].
     pub node_program: PathBuf,
-    /// First port of the ring's block; None: the stored one, or the first free block.
+    /// First port of the ring's port block. `None` uses the stored port, or else the first free block.
     pub port_base: Option<u16>,
-    /// R of requests that name none; None: a majority.
+    /// Default read quorum R. `None` means a majority of N.
     pub read_quorum: Option<u32>,
-    /// W of requests that name none; None: a majority.
+    /// Default write quorum W. `None` means a majority of N.
     pub write_quorum: Option<u32>,
-    /// `every` or `interval`; None: the node's default.
+    /// Value of the nodes' `--durability` flag, such as `every` or `interval`. `None` uses the node's
+    /// default.
     pub durability: Option<String>,
-    /// Threads that serve requests in each node; None: its share of the machine's processors.
+    /// Request threads per node. `None` divides the machine's CPUs among the nodes.
     pub threads: Option<usize>,
-    /// Whether the nodes speak TLS, and serve only who has
+    /// Enables TLS. The nodes then serve only clients that use
     /// [`LocalRing::credentials`](crate::LocalRing::credentials).
     pub tls: bool,
-    /// Whether clients, administrators and browsers reach the nodes at every address of the machine, and not only on loopback.
+    /// Makes the client, admin and HTTP ports listen on all interfaces instead of only loopback.
     pub expose: bool,
-    /// More flags for every node.
+    /// Additional command-line flags for every node.
     pub options: Vec<String>,
-    /// Where each node runs; left out, all on loopback.
+    /// Network location of each node, by index. Nodes without an entry run on loopback.
     pub places: Vec<Place>,
     /// Log filter of the nodes.
     pub log_level: String,
-    /// Told what is going on, in a line at a time.
+    /// Callback that receives progress messages, one line at a time.
     pub progress: fn(&str),
 }
 
-/// A network of a node's own.
+/// The network location of a node, such as its own network namespace.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// Its address there.
+    /// The node's IP address in that network.
     pub ip: Ipv4Addr,
-    /// The command that runs a program there, which follows it; with the same process id.
+    /// A command prefix that runs a binary in that network. The binary must keep the command's process id.
     pub enter: Vec<String>,
 }
 
 impl Place {
-    /// Where all are that have no place of their own.
+    /// The default location.
     pub(crate) const LOOPBACK: Self = Self {
         ip: Ipv4Addr::LOCALHOST,
         enter: Vec::new(),
@@ -59,7 +60,7 @@ impl Place {
 }
 
 impl Settings {
-    /// The default shape and settings.
+    /// Returns the default layout and settings.
     pub fn new(dir: impl Into<PathBuf>, node_program: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -80,11 +81,11 @@ impl Settings {
     }
 }
 
-/// One of the workspace's programs: in `folder` if one is named, else beside the running program, or, for a test, one
-/// level above it.
+/// Finds one of the workspace's binaries. Searches `folder` if given; otherwise the directory of the running
+/// executable and then its parent, which is needed for tests.
 ///
 /// # Errors
-/// If it is not there; the message names the command that builds it.
+/// If the binary is not found. The message names the command that builds it.
 pub fn program(name: &str, folder: Option<&Path>) -> Result<PathBuf, Error> {
     let beside = std::env::current_exe().map_err(Error::process("find", "the running program"))?;
     let folders: Vec<&Path> = match folder {

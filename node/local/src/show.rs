@@ -1,26 +1,26 @@
-//! What a person reads.
+//! Terminal output: the startup banner, tables, and progress and error messages.
 
 use std::{fmt::Display, io::Write as _, time::Duration};
 
 use dynamo_local::{LocalRing, Running};
 
-/// A line or more on standard output. That nobody reads it is no reason to stop a ring.
+/// Prints to standard output. Write errors are ignored, so that a closed pipe does not stop the ring.
 pub(crate) fn say(text: impl Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// What goes on, on standard error.
+/// Prints a progress message to standard error.
 pub(crate) fn progress(text: &str) {
     let _ = writeln!(std::io::stderr(), "dynamo-local: {text}");
 }
 
-/// An error, on standard error.
+/// Prints an error to standard error.
 pub(crate) fn complain(error: &dyn Display) {
     let _ = writeln!(std::io::stderr(), "dynamo-local: error: {error}");
 }
 
-/// What runs, and how to talk to it.
+/// Returns the startup banner, which lists the nodes and shows how to connect to them.
 pub(crate) fn banner(ring: &LocalRing, took: Duration) -> String {
     let layout = ring.layout();
     let what = if ring.created() {
@@ -73,7 +73,7 @@ pub(crate) fn banner(ring: &LocalRing, took: Duration) -> String {
     )
 }
 
-/// The nodes in columns.
+/// Formats the nodes as a table.
 pub(crate) fn table(ring: &LocalRing) -> String {
     let header = ["MEMBER", "ZONE", "CLIENTS", "ADMIN", "HTTP", "PID", "LOG"].map(str::to_owned);
     let rows = ring.nodes().iter().map(|node| {
@@ -100,7 +100,7 @@ pub(crate) fn table(ring: &LocalRing) -> String {
     columns(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
 }
 
-/// Left-aligned columns, two spaces apart.
+/// Formats rows as left-aligned columns, two spaces apart.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let mut widths = [0; N];
     for row in rows {
@@ -118,7 +118,7 @@ pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// `host:port` of every admin port, with commas.
+/// Returns the comma-separated `host:port` addresses of all admin ports.
 pub(crate) fn admins(ring: &LocalRing) -> String {
     ring.nodes()
         .iter()
@@ -127,7 +127,7 @@ pub(crate) fn admins(ring: &LocalRing) -> String {
         .join(",")
 }
 
-/// What to expect of quorums that are unusual.
+/// Returns a warning about stale reads if R + W <= N.
 fn quorum_note(ring: &LocalRing) -> Option<String> {
     let (r, w) = ring.quorums();
     let factor = ring.layout().factor;
@@ -140,7 +140,7 @@ pub(crate) fn prompt_hint() -> String {
     "A tour of what makes it a Dynamo: type `tour`. All commands: `help`. Ctrl-C stops the nodes; the data stay.\n".to_owned()
 }
 
-/// For those who have no prompt.
+/// Returns instructions for a manual tour, printed when there is no interactive prompt.
 pub(crate) fn tour_by_hand() -> String {
     "A tour by hand (in a terminal there is a prompt here, whose `tour` does it; `make tour` does it unattended):
   dynamoctl put basket milk

@@ -1,4 +1,5 @@
-//! What of a ring outlives its processes: the directory with its description, locked while it runs.
+//! The persistent state of a ring: its directory and `ring.json`. The directory is locked while the ring
+//! runs.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -12,30 +13,31 @@ use crate::{
     layout::{Layout, Wanted},
 };
 
-/// Describes the ring.
+/// Name of the file that describes the ring.
 const FILE: &str = "ring.json";
-/// Its format.
+/// Format version of `ring.json`.
 const FORMAT: u32 = 1;
 
-/// `ring.json`.
+/// The contents of `ring.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Description {
     format: u32,
     pub(crate) cluster_id: uuid::Uuid,
     pub(crate) layout: Layout,
-    /// None until a block of ports was found.
+    /// `None` until a block of ports has been allocated.
     pub(crate) port_base: Option<u16>,
 }
 
-/// A directory that this process alone uses.
+/// A ring directory, exclusively locked by this process.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
     lock: File,
 }
 
-/// A child process that has been forked and not begun yet holds every open file; closing this one would not unlock it.
+/// Unlocks explicitly. A child between fork and exec shares all open files, so closing the file might not
+/// release the lock.
 impl Drop for Directory {
     fn drop(&mut self) {
         let _ = self.lock.unlock();
@@ -43,10 +45,10 @@ impl Drop for Directory {
 }
 
 impl Directory {
-    /// Makes and locks it.
+    /// Creates the directory if necessary, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
         fs::create_dir_all(path).map_err(Error::file("make the directory", path))?;
-        // Nodes get absolute paths, and so do people.
+        // Use an absolute path, both for the nodes and in messages.
         let path = path.canonicalize().map_err(Error::file("resolve", path))?;
         let lock = path.join("ring.lock");
         let file = OpenOptions::new()
@@ -65,7 +67,7 @@ impl Directory {
         }
     }
 
-    /// Whether a ring is stored there.
+    /// Returns true if a ring is stored in `path`.
     pub(crate) fn has_ring(path: &Path) -> bool {
         path.join(FILE).exists()
     }
@@ -74,12 +76,13 @@ impl Directory {
         &self.path
     }
 
-    /// Where one node keeps its data and its log.
+    /// Returns the directory for a node's data and log.
     pub(crate) fn of_member(&self, member: &str) -> PathBuf {
         self.path.join(member)
     }
 
-    /// The stored ring, or a new one of the shape that is wanted; `true` if it is new.
+    /// Loads the stored ring's description, or builds a new one with the requested layout. The flag is true
+    /// if the ring is new.
     pub(crate) fn load_or_create(&self, wanted: Wanted) -> Result<(Description, bool), Error> {
         let Some(stored) = self.load()? else {
             self.check_empty()?;
@@ -106,7 +109,7 @@ impl Directory {
         Ok((stored, false))
     }
 
-    /// Replaces the description as a whole.
+    /// Atomically replaces `ring.json`.
     pub(crate) fn save(&self, description: &Description) -> Result<(), Error> {
         let path = self.file();
         let partial = path.with_extension("json.partial");
@@ -136,7 +139,8 @@ impl Directory {
         Ok(Some(description))
     }
 
-    /// A directory with somebody's files in it is no place for a ring, and nothing to tell people to delete.
+    /// Rejects a directory that contains unrelated files, because error messages advise deleting a ring's
+    /// directory.
     fn check_empty(&self) -> Result<(), Error> {
         let entries = fs::read_dir(&self.path).map_err(Error::file("list", &self.path))?;
         for entry in entries {
@@ -203,7 +207,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = Directory::open(dir.path()).unwrap();
         assert!(matches!(Directory::open(dir.path()), Err(Error::Running { .. })));
-        // As in a child that has been forked and not begun yet.
+        // Simulates a child between fork and exec, which shares the open file.
         let shared = first.lock.try_clone().unwrap();
         drop(first);
         assert!(Directory::open(dir.path()).is_ok());

@@ -1,6 +1,7 @@
-//! A guided tour: versions that nobody overwrites (paper: §4.4), and a zone that nobody misses (§4.5, §4.6).
+//! A guided tour of concurrent writes and siblings (paper: §4.4) and of surviving a zone outage (§4.5, §4.6).
 //!
-//! Every step says what it shows, prints the `dynamoctl` command, runs it, shows its output, and checks it.
+//! Each step prints an explanation and a `dynamoctl` command, runs the command, and shows and checks its
+//! output.
 
 use std::{
     path::PathBuf,
@@ -13,40 +14,41 @@ use tokio::{process::Command, sync::mpsc};
 
 use crate::show::{self, say};
 
-/// The program `dynamoctl`. It is looked for when it is needed: the first `make run` compiles it while the ring runs.
+/// Locates the `dynamoctl` binary. The lookup is lazy because the first `make run` compiles `dynamoctl` while
+/// the ring is already running.
 #[derive(Debug, Clone)]
 pub(crate) struct Ctl {
     folder: Option<PathBuf>,
 }
 
-/// What leads from one step to the next.
+/// How the tour advances to the next step.
 pub(crate) enum Pace<'a> {
-    /// Nothing: one after the other.
+    /// Run all steps without pausing.
     Unattended,
-    /// The Enter key.
+    /// Wait for the Enter key.
     Enter(&'a mut mpsc::Receiver<String>),
 }
 
-/// Why a tour ended before its end.
+/// The reason a tour ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TourEnd {
-    /// The reader has seen enough.
+    /// The user left the tour.
     #[error("left")]
     Left,
-    /// A command did not do what the tour says it does.
+    /// A command produced an unexpected result.
     #[error("the tour expected that {expected}, but {found}")]
     Unexpected { expected: String, found: String },
     #[error("the tour needs dynamoctl, which the first `make run` compiles while the ring runs: {0}")]
     NoCtl(Error),
-    /// `dynamoctl` cannot be run.
+    /// `dynamoctl` could not be run.
     #[error("cannot run {program}: {source}")]
     Ctl { program: String, source: std::io::Error },
-    /// A node did not start or stop.
+    /// A node failed to start or stop.
     #[error(transparent)]
     Ring(#[from] Error),
 }
 
-/// One tour of one ring.
+/// The state of a running tour.
 pub(crate) struct Tour<'a> {
     ring: &'a mut LocalRing,
     ctl: Ctl,
@@ -54,7 +56,7 @@ pub(crate) struct Tour<'a> {
     key: String,
 }
 
-/// What can be lost without a quorum being missed.
+/// A zone or node that can fail without loss of quorum.
 enum Victim {
     Zone(String),
     Node(String),
@@ -65,7 +67,7 @@ impl Ctl {
         Self { folder }
     }
 
-    /// What tells a program where the ring is.
+    /// Returns the environment variables with which a client or `dynamoctl` connects to the ring.
     #[expect(clippy::unused_self, reason = "the names belong to dynamoctl")]
     pub(crate) fn environment(&self, ring: &LocalRing) -> Vec<(&'static str, String)> {
         let credentials = ring.credentials().map(|folder| folder.display().to_string());
@@ -80,7 +82,7 @@ impl Ctl {
 
 impl<'a> Tour<'a> {
     pub(crate) fn new(ring: &'a mut LocalRing, ctl: Ctl, pace: Pace<'a>) -> Self {
-        // A key of its own, because the data of an earlier tour are still there.
+        // Use a fresh key, because data from an earlier tour may still be there.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let key = format!("basket-{}", now.as_secs() % 100_000);
         Self { ring, ctl, pace, key }
@@ -203,7 +205,7 @@ impl<'a> Tour<'a> {
     fn victim(&self) -> Option<Victim> {
         let (layout, quorum) = (self.ring.layout(), self.ring.quorum());
         let nodes = self.ring.nodes();
-        // The first node serves the page on which people watch this.
+        // Spare the first node, because it serves the web page that the user is watching.
         let (first, last) = (nodes.first()?, nodes.last()?);
         if layout.survives_zone(quorum) {
             let another = nodes.iter().rev().find(|node| node.zone() != first.zone());
@@ -213,7 +215,7 @@ impl<'a> Tour<'a> {
         }
     }
 
-    /// Says where to watch what comes next.
+    /// Prints the URL of the web page on which the user can watch the outage.
     fn invite(&self) {
         if let Some(first) = self.ring.nodes().first() {
             let http = first.addresses().http;
@@ -234,7 +236,7 @@ impl<'a> Tour<'a> {
         }
     }
 
-    /// Runs a command before the reader's eyes, and returns what it printed.
+    /// Prints a `dynamoctl` command, runs it, and prints its output. Returns its standard output.
     async fn ctl(&mut self, arguments: &[&str]) -> Result<String, TourEnd> {
         let line = format!("dynamoctl {}", arguments.join(" "));
         say(format!("$ {line}"));
@@ -254,7 +256,7 @@ impl<'a> Tour<'a> {
         Ok(out.into_owned())
     }
 
-    /// The context of the key's current versions.
+    /// Returns the causal context of the key's current versions.
     async fn context(&mut self) -> Result<String, TourEnd> {
         let key = self.key.clone();
         let output = self.quietly(&["get", &key, "--output", "json"]).await?;
@@ -265,7 +267,7 @@ impl<'a> Tour<'a> {
         Ok(context)
     }
 
-    /// That the key has this one value.
+    /// Checks that `value` is the key's only value.
     async fn value_is(&mut self, value: &str) -> Result<(), TourEnd> {
         let key = self.key.clone();
         let output = self.quietly(&["get", &key, "--raw"]).await?;

@@ -1,8 +1,10 @@
-//! Nodes never outlive the process that started them, not even when that is killed with SIGKILL.
+//! Ensures that nodes never outlive the process that started them, even if that process is killed with
+//! SIGKILL.
 //!
-//! A small shell waits on a pipe whose other end only we hold, and knows the nodes' process ids. The kernel closes the
-//! pipe however we end; the shell then stops what is left. (The kernel's own way, a parent-death signal, would need
-//! unsafe code between fork and exec.) Our image has no shell and needs none: all processes end with their container.
+//! A small shell script tracks the nodes' pids and reads from a pipe whose write end only this process holds.
+//! The kernel closes the pipe when this process exits for any reason, and the script then stops the remaining
+//! nodes. (A parent-death signal would need unsafe code between fork and exec.) The container image has no
+//! shell and needs no watchdog, because all processes end with their container.
 
 use std::{
     io::Write as _,
@@ -12,7 +14,8 @@ use std::{
 
 use crate::error::Error;
 
-/// Asks the nodes to stop, which keeps the durability `interval` whole, and kills what has not gone after 5 s.
+/// Sends SIGTERM, so that nodes with `interval` durability lose no writes, then SIGKILL to any node still
+/// running after 5 s.
 const SCRIPT: &str = r#"
 trap '' INT TERM HUP
 pids=
@@ -39,10 +42,11 @@ done
 kill -KILL $pids 2>/dev/null
 "#;
 
-/// Ends when it is dropped; by then every node must have been removed, or it is stopped.
+/// A handle to the watchdog. Dropping it ends the watchdog, which first stops all nodes that are still
+/// registered.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    /// With the pipe as its standard input. None where there is no shell.
+    /// The shell, with the pipe as its standard input. `None` if the system has no shell.
     shell: Option<Child>,
 }
 
@@ -53,7 +57,7 @@ impl Watchdog {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Away from the terminal's Ctrl-C.
+            // A separate process group keeps the terminal's Ctrl-C from reaching the watchdog.
             .process_group(0)
             .spawn();
         let shell = match shell {
@@ -68,9 +72,9 @@ impl Watchdog {
             .map_err(Error::process("talk to", "the watchdog"))
     }
 
-    /// The process has been waited for, so that its id may be given to another one.
+    /// Unregisters a reaped process, whose pid may now be reused.
     pub(crate) fn remove(&mut self, pid: u32) {
-        // A watchdog that has gone kills nobody.
+        // Ignore errors: a watchdog that has exited cannot kill the wrong process.
         let _ = self.tell("remove", pid);
     }
 
@@ -84,7 +88,7 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        // Waiting closes the pipe first.
+        // `wait` closes the pipe first.
         let _ = self.shell.as_mut().map(Child::wait);
     }
 }

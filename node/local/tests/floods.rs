@@ -1,5 +1,5 @@
-//! Clients that send floods of HTTP/2 frames (G26: resets, headers, pings, settings and others) to each port, or
-//! storms of connections (D69). A node still serves others, and its memory stays bounded.
+//! Floods each port with HTTP/2 frames (resets, headers, pings, settings and others), and runs connection
+//! storms. The node must keep serving other clients, with bounded memory.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "in a test they are its failure")]
 
@@ -25,10 +25,10 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Bytes that one flood sends at most, and for how long.
+/// Size and duration limits of one flood.
 const FLOOD_BYTES: usize = 64 << 20;
 const FLOOD_TIME: Duration = Duration::from_secs(1);
-/// What all floods together may add to the most memory that the process ever had.
+/// Maximum growth of the node's peak RSS over all floods.
 const GROWTH_KIB: u64 = 64 << 10;
 
 const HEADERS: u8 = 1;
@@ -50,7 +50,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A header block of a call, as HPACK: nothing of it is kept in the table.
+/// Returns the HPACK header block of a gRPC call, without adding entries to the dynamic table.
 fn call(path: &str) -> Vec<u8> {
     let literal = |block: &mut Vec<u8>, name: &[u8], value: &[u8]| {
         block.extend(name);
@@ -77,7 +77,7 @@ fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// What a flood sends, by the number of the message.
+/// Generates the bytes of a flood from the message number.
 type Frames = Box<dyn FnMut(u32) -> Vec<u8> + Send>;
 
 /// How a flood ended.
@@ -85,13 +85,13 @@ type Frames = Box<dyn FnMut(u32) -> Vec<u8> + Send>;
 enum End {
     /// The node closed the connection.
     Closed,
-    /// The node took no more.
+    /// The node stopped reading.
     Stuck,
-    /// All of it was sent.
+    /// The flood was sent completely.
     Sent,
 }
 
-/// Sends what `next` gives, by the number of the message; reads and throws away the answers if it `listens`.
+/// Sends the messages that `next` generates. If `listens` is true, also reads and discards the responses.
 fn flood(address: SocketAddr, listens: bool, mut next: impl FnMut(u32) -> Vec<u8>) -> End {
     let mut stream = connect(address);
     let (began, mut sent, mut answers) = (Instant::now(), 0, [0; 4 << 10]);
@@ -114,7 +114,7 @@ fn flood(address: SocketAddr, listens: bool, mut next: impl FnMut(u32) -> Vec<u8
     End::Sent
 }
 
-/// Opens so many streams and resets each at once.
+/// Opens streams and resets each immediately.
 fn rapid_reset(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     let block = call(path);
     move |number| {
@@ -125,7 +125,7 @@ fn rapid_reset(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     }
 }
 
-/// One header block that never ends.
+/// Sends one header block that never ends.
 fn continuation(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     let block = call(path);
     let mut more = Vec::new();
@@ -139,7 +139,8 @@ fn continuation(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     }
 }
 
-/// One small entry of the table, named again and again: headers many times their size on the wire.
+/// An HPACK bomb: references one dynamic table entry repeatedly, so that the headers expand to many times
+/// their wire size.
 fn bomb(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     let block = call(path);
     move |number| {
@@ -153,13 +154,13 @@ fn bomb(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     }
 }
 
-/// Calls that never end, far more than one connection may have.
+/// Opens calls that never end, far beyond the per-connection stream limit.
 fn open_streams(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     let block = call(path);
     move |number| frame(HEADERS, END_HEADERS, 2 * number + 1, &block)
 }
 
-/// One call whose body is nothing, in as many frames as fit.
+/// Opens one call and sends an endless series of empty DATA frames.
 fn empty_data(path: &'static str) -> impl FnMut(u32) -> Vec<u8> {
     let block = call(path);
     move |number| match number {
@@ -216,7 +217,7 @@ async fn g26_floods_of_frames_neither_stop_nor_bloat_a_node() {
             for (name, next, must_close) in floods {
                 let what = format!("{name} at {path}, listening: {listens}");
                 let end = tokio::task::spawn_blocking(move || flood(port, listens, next));
-                // While it lasts, others are served.
+                // Other clients are served during the flood.
                 serves(&kv, &what).await;
                 let end = end.await.unwrap();
                 println!("{what}: {end:?}, {} KiB", peak_kib(&ring, 0));
@@ -230,12 +231,12 @@ async fn g26_floods_of_frames_neither_stop_nor_bloat_a_node() {
     ring.stop("all").await.unwrap();
 }
 
-/// How often each writer puts: the processors bear that easily. A ring that has all it can do slows down with
-/// whatever else there is.
+/// Interval between a writer's puts. The load is light, because a saturated ring would slow down under any
+/// additional work.
 const PACE: Duration = Duration::from_millis(20);
 
-/// Puts for a while, four at a time; prints how long they took, and how long it takes another client to come in. Gives the 99th
-/// percentile.
+/// Runs four concurrent writers for `time` and returns the p99 put latency. Also prints the latencies, and
+/// the time a new client needs to connect and read.
 async fn puts(ring: &LocalRing, kv: &Client, time: Duration, what: &str) -> Duration {
     let began = Instant::now();
     let writers = (0..4).map(|writer| async move {
@@ -263,7 +264,8 @@ async fn puts(ring: &LocalRing, kv: &Client, time: Duration, what: &str) -> Dura
     p99
 }
 
-/// Many who do the same for ever. They would have processors of their own; here they get what nobody else wants.
+/// Many clients that repeat one action until stopped. They run at the lowest priority, because real clients
+/// would have their own CPUs.
 struct Storm {
     stop: oneshot::Sender<()>,
     thread: std::thread::JoinHandle<()>,
@@ -289,14 +291,14 @@ impl Storm {
         Self { stop, thread }
     }
 
-    /// Fails if one of them did.
+    /// Stops the storm. Panics if any of its clients failed.
     fn end(self) {
         let _ = self.stop.send(());
         self.thread.join().unwrap();
     }
 }
 
-/// `DYNAMO_TEST_WHOLE` makes it 5,000 connections, and a minute for each storm.
+/// With `DYNAMO_TEST_WHOLE`, uses 5,000 connections and one minute per storm.
 #[tokio::test(flavor = "multi_thread")]
 async fn d69_d16_storms_of_connections_keep_nobody_out() {
     let _alone = alone().await;
@@ -309,21 +311,22 @@ async fn d69_d16_storms_of_connections_keep_nobody_out() {
     let kv = client(&ring).await;
     let node = ring.nodes()[0].addresses().client;
     let calm = puts(&ring, &kv, time, "calm").await;
-    // A second says nothing of speed. What is built quickly bears less than a release, for which twice is enough.
+    // A one-second run is too short to judge latency. A release build stays within 2x; the bound is 5x for
+    // less optimized builds.
     let bears = |p99: Duration| assert!(!is_whole() || p99 < 5 * calm, "{p99:?}, calm {calm:?}");
 
     let storm = Storm::start(silent, move |number| async move {
-        // One after the other, not all in one moment.
+        // Spread the connection attempts over one second.
         tokio::time::sleep(Duration::from_secs(1) * number / silent).await;
         loop {
             let mut stream = tokio::net::TcpStream::connect(node).await.unwrap();
-            // Some say that they begin TLS.
+            // Half of the clients send the start of a TLS handshake.
             if number % 2 == 0 {
                 let _ = stream.write_all(&[0x16, 3, 1]).await;
             }
-            // The node closes it, sooner or later.
+            // The node eventually closes the connection.
             let _ = stream.read(&mut [0]).await;
-            // Not so often that this is a load by itself.
+            // Limit the reconnect rate, so that reconnecting is not a significant load in itself.
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     });
@@ -345,7 +348,8 @@ async fn d69_d16_storms_of_connections_keep_nobody_out() {
             loop {
                 let stream = tokio::net::TcpStream::connect(node).await.unwrap();
                 if let Ok(mut stream) = dynamo_tls::connect(credentials.tls(), "localhost", stream).await {
-                    // In TLS 1.3 the refusal comes after the client's part.
+                    // In TLS 1.3 the rejection arrives after the client has finished its side of the
+                    // handshake.
                     assert!(!matches!(stream.read(&mut [0]).await, Ok(1)));
                 }
             }

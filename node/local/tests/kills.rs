@@ -10,20 +10,20 @@ use dynamo_local::LocalRing;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use support::{Writers, client, folder, judge, settings, until_hints_are_delivered};
 
-/// In all, and in every run of the tests.
+/// Number of kills in the full test and in a regular test run.
 const KILLS: (u64, u64) = (100, 30);
-/// Between a kill and the next one, at random. A node needs about this long to open its store, so that some are killed while they
-/// recover, and at times two or three are down at once.
+/// Random interval between kills. A node needs about this long to open its store, so some nodes are killed
+/// during recovery and sometimes two or three are down at once.
 const PAUSE_MS: std::ops::Range<u64> = 100..500;
 /// How long a killed node stays down.
 const DOWN_MS: std::ops::Range<u64> = 0..200;
 const NODES: u32 = 5;
 const WRITERS: u32 = 8;
 const KEYS_PER_WRITER: u32 = 100;
-/// Fewer would prove little.
+/// Minimum number of acknowledged writes per kill for the test to be meaningful.
 const ACKED_PER_KILL: u64 = 20;
 
-/// Durability `every`: kill -9 of a node at random moments under load, again and again: 0 acknowledged writes lost.
+/// With durability `every`, repeated `kill -9` at random moments under load loses no acknowledged write.
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_lose_no_acknowledged_write() {
     let seed = std::env::var("SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
@@ -39,11 +39,11 @@ async fn kills_lose_no_acknowledged_write() {
     let began = Instant::now();
     let kills = dynamo_history::explored(KILLS.0, KILLS.1);
     for _ in 0..kills {
-        // Random moments are what this test is about, so here time passes and no condition is waited for.
+        // This test needs random timing, so it sleeps instead of waiting for a condition.
         tokio::time::sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         let victim = format!("node-{}", random.random_range(1..=NODES));
         ring.kill(&victim).await.unwrap();
-        // As above.
+        // The downtime is random too.
         tokio::time::sleep(Duration::from_millis(random.random_range(DOWN_MS))).await;
         ring.launch(&victim).unwrap();
         let ended = ring.ended();
@@ -57,7 +57,7 @@ async fn kills_lose_no_acknowledged_write() {
     ring.ready().await.unwrap();
     let did = writers.stop().await;
 
-    // What is read now has been read back from every disk.
+    // Restart all nodes, so that the final reads come from disk.
     ring.kill("all").await.unwrap();
     ring.start_again("all").await.unwrap();
     until_hints_are_delivered(&ring).await;

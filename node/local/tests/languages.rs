@@ -1,5 +1,5 @@
-//! Clients in other languages, as docs/clients.md says how to make them: its commands and programs are run as they stand
-//! there, on a real ring. Needs Python, Go, Maven, Node, and what they fetch from their registries.
+//! Runs the commands and example code of docs/clients.md verbatim against a real ring. Requires Python, Go,
+//! Maven, Node and access to their package registries.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "in a test they are its failure")]
 
@@ -16,17 +16,18 @@ use dynamo_client::Context;
 use dynamo_local::LocalRing;
 use support::{client, folder, settings};
 
-/// The address in the programs.
+/// The server address used in the examples.
 const SERVICE: &str = "demo-nodes.shop.svc:7700";
 
-/// The first block of code of this kind below a heading.
+/// Returns the first code block of type `kind` below `heading`.
 fn block<'a>(page: &'a str, heading: &str, kind: &str) -> &'a str {
     let (_, section) = page.split_once(&format!("\n## {heading}")).unwrap();
     let (_, block) = section.split_once(&format!("```{kind}\n")).unwrap();
     block.split_once("```").unwrap().0
 }
 
-/// Runs lines of shell there, with the tools that the page's commands take for granted; returns what they print.
+/// Runs shell commands in `place`, with the tools that the page assumes on `PATH`. Returns their standard
+/// output.
 fn shell(place: &Path, lines: &str) -> String {
     let tools = place.join("tools");
     let python = place.join("python/bin");
@@ -72,7 +73,7 @@ async fn the_programs_of_the_page_read_merge_and_write() {
     shell(place, block(&page, "Python", "sh"));
     program("Python", "python", "main.py");
     assert_eq!(shell(place, "python main.py"), "milk,onion,potato\n");
-    // The recipes go on with that program.
+    // The recipes continue the Python example.
     let recipes = [
         "Python",
         "A cart",
@@ -91,7 +92,7 @@ async fn the_programs_of_the_page_read_merge_and_write() {
         "milk,onion,potato\nb'onion'\nb'alice'\nNone\n3\n"
     );
 
-    // The compiler of protocols that Python brings along.
+    // Use the `protoc` bundled with Python's `grpc_tools`.
     let protoc = place.join("tools/protoc");
     fs::write(&protoc, "#!/bin/sh\nexec python -m grpc_tools.protoc \"$@\"\n").unwrap();
     fs::set_permissions(&protoc, fs::Permissions::from_mode(0o755)).unwrap();
@@ -103,7 +104,7 @@ async fn the_programs_of_the_page_read_merge_and_write() {
     fs::create_dir_all(place.join("src/main/java")).unwrap();
     fs::write(place.join("pom.xml"), block(&page, "Java", "xml")).unwrap();
     program("Java", "java", "src/main/java/Shop.java");
-    // Maven ends with a reset of colours, even where there is no terminal.
+    // Maven ends its output with an ANSI colour reset, even without a terminal.
     let told = shell(place, "mvn --quiet compile exec:java").replace("\u{1b}[0m", "");
     assert_eq!(told, "milk,onion,potato\n");
 

@@ -1,6 +1,6 @@
-//! What users do who have no checkout: they install `dynamoctl` from a git repository, or from packed crates,
-//! and build a program of their own on `dynamo-client`. They begin in an empty folder, without a C++ compiler,
-//! cmake or `protoc`, and use what they get on a real ring.
+//! Tests for users without a checkout: installing `dynamoctl` from a git repository or from packaged crates,
+//! and building an application on `dynamo-client`. Each test starts in an empty directory, without a C++
+//! compiler, cmake or `protoc`, and runs the result against a real ring.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "in a test they are its failure")]
 
@@ -17,9 +17,10 @@ use dynamo_local::LocalRing;
 use support::{alone, client, folder, settings};
 use tempfile::TempDir;
 
-/// All that users need: Rust, and the C compiler with its binutils, by which Rust links.
+/// The only tools that users need: Rust, plus the C compiler and binutils for linking.
 const TOOLS: [&str; 6] = ["cargo", "rustc", "cc", "ld", "as", "ar"];
-/// Beginnings of the variables that users may have. Others are from this workspace, and would help.
+/// Prefixes of the environment variables that are passed through. Others come from this workspace and could
+/// hide a failure.
 const VARIABLES: [&str; 12] = [
     "HOME",
     "CARGO_HOME",
@@ -42,13 +43,13 @@ fn root() -> PathBuf {
         .unwrap()
 }
 
-/// A place outside of the checkout.
+/// A user's environment outside the checkout.
 struct Outside {
-    /// The only folder with programs.
+    /// The only directory on `PATH`.
     tools: TempDir,
-    /// Where the user is.
+    /// The user's working directory.
     empty: TempDir,
-    /// Stays for the next run, so that dependencies are compiled once.
+    /// Persists across test runs, so that dependencies are compiled only once.
     kept: PathBuf,
 }
 
@@ -75,9 +76,9 @@ impl Outside {
         }
     }
 
-    /// A command as the user types it.
+    /// Returns a command that runs in the user's environment.
     fn command(&self, program: impl AsRef<Path>, args: &[&str]) -> Command {
-        // A name is one of the tools; of an absolute path `join` keeps all.
+        // A bare name resolves to one of the tools; `join` leaves an absolute path unchanged.
         let program = self.tools.path().join(program);
         let known = |name: &str| VARIABLES.iter().any(|known| name.starts_with(known));
         let mut command = Command::new(program);
@@ -87,15 +88,16 @@ impl Outside {
             .env_clear()
             .envs(env::vars().filter(|(name, _)| known(name)))
             .env("PATH", self.tools.path())
-            // These only save time.
+            // These settings only speed up the build.
             .env("CARGO_TARGET_DIR", self.kept.join("target"))
             .env("CARGO_PROFILE_DEV_DEBUG", "false")
             .env("CARGO_INCREMENTAL", "0");
         command
     }
 
-    /// A git repository of what the checkout holds now, committed or not. Its place, and the commit of equal
-    /// contents, are always the same: cargo keeps a copy of each.
+    /// Returns a git repository with the checkout's current contents, including uncommitted changes. The path
+    /// is fixed and the commit hash depends only on the contents, because cargo caches a copy per path and
+    /// commit.
     fn repository(&self) -> PathBuf {
         let repository = self.kept.join("repository");
         let git = |args: &[&str]| {
@@ -120,8 +122,8 @@ impl Outside {
         repository
     }
 
-    /// Removes what was compiled of the workspace and the user's program. Most of it comes from temporary folders:
-    /// it would never be used again, and pile up.
+    /// Removes the build artifacts of the workspace crates and the user's application. Most were built from
+    /// temporary directories, so they would accumulate and never be reused.
     fn forget(&self) {
         for folder in ["deps", "build", ".fingerprint"] {
             for entry in fs::read_dir(self.kept.join("target/debug").join(folder)).unwrap() {
@@ -139,7 +141,7 @@ impl Outside {
         }
     }
 
-    /// Puts and gets with the `dynamoctl` that was installed into this folder.
+    /// Runs a put and a get with the `dynamoctl` installed under `installed`.
     async fn use_dynamoctl(&self, installed: &str) {
         let program = self.empty.path().join(installed).join("bin/dynamoctl");
         let dir = folder();
@@ -156,7 +158,7 @@ impl Outside {
     }
 }
 
-/// What it prints; it must succeed.
+/// Runs the command, asserts that it succeeds, and returns its standard output.
 fn output(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -168,7 +170,7 @@ fn output(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The first block of code of this language in a README.
+/// Returns the first code block in `language` from a README.
 fn block<'a>(readme: &'a str, language: &str) -> &'a str {
     let (_, block) = readme.split_once(&format!("```{language}\n")).unwrap();
     block.split_once("```").unwrap().0
@@ -227,7 +229,7 @@ async fn dynamoctl_installs_from_packed_crates() {
     outside.forget();
 }
 
-/// The program and its dependencies are those that the README of `dynamo-client` shows.
+/// Builds the example and the dependencies shown in the README of `dynamo-client`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_depends_on_the_client_by_git() {
     let _alone = alone().await;
@@ -245,7 +247,7 @@ async fn a_program_depends_on_the_client_by_git() {
         manifest.replace("[dependencies]\n", &dependencies),
     )
     .unwrap();
-    // The versions that are compiled already, instead of the newest.
+    // Use the dependency versions that are already compiled instead of the newest.
     fs::copy(root().join("Cargo.lock"), shop.join("Cargo.lock")).unwrap();
 
     let dir = folder();

@@ -1,6 +1,5 @@
-//! G18: overload. Some 8,000 writers write as fast as they can. The ring refuses what is too much, serves the
-//! rest, and keeps nothing of it afterwards. `OVERLOAD_S` says for how many seconds; `make soak` takes a
-//! minute.
+//! Overload test with about 8,000 unthrottled writers. The ring sheds the excess load, serves the rest, and
+//! recovers fully afterwards. `OVERLOAD_S` sets the duration in seconds; `make soak` uses one minute.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "in a test they are its failure")]
 
@@ -15,26 +14,27 @@ use support::{
     until_hints_are_delivered,
 };
 
-/// Writers that write as fast as they can: more than all nodes let in, however fast they are.
+/// Number of unthrottled writers. Exceeds the nodes' combined admission limit, however fast the nodes are.
 const CROWD: u32 = NODES * 1024 + 2000;
 const NODES: u32 = 6;
-/// Connections carry a bounded number of requests.
+/// Writers per client, because a connection carries a limited number of requests.
 const PER_CLIENT: u32 = 500;
-/// Of these the ring is to serve every write.
+/// Number of writers under normal load, when every write must succeed.
 const FEW: u32 = 16;
-/// More requests than this are refused, or it was no overload.
+/// More requests than this must be shed for the run to count as an overload.
 const SHED: u64 = 200;
-/// In which the ring must be well again.
+/// Time within which the ring must recover after the overload.
 const RECOVERY: Duration = Duration::from_secs(10);
-/// What the crowd may add to the most memory that a node ever had.
+/// Maximum growth of a node's peak RSS during the overload.
 const GROWTH_KIB: u64 = 192 << 10;
 
-/// Seconds of overload: `OVERLOAD_S`, or few.
+/// Returns the overload duration in seconds: `OVERLOAD_S`, or 5 by default.
 fn seconds() -> u64 {
     std::env::var("OVERLOAD_S").map_or(5, |seconds| seconds.parse().unwrap())
 }
 
-/// So many write for this time, and until that is enough.
+/// Runs `writers` writers for at least `time`, and then until `enough` returns true. Returns their results
+/// and the acknowledged writes per second.
 async fn writes(
     ring: &LocalRing,
     phase: u32,
@@ -42,7 +42,7 @@ async fn writes(
     time: Duration,
     enough: impl Fn() -> bool,
 ) -> (Did, f64) {
-    // Connected before any of them writes: a crowd takes longer to let others in than they wait.
+    // Connect all clients before any writes start, because connecting under overload would time out.
     let mut clients = Vec::new();
     for _ in 0..writers.div_ceil(PER_CLIENT) {
         clients.push(client(ring).await);
@@ -50,19 +50,19 @@ async fn writes(
     let mut all = Vec::new();
     for (part, client) in (0..).zip(&clients) {
         let count = PER_CLIENT.min(writers - part * PER_CLIENT);
-        // Nobody else's keys.
+        // Writer numbers are unique, so that writers never share keys.
         let first = phase * CROWD + part * PER_CLIENT;
         all.push(Writers::start_from(client, first, count, 4, 1, Duration::ZERO));
     }
     let began = Instant::now();
-    // What they do in this time is what is measured.
+    // This is the measurement period.
     tokio::time::sleep(time).await;
     while !enough() && began.elapsed() < LIMIT {
-        // A pause between two looks, which load the nodes, too.
+        // Poll slowly, because polling also loads the nodes.
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     let mut did = Did::default();
-    // All at once: who is told later would keep the others waiting.
+    // Stop all writers at once. Writers that kept running would delay the others.
     for part in join_all(all.into_iter().map(Writers::stop)).await {
         did.merge(part);
     }
@@ -70,13 +70,13 @@ async fn writes(
     (did, per_s)
 }
 
-/// Most memory that a node of the ring ever had, in KiB.
+/// Returns the highest peak RSS of any node, in KiB.
 fn highest_peak_kib(ring: &LocalRing) -> u64 {
     let peaks = (0..ring.nodes().len()).map(|index| peak_kib(ring, index));
     peaks.max().unwrap()
 }
 
-/// The sum over all nodes of a metric's samples with these labels.
+/// Returns the sum, over all nodes, of a metric's samples that have these labels.
 fn total(ring: &LocalRing, metric: &str, labels: &[&str]) -> u64 {
     let nodes = ring.nodes().iter().map(|node| {
         let text = told_by(node.addresses().http, "/metrics");
@@ -90,7 +90,7 @@ fn total(ring: &LocalRing, metric: &str, labels: &[&str]) -> u64 {
     nodes.sum()
 }
 
-/// Puts that all nodes have ended so.
+/// Returns the number of puts with this `result` label, over all nodes.
 fn puts(ring: &LocalRing, result: &str) -> u64 {
     let labels = [r#"op="put""#, &format!(r#"result="{result}""#)];
     total(ring, "dynamo_request_duration_seconds_count", &labels)
@@ -106,7 +106,7 @@ async fn g18_overload_is_refused_early_and_leaves_nothing_behind() {
     let before = highest_peak_kib(&ring);
 
     let shed = || total(&ring, "dynamo_requests_shed_total", &[]);
-    // Beside other work it takes longer until the nodes have more than they can do.
+    // On a busy machine it takes longer to overload the nodes.
     let refused_many = || shed() > SHED;
     let (crowd, crowd_per_s) = writes(&ring, 1, CROWD, Duration::from_secs(seconds()), refused_many).await;
     let (acked, unknown, refused) = crowd.counts();
@@ -129,7 +129,7 @@ async fn g18_overload_is_refused_early_and_leaves_nothing_behind() {
     let grown = highest_peak_kib(&ring) - before;
     assert!(grown <= GROWTH_KIB, "{grown} KiB more than before");
 
-    // Afterwards a whole second without a failure comes soon.
+    // After the overload, a full second without failures must occur within `RECOVERY`.
     let ended = Instant::now();
     for phase in 2.. {
         let (did, _) = writes(&ring, phase, FEW, Duration::from_secs(1), || true).await;

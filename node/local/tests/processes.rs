@@ -1,4 +1,5 @@
-//! Real processes on loopback: a ring is started, stopped, robbed of nodes and zones, and given back what it had.
+//! Tests with real processes on loopback: starting and stopping a ring, failing nodes and zones, and
+//! restarting them.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "in a test they are its failure")]
 
@@ -18,14 +19,14 @@ use support::{
     LIMIT, Writers, all_is_kept, alone, client, folder, settings, told_by, until_hints_are_delivered,
 };
 
-/// The programs of the workspace are beside those of this package.
+/// Returns a `dynamo-local` command. It finds the workspace's other binaries in its own directory.
 fn dynamo_local(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo-local"));
     command.args(args);
     command
 }
 
-/// Whether a process runs: also `false` for one that has ended and was not waited for.
+/// Returns true if the process exists and is not a zombie.
 fn lives(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     status
@@ -60,7 +61,8 @@ fn pids(ring: &LocalRing) -> Vec<u32> {
     running.collect()
 }
 
-/// A clean stop and a crash of all nodes both keep what was acknowledged; only the crash begins new incarnations.
+/// Acknowledged writes survive both a clean stop and a crash of all nodes. Only the crash starts new
+/// incarnations.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_start_finds_the_data_of_the_first() {
     let _alone = alone().await;
@@ -107,7 +109,7 @@ async fn a_second_start_finds_the_data_of_the_first() {
     ring.stop("all").await.unwrap();
 }
 
-/// D69: what users write, and what they prove themselves with, is theirs: also when nodes fail, and refuse.
+/// Keys, values and tokens never appear in logs or metrics, even when nodes fail or reject requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn d69_keys_values_and_tokens_are_in_no_log_and_no_metric() {
     const SECRETS: [&str; 3] = ["a-secret-key", "a-secret-value", "a.secret.token"];
@@ -150,7 +152,8 @@ async fn d69_keys_values_and_tokens_are_in_no_log_and_no_metric() {
     ring.stop("all").await.unwrap();
 }
 
-/// A node that starts waits for a peer's word on its disk, or 3 s for a peer, before it coordinates reads; only then is it ready.
+/// A starting node coordinates reads, and becomes ready, only after a peer has confirmed that its store is
+/// not stale or no peer has responded for 3 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_ready_once_it_coordinates_reads() {
     let _alone = alone().await;
@@ -164,7 +167,8 @@ async fn a_node_is_ready_once_it_coordinates_reads() {
             break;
         }
         assert!(began.elapsed() < LIMIT, "no peer confirms node-1");
-        // A store that no peer has ever confirmed is waited for by nobody, and in a new ring nobody's word counts for 3 s.
+        // A node whose store was never confirmed does not wait, and in a new ring confirmations do not count
+        // for the first 3 s. Run the full ring for longer than that, then retry.
         ring.start_again("all").await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
@@ -172,8 +176,8 @@ async fn a_node_is_ready_once_it_coordinates_reads() {
     assert!(!ring.status("node-1").await.unwrap().confirming);
 }
 
-/// D30: a whole zone is killed under load. Reads and writes go on at quorum, and nothing acknowledged is missing, then or
-/// after the zone is back. K11: the ring does not change.
+/// Kills a whole zone under load. Quorum reads and writes continue, no acknowledged write is missing during
+/// or after the outage, and the ring does not change.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_loss_of_a_zone_stops_nothing() {
     let _alone = alone().await;
@@ -182,9 +186,10 @@ async fn the_loss_of_a_zone_stops_nothing() {
     let epoch = ring.status("node-2").await.unwrap().ring_epoch;
     let kv = client(&ring).await;
     let load = Writers::start(&kv, 4, 50, 1);
-    // Some writes from before the loss are to be in the history; how many does not matter.
+    // Let the history collect some writes from before the outage. Their number does not matter.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    // What stand-ins alone have acknowledged, as while the ring came up, is not promised to outlive the coordinator's zone.
+    // Writes acknowledged only by fallback nodes, as can happen during startup, are not guaranteed to survive
+    // the loss of the coordinator's zone.
     until_hints_are_delivered(&ring).await;
     ring.kill("zone-a").await.unwrap();
     let watched = client(&ring).await;
@@ -199,14 +204,14 @@ async fn the_loss_of_a_zone_stops_nothing() {
     assert!(acked > 100, "{acked}");
     all_is_kept(&kv, &did.history).await;
     ring.start_again("zone-a").await.unwrap();
-    // A write that a stand-in's acknowledgement completed may be missed until its hint is delivered.
+    // Reads may miss a write that used a sloppy quorum until its hint is delivered.
     until_hints_are_delivered(&ring).await;
     all_is_kept(&kv, &did.history).await;
     assert_eq!(ring.status("node-1").await.unwrap().ring_epoch, epoch);
     ring.stop("all").await.unwrap();
 }
 
-/// A paused node answers nothing and holds its connections; two others are enough.
+/// A paused node keeps its connections open but does not respond. The other two nodes still form a quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_node_is_done_without() {
     let _alone = alone().await;
@@ -245,7 +250,7 @@ async fn mistakes_are_told() {
     let error = LocalRing::start(other.clone()).await.unwrap_err().to_string();
     assert!(error.contains("a read quorum of 2 cannot be"), "{error}");
 
-    // A node that ends at once is shown with its last words.
+    // If a node exits at startup, the error includes the end of its log.
     other.read_quorum = None;
     other.durability = Some("perhaps".to_owned());
     let error = LocalRing::start(other).await.unwrap_err();
@@ -253,7 +258,7 @@ async fn mistakes_are_told() {
     assert!(error.to_string().contains("perhaps"), "{error}");
 }
 
-/// A dropped ring takes its processes along.
+/// Dropping a ring kills its processes.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_outlives_a_ring() {
     let _alone = alone().await;
@@ -265,7 +270,7 @@ async fn nothing_outlives_a_ring() {
     assert!(!pids.iter().any(|&pid| lives(pid)));
 }
 
-/// `make run`'s program as a person uses it, but for the terminal.
+/// A `dynamo-local` process, driven through pipes instead of a terminal.
 struct Program {
     child: Child,
     out: std::io::Lines<BufReader<std::process::ChildStdout>>,
@@ -289,7 +294,7 @@ impl Program {
         }
     }
 
-    /// Reads until a line contains this.
+    /// Reads output until a line contains `text`.
     fn hear(&mut self, text: &str) {
         while !self.said.last().is_some_and(|line| line.contains(text)) {
             let Some(line) = self.out.next() else {
@@ -303,7 +308,7 @@ impl Program {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
-    /// Process ids of the nodes, from the table.
+    /// Returns the nodes' process ids from the banner's table.
     fn nodes(&self) -> Vec<u32> {
         let rows = self.said.iter().filter(|line| line.starts_with("node-"));
         rows.map(|line| line.split_whitespace().nth(5).unwrap().parse().unwrap())
@@ -322,7 +327,7 @@ impl Program {
     }
 }
 
-/// Ctrl-C is SIGINT; both signals stop the nodes cleanly, and a second start needs no words.
+/// SIGINT (Ctrl-C) and SIGTERM both stop the nodes cleanly, and a second start needs no layout arguments.
 #[tokio::test(flavor = "multi_thread")]
 async fn signals_stop_the_program_cleanly() {
     let _alone = alone().await;
@@ -338,7 +343,7 @@ async fn signals_stop_the_program_cleanly() {
     }
 }
 
-/// Killed itself, the program leaves no nodes behind.
+/// Killing `dynamo-local` with SIGKILL leaves no nodes running.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_end_when_their_program_is_killed() {
     let _alone = alone().await;
@@ -352,7 +357,7 @@ async fn nodes_end_when_their_program_is_killed() {
     eventually("the nodes have ended", || !nodes.iter().any(|&pid| lives(pid))).await;
 }
 
-/// The prompt's commands, through a pipe.
+/// The prompt's commands also work through a pipe.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_takes_zones_away_and_back() {
     let _alone = alone().await;
@@ -371,7 +376,7 @@ async fn the_prompt_takes_zones_away_and_back() {
     assert_eq!(program.child.wait().unwrap().code(), Some(0));
 }
 
-/// As in the first `make run`, which compiles `dynamoctl` meanwhile.
+/// Simulates the first `make run`, which compiles `dynamoctl` while the ring is running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_runs_before_dynamoctl_is_there() {
     let _alone = alone().await;
@@ -392,7 +397,7 @@ async fn a_ring_runs_before_dynamoctl_is_there() {
     assert_eq!(program.child.wait().unwrap().code(), Some(0));
 }
 
-/// The guided tour, each step of which checks itself; with zones to lose, with nodes to lose, and with nothing to lose.
+/// Runs the self-checking tour on rings that tolerate a zone failure, only a node failure, and no failure.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tour_goes_as_it_says() {
     let _alone = alone().await;
@@ -420,7 +425,7 @@ async fn the_tour_goes_as_it_says() {
     }
 }
 
-/// A command gets the ring's addresses, and its exit code is the program's.
+/// A command after `--` receives the ring's addresses, and `dynamo-local` exits with the command's exit code.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_run_against_the_ring() {
     let _alone = alone().await;
@@ -431,7 +436,7 @@ async fn a_command_is_run_against_the_ring() {
     assert_eq!(status.code(), Some(7));
 }
 
-/// On Linux all of 127.0.0.0/8 leads to this machine, but not to who listens on 127.0.0.1 alone.
+/// On Linux all of 127.0.0.0/8 is local, but a socket bound to 127.0.0.1 is not reachable at 127.0.0.2.
 #[tokio::test]
 async fn only_an_exposed_ring_listens_at_other_addresses_and_never_for_peers() {
     let _alone = alone().await;

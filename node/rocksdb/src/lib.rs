@@ -1,18 +1,19 @@
-//! The crate `rocksdb`, linked with RocksDB's own release, or with one that was compiled for this processor
-//! (`ROCKSDB_COMPILE=1`). `build.rs` finds the library.
+//! Re-exports the `rocksdb` crate, linked against the official prebuilt RocksDB library, or against one
+//! compiled for the target CPU (`ROCKSDB_COMPILE=1`). `build.rs` locates the library.
 
 pub use rocksdb::*;
 
-/// The version of RocksDB, and which build of it this program has: that decides how fast the program is.
+/// The RocksDB version and build variant in this binary. The variant affects performance.
 pub const BUILD: &str = env!("DYNAMO_ROCKSDB_BUILD");
 
-// SAFETY: both are in `without_disk.c`, take nothing, and touch only a variable of their own thread.
+// SAFETY: both are defined in `without_disk.c`, take no arguments, and access only a thread-local variable.
 unsafe extern "C" {
     safe fn dynamo_avoid_disk();
     safe fn dynamo_needed_disk() -> bool;
 }
 
-/// Looks a key up in RocksDB's memory and in the kernel's page cache. None: only the disk can tell.
+/// Looks up a key in RocksDB's memory and the kernel's page cache only. Returns `None` if the lookup needs
+/// disk I/O.
 pub fn get_without_disk<'a>(
     db: &'a DB,
     family: &ColumnFamily,

@@ -1,9 +1,9 @@
-//! What dependencies ask the operating system behind everybody's back, from a seed: the keys of hash maps, the order in which
-//! tokio wakes some tasks, the date that hyper puts into responses, and how long h2 remembers a stream.
-//! For simulations that are to be the same twice.
+//! Deterministic `getrandom` and `clock_gettime`, for reproducible simulations. Dependencies call these
+//! implicitly: for hash map keys, the order in which tokio wakes some tasks, hyper's date header, and how
+//! long h2 remembers a stream.
 //!
-//! A program that uses this crate has these two functions in the place of the C library's; until [`seed`] is called they
-//! pass everything on.
+//! Linking this crate overrides both functions of the C library. They forward to the kernel until [`seed`] is
+//! called.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -12,21 +12,21 @@ use libc::{
     clockid_t, timespec,
 };
 
-/// 2023-11-14, whenever it is asked for.
+/// The fixed wall-clock time, 2023-11-14, in Unix seconds.
 const NOW_S: i64 = 1_700_000_000;
 
 static SEEDED: AtomicBool = AtomicBool::new(false);
 static STATE: AtomicU64 = AtomicU64::new(0);
 static MONOTONIC_MS: AtomicU64 = AtomicU64::new(0);
 
-/// From now on, and for the whole process, chance follows `seed`, the time of day stands still, and the monotonic clock
-/// shows what it is [set](set_monotonic_ms) to.
+/// Makes the whole process deterministic from now on: random bytes derive from `seed`, the wall clock is
+/// frozen, and the monotonic clock returns the value that was last [set](set_monotonic_ms).
 pub fn seed(seed: u64) {
     STATE.store(seed, Relaxed);
     SEEDED.store(true, Relaxed);
 }
 
-/// Has no effect before [`seed`].
+/// Sets the monotonic clock. Has no effect before [`seed`] is called.
 pub fn set_monotonic_ms(ms: u64) {
     MONOTONIC_MS.store(ms, Relaxed);
 }
@@ -34,14 +34,14 @@ pub fn set_monotonic_ms(ms: u64) {
 /// See getrandom(2).
 ///
 /// # Safety
-/// As there: `buffer` has room for `length` bytes.
+/// `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
     if !SEEDED.load(Relaxed) {
-        // SAFETY: the caller keeps the rules of the call, whose arguments these are.
+        // SAFETY: the arguments are forwarded unchanged, and the caller upholds the system call's contract.
         return unsafe { libc::syscall(SYS_getrandom, buffer, length, flags) } as isize;
     }
-    // SAFETY: the caller says that there is room for so many bytes.
+    // SAFETY: the caller guarantees that `buffer` is valid for `length` bytes.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
     for byte in bytes {
         // The high bits of a linear congruential generator (Knuth's MMIX).
@@ -61,7 +61,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_
 /// See clock_gettime(3).
 ///
 /// # Safety
-/// As there: `time` can be written.
+/// `time` must be valid for writes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     if SEEDED.load(Relaxed) && [CLOCK_REALTIME, CLOCK_MONOTONIC].contains(&clock) {
@@ -74,11 +74,11 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
             tv_sec: NOW_S + ms / 1000,
             tv_nsec: ms % 1000 * 1_000_000,
         };
-        // SAFETY: the caller says that it can be written.
+        // SAFETY: the caller guarantees that `time` is valid for writes.
         unsafe { time.write(now) };
         return 0;
     }
-    // SAFETY: the caller keeps the rules of the call, whose arguments these are.
+    // SAFETY: the arguments are forwarded unchanged, and the caller upholds the system call's contract.
     let result: c_long = unsafe { libc::syscall(SYS_clock_gettime, clock, time) };
     result as c_int
 }

@@ -1,7 +1,7 @@
-//! What a value of a data type must be, worked out from the writes that went into it, without merging.
+//! A reference model for CRDTs. It computes the expected value from the writes alone, without the merge code.
 //!
-//! A reader's context names writes. The value beside it must be what these writes make together, no more and no less:
-//! whatever was retried, repeated, split, lost and merged on the way.
+//! A reader's context identifies a set of writes. The value read must equal the combined effect of exactly
+//! those writes, regardless of retries, duplicates, network partitions, losses and merges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use dynamo_core::version::{Dot, Seen};
 use crate::keys::KeyIx;
 use crate::ledger::{Built, LedgerWrite, WriteLedger};
 
-/// A write under one of its names.
+/// One application of a write, identified by its dot.
 struct AppliedWrite<'a> {
     dot: Dot,
     number: u32,
@@ -22,7 +22,7 @@ struct AppliedWrite<'a> {
     built: &'a Built,
 }
 
-/// The value that these writes of a key make.
+/// Returns the value that results from the key's writes in `seen`.
 pub fn expected(ledger: &WriteLedger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
     let entry = &ledger.keys[key];
     let effects: Vec<AppliedWrite> = entry
@@ -65,7 +65,7 @@ fn leaf(effects: &[AppliedWrite], field: Option<&Field>, leaf_type: LeafType) ->
         |effect: &AppliedWrite, element: Option<&Bytes>| !removed(effects, field, element, &effect.dot);
     match leaf_type {
         LeafType::Counter => {
-            // By operation: retries of one with an id count once, others as often as they were applied.
+            // Retries of an operation with an id count once. Without an id, every application counts.
             let mut amounts: BTreeMap<(u32, Option<Dot>), i64> = BTreeMap::new();
             let mut first: BTreeMap<u32, Dot> = BTreeMap::new();
             for (effect, operation) in here() {
@@ -115,7 +115,7 @@ fn leaf(effects: &[AppliedWrite], field: Option<&Field>, leaf_type: LeafType) ->
     }
 }
 
-/// True if some removal here was made by a client that had seen the write of that name.
+/// Returns true if the field or element was removed by a client that had seen `dot`.
 fn removed(effects: &[AppliedWrite], field: Option<&Field>, element: Option<&Bytes>, dot: &Dot) -> bool {
     effects.iter().any(|effect| {
         let of_this = |operation: &LeafOperation| match (operation, element) {
@@ -128,7 +128,7 @@ fn removed(effects: &[AppliedWrite], field: Option<&Field>, element: Option<&Byt
 }
 
 impl AppliedWrite<'_> {
-    /// What it does to the value, or to a field of it.
+    /// Returns the write's operations on `field`, or on the whole value if `field` is `None`.
     fn on(&self, field: Option<&Field>) -> impl Iterator<Item = &LeafOperation> {
         let (whole, parts) = match (&self.write.operation, field) {
             (Some(TypedOperation::Leaf(operation)), None) => (Some(operation), None),
@@ -148,7 +148,7 @@ impl AppliedWrite<'_> {
         whole.into_iter().chain(parts.collect::<Vec<_>>())
     }
 
-    /// The fields that it changes.
+    /// Returns the map fields that the write updates.
     fn fields(&self) -> Vec<Field> {
         let Some(TypedOperation::Map(parts)) = &self.write.operation else {
             return Vec::new();

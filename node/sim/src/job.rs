@@ -1,7 +1,8 @@
-//! One run as plain data, and how it gets a process of its own.
+//! A serializable description of one run, which executes in its own process.
 //!
-//! Tokio seeds the order of `select!` from a counter that all runtimes of a process share, and only unstable builds
-//! of it take another seed. So a run is the same twice only as the first one of its process.
+//! Tokio seeds the branch order of `select!` from a counter that all runtimes in a process share, and only
+//! unstable builds allow a different seed. A run is therefore deterministic only if it is the first in its
+//! process.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -17,12 +18,12 @@ use crate::{Knobs, Report, host, world};
 pub struct Job {
     pub knobs: Knobs,
     pub plan: FaultPlan,
-    /// Prints the logs of all nodes, and what clients, disks and faults do, to standard error.
+    /// Logs node, client, disk and fault activity to standard error.
     pub trace: bool,
 }
 
 impl Job {
-    /// With the faults that the seed of the knobs decides.
+    /// Creates a job whose fault plan is generated from `knobs.seed`.
     pub fn new(knobs: Knobs) -> Self {
         let plan = plan(&knobs);
         Self {
@@ -32,7 +33,7 @@ impl Job {
         }
     }
 
-    /// Has a new process of `program`, which is `dynamo-sim`, run the job.
+    /// Runs the job in a new process of `program`, which must be `dynamo-sim`.
     pub fn run(&self, mut program: Command) -> anyhow::Result<Report> {
         // A killed node may leave its data directory behind.
         let directories = tempfile::tempdir()?;
@@ -56,7 +57,8 @@ impl Job {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// What that process does.
+    /// The child side of [`Job::run`]: reads a job from standard input, runs it, and writes the report to
+    /// standard output.
     pub fn serve() -> anyhow::Result<()> {
         let job: Self = serde_json::from_reader(std::io::stdin().lock())?;
         if job.trace {
@@ -71,7 +73,8 @@ impl Job {
                 .init();
         }
         dynamo_seeded::seed(job.knobs.seed);
-        // A new thread draws the keys of its hash maps anew, and tokio's seeds follow from these.
+        // A new thread draws fresh hash map keys from the seeded generator, and tokio derives its seeds from
+        // those keys.
         let running = std::thread::spawn(|| world::run(job.knobs, job.plan));
         let report = running.join().ok().context("the simulator has panicked")?;
         Ok(std::io::stdout().write_all(&serde_json::to_vec(&report)?)?)

@@ -1,4 +1,4 @@
-//! The keys of a run: all are known from the beginning, and named by an index everywhere in the simulator.
+//! The keys of a run. The set is fixed at the start, and the simulator identifies each key by its index.
 
 use std::ops::Range;
 
@@ -24,11 +24,11 @@ const OTHER_KINDS: [Conflict; 7] = [
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
     pub place: DataKey,
-    /// Of its bucket, which is named after it.
+    /// The conflict rule of the key's bucket, which is also the bucket's name.
     pub conflict: Conflict,
 }
 
-/// First those of the bucket that keeps siblings, then the others.
+/// All keys of a run: first those of the `siblings` bucket, then those of the other buckets.
 #[derive(Clone, Debug)]
 pub struct SimulatedKeys(Vec<KeyInfo>);
 

@@ -1,4 +1,4 @@
-//! What one run is like: everything that the seed decides before the first event, as plain data.
+//! The parameters of a run: everything that the seed determines before the first event, as plain data.
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_node::Config;
@@ -10,23 +10,24 @@ use crate::host::net::NetworkQuality;
 use crate::nemesis::FaultClass;
 use crate::rng::Rng;
 
-/// No segment is longer on its way. The nodes' waiting times are set by that.
+/// Maximum time that a network segment is in flight. The nodes' delays are derived from this bound.
 pub const SEGMENT_LIFE_MS: u64 = 1500;
-/// A disk can be put back unnoticed by the ten seconds between two announcements; a run that does so lasts longer.
+/// Length of the fault phase in runs with disk rollbacks. Nodes announce their synced position every ten
+/// seconds, and a rollback within that interval is undetectable, so these runs are longer.
 const PUT_BACK_SAFETY_MS: u64 = 18_000;
 
-/// Shares of what clients do, in any unit.
+/// Relative weights of the client operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Mix {
-    /// Get, put one value.
+    /// A get followed by a put.
     pub register: u64,
-    /// Get, delete; the next one creates the key anew.
+    /// A get followed by a delete. A later operation recreates the key.
     pub delete: u64,
-    /// Put without a context.
+    /// A put without a context.
     pub blind: u64,
-    /// Get alone.
+    /// A get only.
     pub read: u64,
-    /// Get, put a value that expires within seconds.
+    /// A get followed by a put with a TTL of a few seconds.
     pub expiring: u64,
 }
 
@@ -41,69 +42,73 @@ enum ReadRepairName {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Knobs {
     pub seed: u64,
-    /// 3..=12.
+    /// Number of nodes, 3..=12.
     pub nodes: usize,
-    /// The last so many of them have joined, but the first ring does not list them.
+    /// Number of nodes, counted from the end, that have joined the cluster but are not in the first ring.
     pub outside: usize,
     pub zones: usize,
     pub n: u32,
     pub r: u32,
     pub w: u32,
-    /// Requests ask for `pr = r` and `pw = w`: no fallback counts.
+    /// Requests set `pr = r` and `pw = w`, which rules out sloppy quorums.
     pub strict: bool,
     pub partitions: u32,
-    /// Durability `interval` with this time; none: `every`.
+    /// Sync interval for durability `interval`. `None` selects durability `every`.
     pub sync_interval_ms: Option<u64>,
     #[serde(with = "ReadRepairName")]
     pub read_repair: ReadRepair,
-    /// Clients and keys of the bucket that keeps siblings.
+    /// Number of clients of the `siblings` bucket, which has `keys` keys.
     pub clients: usize,
     pub keys: usize,
-    /// Those of other buckets. Of these keys the first is one where the last write wins.
+    /// Number of clients of the other buckets, which have `other_keys` keys. The first of those keys is
+    /// last-write-wins.
     pub other_clients: usize,
     pub other_keys: usize,
-    /// Actors that a record's history may name before it is shortened.
+    /// Maximum number of actors in a record's history before the history is pruned.
     pub actors_max: usize,
-    /// Of a thousand operations, so many go to the first key.
+    /// Per-mille share of operations that go to the first key.
     pub hot: u64,
     pub mix: Mix,
     /// Mean time between two operations of a client.
     pub think_ms: u64,
-    /// Clients have found this node slow, and ask other primaries, as the client library does.
+    /// A node that clients avoid in favour of other primaries, as the client library does with a slow node.
     pub avoid: Option<NodeIx>,
-    /// A client's patience.
+    /// Timeout of a client request.
     pub timeout_ms: u64,
-    /// Of a call between nodes.
+    /// Timeout of a call between nodes.
     pub call_timeout_ms: u64,
-    /// The network while there are faults.
+    /// Network quality during the fault phase.
     pub quality: NetworkQuality,
-    /// How long there are faults.
+    /// Duration of the fault (safety) phase.
     pub safety_ms: u64,
-    /// How long the minority stays broken; 0: there is no such phase.
+    /// Duration of the liveness phase, in which a minority of nodes stays broken. 0 skips the phase.
     pub liveness_ms: u64,
     /// Mean time between faults.
     pub fault_gap_ms: u64,
     pub classes: Vec<FaultClass>,
     pub hint_bytes_max: u64,
     pub exchange_interval_ms: u64,
-    /// Tombstones older than that may be reaped.
+    /// Grace period after which tombstones may be garbage collected.
     pub grace_ms: u64,
-    /// What a write to a disk takes.
+    /// Latency of a disk write.
     pub write_ms: u64,
     pub rare_paths: bool,
-    /// Operations a second of background work; none: all it wants. Each round of reaping counts hundreds for a partition.
+    /// Rate limit for background work in operations per second; `None` is unlimited. Each round of tombstone
+    /// garbage collection counts as hundreds of operations per partition.
     pub background_per_s: Option<u64>,
-    /// How often an administrator asks for other members.
+    /// Number of membership changes that the administrator requests.
     pub rings: usize,
-    /// How many members are gone for good and declared dead.
+    /// Number of members that fail permanently and are declared dead.
     pub dead: usize,
-    /// Nodes hear no gossip for a while, and go on with data; and some writes are long on their way.
+    /// Around membership changes, delays gossip to some nodes while their data traffic continues, and delays
+    /// some replica writes.
     pub uneven: bool,
-    /// Exchanges run; else not before everything is to become quiet.
+    /// Enables anti-entropy throughout the run. Otherwise it is paused until the quiet phase.
     pub anti_entropy: bool,
-    /// The cluster's upgrade is not finished, and the plan has backups, other conflict rules and the release before.
+    /// Starts the cluster with its upgrade unfinished, and adds backups, conflict rule changes and downgrades
+    /// to the plan.
     pub upkeep: bool,
-    /// How long a leaving member goes on serving its clients.
+    /// How long a leaving member keeps serving its clients.
     pub leave_s: u64,
     /// Additional clients list and watch the `siblings` bucket.
     pub observers: bool,
@@ -112,7 +117,7 @@ pub struct Knobs {
 }
 
 impl Knobs {
-    /// All that a seed decides.
+    /// Derives all parameters from a seed.
     pub fn of_seed(seed: u64) -> Self {
         let plain = Self {
             observers: Rng::new(seed, "observers").per_mille(700),
@@ -138,7 +143,8 @@ impl Knobs {
         if rng.coin() { varied.walking() } else { varied }
     }
 
-    /// As [`of_seed`](Self::of_seed), but the members change in every seed, and in half of them some are declared dead.
+    /// Like [`of_seed`](Self::of_seed), but every seed has membership churn, and half of the seeds declare
+    /// members dead.
     pub fn walk_of_seed(seed: u64) -> Self {
         let knobs = Self::of_seed(seed);
         let walk = if knobs.rings > 0 { knobs } else { knobs.walking() };
@@ -166,14 +172,14 @@ impl Knobs {
         }
     }
 
-    /// A walk in which nothing is made good by chance: replicas are not compared until the end, reads repair nothing, and
-    /// only primaries count. What an operation sends is long under way.
+    /// Returns a membership churn run in which no repair can mask a bug: anti-entropy is paused until the
+    /// end, read repair is off, and only primaries count. Messages stay in flight for a long time.
     #[must_use]
     pub fn bare(self) -> Self {
         use FaultClass::{Clog, EmptyDisk, Kill, OldDisk, OneWay, SlowDisk, SlowLink, Stop};
         let mut rng = Rng::new(self.seed, "bare");
         let classes = [Kill, Stop, Clog, OneWay, SlowDisk, EmptyDisk, OldDisk];
-        // Where one answer is enough, one replica that lacks something shows.
+        // Prefer R = 1, where a single stale replica is visible to clients.
         let (r, w) = [(1, 3), (1, 3), (1, 3), (2, 2), (3, 1)][rng.index(5)];
         let call_timeout_ms = [300, 500, 1500][rng.index(3)];
         Self {
@@ -219,7 +225,7 @@ impl Knobs {
         }
     }
 
-    /// One bucket that keeps siblings, no rare paths, and one ring.
+    /// Returns a run with only the `siblings` bucket, no rare paths and no membership changes.
     pub fn plain(seed: u64) -> Self {
         let mut rng = Rng::new(seed, "knobs");
         let n = [1, 2, 3, 3, 3, 3, 4, 5][rng.index(8)];
@@ -312,8 +318,8 @@ impl Knobs {
         self.r + self.w > self.n && self.sync_interval_ms.is_none() && !self.expects_stale_reads
     }
 
-    /// How long anything that an operation sends can be under way: its deadline, calls begun at its end, and the
-    /// slowest way.
+    /// Returns the maximum time that an operation's messages can be in flight: the request timeout, plus a
+    /// call started at the deadline, plus the longest network delay.
     pub fn message_life_ms(&self) -> u64 {
         self.timeout_ms + self.call_timeout_ms + SEGMENT_LIFE_MS
     }
@@ -322,7 +328,8 @@ impl Knobs {
         format!("z{}", node % self.zones)
     }
 
-    /// The settings of a node on the computer of that name. Its seeds are the computers whose names begin alike.
+    /// Returns the configuration of the node on the computer `name`. Its seeds are the computers whose names
+    /// have the same first letter.
     pub fn config(&self, name: &str) -> Config {
         let mut config = Config {
             advertise_host: name.to_owned(),
@@ -337,7 +344,8 @@ impl Knobs {
             config.durability.mode = DurabilityMode::Interval;
             config.durability.interval_ms = interval_ms;
         }
-        // With other defaults the buckets' quorums would be a change, after which each replica asks the others for what it reads.
+        // With different defaults, setting the buckets' quorums would count as a quorum change, after which
+        // each replica consults the others on reads.
         config.replication.read_quorum = Some(self.r);
         config.replication.write_quorum = Some(self.w);
         config.hints.bytes_max = self.hint_bytes_max;

@@ -1,8 +1,9 @@
-//! What truly happened, known to the oracle and to no node: every write, what its client had really seen, its names, who
-//! has synced it, and what was promised about it.
+//! The ground truth of a run, visible only to the oracle. For every write it records the causal past that the
+//! client had actually seen, the dots assigned, the nodes that synced it, and the guarantees that apply to
+//! it.
 //!
-//! Causality is kept twice: nodes keep it in their contexts, the ledger in what clients were really shown. The two must
-//! agree.
+//! Causality is tracked twice: by the nodes in their contexts, and by the ledger from what clients were
+//! actually shown. The two must agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,85 +14,86 @@ use dynamo_core::version::{Dot, KeyState, Seen, Stamp};
 use crate::NodeIx;
 use crate::keys::KeyIx;
 
-/// Nodes as bits.
+/// A bit set of nodes.
 pub type NodeSet = u64;
 
-/// How a write ended, as far as its client knows.
+/// The outcome of a write as its client sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteStatus {
     UnderWay,
-    /// The client gave up.
+    /// The client gave up, and the write may or may not have been applied.
     Unknown,
     Acked,
-    /// The cluster said of every attempt that nothing was stored.
+    /// The cluster reported every attempt as not applied.
     NotApplied,
 }
 
-/// One client operation that writes; its retries are the same write.
+/// One client write, including all its retries.
 #[derive(Clone, Debug)]
 pub struct LedgerWrite {
     pub key: KeyIx,
-    /// `None`: a tombstone, or an operation.
+    /// The value. `None` for a delete or a CRDT operation.
     pub value: Option<Bytes>,
-    /// What it did to a value of a data type.
+    /// The CRDT operation, if the write is one.
     pub operation: Option<TypedOperation>,
-    /// What its client had been shown when it wrote: names of writes.
+    /// The dots that the client had seen when it wrote.
     pub past: Seen,
-    /// The names that coordinators gave it.
+    /// The dots that coordinators assigned to the write's attempts.
     pub dots: Vec<Dot>,
     pub status: WriteStatus,
-    /// Its retries carry the same operation id.
+    /// True if all retries carry the same operation id.
     pub has_op_id: bool,
     pub expires: bool,
 }
 
-/// A name in a bucket that does not keep siblings: there a coordinator also supersedes what its client has not seen.
+/// Details of a dot in a bucket that does not keep siblings. In such a bucket the coordinator also supersedes
+/// versions that the client has not seen.
 #[derive(Clone, Debug)]
 pub struct Built {
-    /// By the coordinator's clock.
+    /// The timestamp from the coordinator's clock.
     pub stamp: Stamp,
-    /// All that the name supersedes.
+    /// All dots that this dot supersedes.
     pub upon: Seen,
 }
 
 /// All writes of one key.
 #[derive(Clone, Debug, Default)]
 pub struct KeyLedger {
-    /// The write that each name belongs to.
+    /// The number of the write that each dot belongs to.
     pub dots: BTreeMap<Dot, u32>,
-    /// The same names, in the order in which they were given.
+    /// The keys of `dots`, in the order of assignment.
     pub named: Vec<Dot>,
-    /// Of a bucket that does not keep siblings.
+    /// Details of each dot. Empty for a bucket that keeps siblings.
     pub built: BTreeMap<Dot, Built>,
-    /// Writes, in the order of their begin.
+    /// Write numbers, in the order in which the writes began.
     pub writes: Vec<u32>,
-    /// By node: the names that it has ever synced, or synced as superseded.
+    /// For each node, the dots that it has ever synced, either as a version or as superseded.
     synced: BTreeMap<NodeIx, Seen>,
-    /// Names that a node lost with its power, before it had synced them.
+    /// Dots that a node lost in a power failure before syncing them.
     dropped: Seen,
-    /// Names of writes that any read of R primaries must know from now on.
+    /// Dots of the writes that every read of R primaries must include from now on.
     pub promised: Seen,
-    /// Writes that only members which are gone for good have: nobody owes them any more.
+    /// Writes that only permanently lost members had. They are no longer required to survive.
     pub forfeited: BTreeSet<u32>,
-    /// Names that no primary but these had when they went.
+    /// Dots that no primary had except permanently lost members. Reads need not include them.
     pub unpromised: Seen,
-    /// Who these were: whatever becomes of them, what they had then is gone.
+    /// For each unpromised dot, the lost members. Their copies no longer count, even if these members return.
     gone_with: BTreeMap<Dot, NodeSet>,
-    /// What was removed for good, with everything that it truly superseded.
+    /// Dots removed by garbage collection, with everything that they actually superseded.
     pub reaped: Seen,
-    /// Writes that were blind, or of which an attempt may still be under way after their end: their client's next one
-    /// need not supersede them.
+    /// Number of writes that their client's next write need not supersede: blind writes, and writes with an
+    /// attempt that may still be in flight after the operation ended.
     pub loose: u64,
 }
 
 impl KeyLedger {
-    /// The nodes that have ever synced a name.
+    /// Returns the nodes that have ever synced `dot`.
     pub fn holders(&self, dot: &Dot) -> NodeSet {
         let holders = self.synced.iter().filter(|(_, seen)| seen.contains(dot));
         holders.fold(0, |set, (node, _)| set | 1 << node)
     }
 
-    /// The names that all these nodes have synced.
+    /// Returns the dots that all of `nodes` have synced.
     pub fn synced_by_all(&self, nodes: &[NodeIx]) -> Seen {
         let of = |node| self.synced.get(node).cloned().unwrap_or_default();
         let both = |one: Seen, other: Seen| one.without(&one.without(&other));
@@ -103,7 +105,7 @@ impl KeyLedger {
 pub struct WriteLedger {
     pub writes: Vec<LedgerWrite>,
     pub keys: Vec<KeyLedger>,
-    /// Nodes that are gone for good.
+    /// Nodes that are permanently lost.
     gone: NodeSet,
 }
 
@@ -115,7 +117,7 @@ impl WriteLedger {
         }
     }
 
-    /// A client begins a write.
+    /// Records the start of a client write.
     pub fn begin(&mut self, write: LedgerWrite) {
         self.keys[write.key].writes.push(self.writes.len() as u32);
         self.writes.push(write);
@@ -125,12 +127,12 @@ impl WriteLedger {
         &self.writes[number as usize]
     }
 
-    /// The write that bears a name.
+    /// Returns the write that `dot` was assigned to.
     pub fn owner(&self, key: KeyIx, dot: &Dot) -> Option<&LedgerWrite> {
         Some(self.write(*self.keys[key].dots.get(dot)?))
     }
 
-    /// A coordinator has given a write a name that no write had.
+    /// Records that a coordinator assigned a new dot to the write `number`.
     pub fn named(&mut self, number: u32, dot: Dot) {
         let write = &mut self.writes[number as usize];
         write.dots.push(dot);
@@ -138,7 +140,7 @@ impl WriteLedger {
         self.keys[write.key].named.push(dot);
     }
 
-    /// A coordinator has said what a name supersedes; and with that, all that these had superseded.
+    /// Records the dots that `dot` supersedes according to its coordinator, extended transitively.
     pub fn built(&mut self, key: KeyIx, dot: Dot, mut built: Built) {
         let known = &mut self.keys[key].built;
         for (earlier, of_earlier) in &*known {
@@ -159,19 +161,20 @@ impl WriteLedger {
         key.dropped.union(&unsynced);
     }
 
-    /// Whether an acknowledged write is owed no more: its last copy was destroyed on purpose, or a copy that was counted on
-    /// had not been synced yet.
+    /// Returns true if an acknowledged write may legitimately be lost: its last copy was deliberately
+    /// destroyed, or a power failure dropped an unsynced copy.
     pub fn may_be_lost(&self, number: u32) -> bool {
         let key = &self.keys[self.write(number).key];
         key.forfeited.contains(&number) || self.is_in(number, &key.dropped)
     }
 
-    /// A node is gone for good, or has begun anew with nothing.
+    /// Marks a node as permanently lost, or clears the mark after the node has restarted empty.
     pub fn set_gone(&mut self, node: NodeIx, gone: bool) {
         self.gone = self.gone & !(1 << node) | NodeSet::from(gone) << node;
     }
 
-    /// A write that only members which are gone for good have; `everywhere`: not even as a hint does anybody else have it.
+    /// Records that no surviving primary has the write, so reads need not include it. If `everywhere` is
+    /// true, no other copy or hint exists either, and the write need not survive.
     pub fn forfeit(&mut self, number: u32, everywhere: bool) {
         let write = &self.writes[number as usize];
         let key = &mut self.keys[write.key];
@@ -185,9 +188,12 @@ impl WriteLedger {
         }
     }
 
-    /// A client hears that `w` nodes have accepted its write; `by_primaries`: any read of R primaries must know it. What only
-    /// members have that are gone for good, and have not heard, goes with them. What others have is owed, also if it had been
-    /// forfeited and was tried again.
+    /// Records that the coordinator `by` acknowledged a write with quorum `w`. If `by_primaries` is true,
+    /// every later read of R primaries must include the write.
+    ///
+    /// A write is forfeited if its coordinator is a lost member that has not learned of its removal, and too
+    /// few surviving nodes have the write. A write that `w` surviving nodes have must survive, even if it was
+    /// forfeited before a retry.
     pub fn acknowledged(&mut self, number: u32, w: u32, by: NodeIx, by_primaries: bool) {
         let write = &mut self.writes[number as usize];
         write.status = WriteStatus::Acked;
@@ -210,7 +216,8 @@ impl WriteLedger {
         }
     }
 
-    /// Whether a write must survive: it is acknowledged, or `w` nodes have it and the word of that may be on its way.
+    /// Returns true if a write must survive: it is acknowledged, or `w` nodes have synced it and the
+    /// acknowledgement may be in flight.
     pub fn is_owed(&self, number: u32, w: u32) -> bool {
         let write = self.write(number);
         let key = &self.keys[write.key];
@@ -220,8 +227,8 @@ impl WriteLedger {
         owed && !key.forfeited.contains(&number)
     }
 
-    /// Adds a name to `seen`, with all that it truly supersedes. An operation on a value of a data type supersedes what its
-    /// coordinator built it upon, not what its client had seen.
+    /// Adds `dot` and everything that it actually supersedes to `seen`. A CRDT operation supersedes the state
+    /// that its coordinator applied it to, not the state that its client had seen.
     pub fn add_with_past(&self, key: KeyIx, dot: Dot, seen: &mut Seen) {
         seen.insert(dot);
         if let Some(write) = self.owner(key, &dot).filter(|write| write.operation.is_none()) {
@@ -232,7 +239,8 @@ impl WriteLedger {
         }
     }
 
-    /// What whoever is shown these siblings has truly seen: they themselves, and what their writers had seen.
+    /// Returns the actual causal past of a reader of `state`: the siblings and everything that they
+    /// supersede.
     pub fn truly_seen(&self, key: KeyIx, state: &KeyState) -> Seen {
         let mut seen = Seen::new();
         for dot in state.siblings().keys() {
@@ -241,10 +249,11 @@ impl WriteLedger {
         seen
     }
 
-    /// The names in a reader's context that no other name in it supersedes: the siblings of the record that was read.
+    /// Returns the dots in a reader's context that no other dot in the context supersedes. These are the
+    /// siblings of the record that was read.
     pub fn frontier(&self, key: KeyIx, context: &Seen) -> Vec<Dot> {
         let (mut frontier, mut covered) = (Vec::new(), Seen::new());
-        // A name supersedes only earlier ones.
+        // A dot can only supersede earlier dots, so one pass in reverse order is enough.
         for dot in self.keys[key].named.iter().rev() {
             if context.contains(dot) && !covered.contains(dot) {
                 frontier.push(*dot);
@@ -257,7 +266,8 @@ impl WriteLedger {
         frontier
     }
 
-    /// What these states and reaping account for: writes that are shown or truly superseded.
+    /// Returns the dots that are accounted for: present in `states`, actually superseded by them, or garbage
+    /// collected.
     pub fn accounted<'a>(&self, key: KeyIx, states: impl IntoIterator<Item = &'a KeyState>) -> Seen {
         let mut seen = self.keys[key].reaped.clone();
         for state in states {
@@ -266,7 +276,7 @@ impl WriteLedger {
         seen
     }
 
-    /// Whether `seen` has one of a write's names.
+    /// Returns true if `seen` contains any dot of the write.
     pub fn is_in(&self, number: u32, seen: &Seen) -> bool {
         self.write(number).dots.iter().any(|dot| seen.contains(dot))
     }

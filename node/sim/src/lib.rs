@@ -1,16 +1,17 @@
-//! Whole clusters of the shipped node in one thread and in simulated time, from one seed.
+//! A deterministic simulator that runs whole clusters of the production node in one thread and in simulated
+//! time. One seed determines the entire run.
 //!
 //! ```text
-//!   seed ─▶ knobs, plan of faults
+//!   seed ─▶ knobs, fault plan
 //!             │
-//!   world ◀───┘  phases, faults, an administrator
-//!     ├ clients ── gRPC ──▶ dynamo_node ◀──▶ dynamo_node     on the simulated host: network, disks, clocks
-//!     │    │                    │ every name given, every batch written
+//!   world ◀───┘  phases, faults, admin operations
+//!     ├ clients ── gRPC ──▶ dynamo_node ◀──▶ dynamo_node     simulated network, disks and clocks
+//!     │    │                    │ every dot assigned, every batch written
 //!     │    ▼                    ▼
-//!     └ oracle: the ledger of what truly happened ─▶ invariants
+//!     └ oracle: ground-truth ledger of all writes ─▶ invariants
 //! ```
 //!
-//! `docs/simulation.md` says how to use it. Modules in reading order: [`host`], [`knobs`], [`nemesis`], [`world`],
+//! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`nemesis`], [`world`],
 //! [`clients`], [`ledger`], [`oracle`], [`invariants`].
 
 pub mod clients;
@@ -33,5 +34,5 @@ pub use job::Job;
 pub use knobs::Knobs;
 pub use report::Report;
 
-/// Index of a node. Node `i` is the member `n{i}`, on the host's computer `i + 1`.
+/// The index of a node. Node `i` has the member id `n{i}` and runs on the host's computer `i + 1`.
 pub type NodeIx = usize;

@@ -1,4 +1,4 @@
-//! Runs seeds of the simulator: one to look at, a range, or new ones for some minutes.
+//! The `dynamo-sim` CLI. Runs one seed, a range of seeds, or new seeds for a given time.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,31 +10,31 @@ use dynamo_sim::host::rare::{RareCounts, RarePath};
 use dynamo_sim::shrink::shrink;
 use dynamo_sim::{Job, Knobs};
 
-/// Runs clusters of the node in simulated time, with faults; the same seed always gives the same run.
+/// Runs Dynamo clusters in simulated time with fault injection; the same seed always produces the same run.
 #[derive(Parser)]
 struct Arguments {
-    /// Runs this seed, and prints its settings, its faults and its result.
+    /// Runs one seed, and prints its settings, fault plan and result.
     #[arg(long)]
     seed: Option<u64>,
-    /// Runs the seeds from A up to B, without B itself.
+    /// Runs the seeds from A (inclusive) to B (exclusive).
     #[arg(long, value_name = "A..B", value_parser = range)]
     seeds: Option<Range<u64>>,
-    /// Runs new seeds for this many minutes; without --seed and --seeds, for 1 minute by default.
+    /// Runs new seeds for this many minutes (default: 1, unless --seed or --seeds is given).
     #[arg(long)]
     minutes: Option<u64>,
-    /// Prints the nodes' logs and what clients, disks and faults do to standard error: for --seed, or a seed that fails.
+    /// Logs node, client, disk and fault activity to standard error, for --seed or a failing seed.
     #[arg(long)]
     trace: bool,
-    /// Changes the members of the cluster in every seed.
+    /// Adds membership churn to every seed: members join, leave and are declared dead.
     #[arg(long)]
     walk: bool,
-    /// Does not look for fewer faults that make a failing seed fail as well.
+    /// Does not shrink the fault plan of a failing seed.
     #[arg(long)]
     no_shrink: bool,
-    /// Goes on with the next seed after one that fails.
+    /// Continues with the next seed after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Runs the job on standard input, and prints its report.
+    /// Reads a job from standard input, runs it, and prints its report.
     #[arg(long, hide = true)]
     job: bool,
 }
@@ -158,7 +158,8 @@ fn many(seeds: Range<u64>, limit: Duration, program: &Path, arguments: &Argument
     Ok(failed == 0)
 }
 
-/// What the runs have had of the processor, which they may share with others: `cutime` and `cstime` of proc_pid_stat(5).
+/// Returns the CPU time of the finished child processes in seconds: `cutime` plus `cstime` from
+/// proc_pid_stat(5). Unlike wall time, this does not depend on other load.
 fn children_seconds() -> Option<f64> {
     const TICKS_PER_S: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;

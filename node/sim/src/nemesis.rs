@@ -1,6 +1,7 @@
-//! The faults of a run, as plain data: a list of (time, fault) that can be printed, cut down and replayed.
+//! Fault plans. A plan is a list of (time, fault) pairs that can be printed, shrunk and replayed.
 //!
-//! Drawn "swarm" style: each seed has some classes of faults and not others, so that rare mixtures come up.
+//! Plans use swarm testing: each seed enables a random subset of the fault classes, so that rare combinations
+//! occur.
 
 use dynamo_core::admission::Task;
 use dynamo_core::bucket::Conflict;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::rng::Rng;
 use crate::{Knobs, NodeIx};
 
-/// The kinds of [`Fault`] that random plans have.
+/// The kinds of [`Fault`] used in random plans.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FaultClass {
     Kill,
@@ -33,99 +34,106 @@ pub enum FaultClass {
     ClockDrift,
 }
 
-/// What happens. Unless it says otherwise, the last number is how many milliseconds it lasts, or the node is down.
+/// An injected fault or an administrative action. Unless stated otherwise, the last field is the duration or
+/// downtime in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fault {
-    /// The process dies; the computer lives.
+    /// The process is killed; its computer stays up.
     Kill(NodeIx, u64),
-    /// The computer loses power, and with it what is not synced.
+    /// The computer loses power, and may lose unsynced writes.
     Power(NodeIx, u64),
     PowerAll(u64),
-    /// The process stops in order.
+    /// The process shuts down cleanly.
     Stop(NodeIx, u64),
-    /// The process stands still.
+    /// The process is paused, as by SIGSTOP.
     Pause(NodeIx, u64),
     /// One node after the other is killed, stopped, paused or loses power; the first number selects the first
     /// node and the kinds of outage. Each node goes down as soon as the previous one reports that it is ready.
     Rolling(usize, u64),
-    /// Nodes whose bit is set are on one side. Connections across do not survive.
+    /// A network partition between the nodes in the bit set and the rest. Connections across it do not
+    /// survive.
     Split(u32, u64),
-    /// Nobody hears the node (`true`), or it hears nobody.
+    /// A one-way partition that cuts the node's outbound (`true`) or inbound (`false`) peer traffic.
     OneWay(NodeIx, bool, u64),
-    /// What the node sends is held back, and arrives afterwards.
+    /// The node's outbound traffic is held and delivered afterwards.
     Clog(NodeIx, u64),
-    /// Each of its segments takes so much longer.
+    /// Adds this many milliseconds of latency to the node's links.
     SlowLink(NodeIx, u64, u64),
-    /// It hears and tells no gossip, and goes on reading and writing replicas.
+    /// Holds gossip to and from the node. Replica reads and writes continue.
     Deafen(NodeIx, u64),
-    /// Its own gossip to the nodes whose bit is set is held back. It answers theirs.
+    /// Holds the gossip that the node initiates with the nodes in the bit set. The node still responds to
+    /// their gossip.
     Mute(NodeIx, u32, u64),
-    /// An administrator sets the buckets as they are, which has the node exchange news with all others at once.
+    /// Sets the bucket policies to their current values, which makes the node gossip with all peers
+    /// immediately.
     Gossip(NodeIx),
-    /// What it sends to replicas on the nodes whose bit is set is held back, and its gossip goes on.
+    /// Holds the node's replica traffic to the nodes in the bit set. Gossip continues.
     Lag(NodeIx, u32, u64),
     DiskStall(NodeIx, u64),
-    /// Each write takes so much longer.
+    /// Adds this many milliseconds to each disk write.
     SlowDisk(NodeIx, u64, u64),
     DiskFull(NodeIx, u64),
-    /// The disk has only the room left that a node keeps for deletes.
+    /// The only free disk space is the reserve that a node keeps for deletes.
     DiskNearlyFull(NodeIx, u64),
     /// The next sync fails.
     FailSync(NodeIx),
     ReadError(NodeIx, u64),
-    /// A bit flips in the record that the number chooses.
+    /// Flips a bit in the record that the number selects.
     Corrupt(NodeIx, u64),
     /// The disk is replaced by an empty one.
     EmptyDisk(NodeIx, u64),
-    /// The same, whatever the others have.
+    /// Like `EmptyDisk`, even if the disk has the last copy of a write.
     LoseDisk(NodeIx, u64),
-    /// The disk is put back by at least so much, and so far that peers can notice it.
+    /// The disk is rolled back by at least this many milliseconds, and far enough for peers to detect it.
     OldDisk(NodeIx, u64, u64),
-    /// All disks are put back, each by so much more than the next one.
+    /// All disks are rolled back, each by this many milliseconds more than the next node's disk.
     OldDisks(u64, u64),
-    /// A node that no ring lists any more starts on the disk that it had so many milliseconds ago.
+    /// A node that was removed from the ring restarts with its disk from this many milliseconds ago.
     Ghost(NodeIx, u64),
-    /// The wall clock jumps by so many milliseconds.
+    /// The wall clock jumps by this many milliseconds.
     ClockStep(NodeIx, i64),
-    /// The rate of its clocks from the next start on, in millionths.
+    /// Sets the rate of the node's clocks, in millionths, from its next start.
     ClockDrift(NodeIx, u64),
-    /// An administrator has the node, or another one if it may not, propose a ring with other members; the number says which.
+    /// An administrator proposes a random membership change, seeded by the number. If this node rejects the
+    /// request, the other nodes are tried.
     Commit(NodeIx, u64),
-    /// The same, for the members whose bit is set.
+    /// Like `Commit`, with the new members given as a bit set.
     Members(NodeIx, u32),
-    /// The computer is gone for good, and an administrator declares the member dead, in favour of others; the number says which.
-    /// After that time it comes back after all.
+    /// The computer fails, and an administrator declares the member dead and picks new members at random,
+    /// seeded by the number. After the given time the computer unexpectedly comes back.
     Bury(NodeIx, u64, u64),
-    /// Two nodes' addresses lead to each other.
+    /// Two nodes' addresses are swapped.
     Swap(NodeIx, NodeIx, u64),
-    /// The node's address leads to a node of the same name in another cluster, which takes writes of the same keys.
+    /// The node's address points to a node with the same member id in another cluster, which receives writes
+    /// to the same keys.
     Stranger(NodeIx, u64),
-    /// An administrator pauses the background task of this index in [`Task::ALL`].
+    /// An administrator pauses the background task with this index in [`Task::ALL`].
     PauseTask(NodeIx, usize, u64),
-    /// Copies of the disks of the members whose bit is set are started somewhere else; they and the cluster reach each other,
-    /// or not.
+    /// Starts nodes on copies of the disks of the members in the bit set. The flag sets whether the copies
+    /// and the cluster can reach each other.
     Copies(u32, bool, u64),
-    /// An administrator gives all buckets so many replicas, and majorities of them as quorums.
+    /// An administrator sets N for all buckets to this value, with majority quorums.
     Replicas(u32),
-    /// The bucket where the last write wins gets the conflict rule of this index in [`RULES`].
+    /// The `lww` bucket switches to the conflict rule with this index in [`RULES`].
     Rule(usize),
-    /// An administrator takes a backup, whose place takes so long for each partition.
+    /// An administrator takes a backup. The backup destination takes this many milliseconds per partition.
     Backup(u64),
-    /// An administrator restores the backup of this number, from 1 to 12, in place of any other. Each of its keys takes so long.
-    /// Clients wait until the first restore of a plan has begun.
+    /// An administrator restores the backup with this number (1 to 12), replacing any restore in progress.
+    /// Each key takes the given milliseconds. Clients wait until a plan's first restore has begun.
     Restore(u8, u64),
     CancelRestore,
-    /// The node runs the release before.
+    /// The node is downgraded to the previous release.
     OlderRelease(NodeIx, u64),
     FinishUpgrade(NodeIx),
-    /// A person asks the node whether all keys can be read and written, and tries it.
+    /// Compares the availability that the node reports with the results of actual reads and writes.
     Status(NodeIx),
 }
 
-/// A counter takes no puts, and shows the values that the bucket had before.
+/// The conflict rules for `Fault::Rule`. A counter bucket rejects puts, but still returns the values written
+/// earlier.
 pub const RULES: [Conflict; 3] = [Conflict::Lww, Conflict::Siblings, Conflict::Counter];
 
-/// When what happens, in milliseconds after the cluster has begun to serve.
+/// Faults with their start times, in milliseconds after the cluster has started serving.
 pub type FaultPlan = Vec<(u64, Fault)>;
 
 impl FaultClass {
@@ -152,11 +160,11 @@ impl FaultClass {
     ];
 }
 
-/// The faults of a run's safety phase.
+/// Generates the fault plan for a run's safety phase.
 pub fn plan(knobs: &Knobs) -> FaultPlan {
     let mut rng = Rng::new(knobs.seed, "nemesis");
     let mut plan = FaultPlan::new();
-    // At least one.
+    // Cap the first fault's time, so that every plan has at least one fault.
     let mut at_ms = (500 + rng.exponential(knobs.fault_gap_ms)).min(knobs.safety_ms / 2);
     while at_ms < knobs.safety_ms {
         let class = knobs.classes[rng.index(knobs.classes.len())];
@@ -169,7 +177,7 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
         let at_ms = rng.below(knobs.safety_ms);
         plan.push((at_ms, Fault::Commit(node(&mut rng), rng.bits())));
         if rng.index(3) == 0 {
-            // A change of mind, elsewhere.
+            // Add a competing proposal at a random node.
             plan.push((at_ms + rng.below(2000), Fault::Commit(node(&mut rng), rng.bits())));
         }
         if knobs.uneven {
@@ -207,7 +215,7 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
     plan
 }
 
-/// What administrators do in the ordinary course of things, here among the faults.
+/// Generates routine admin operations (backups, rule changes, downgrades, upgrades) to run among the faults.
 fn upkeep(knobs: &Knobs) -> FaultPlan {
     let mut rng = Rng::new(knobs.seed, "upkeep");
     let draw = |_| {

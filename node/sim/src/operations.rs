@@ -1,4 +1,4 @@
-//! What clients do to values of data types: few elements and fields, so that they meet.
+//! Generates random CRDT operations. They use few elements and fields, so that operations often conflict.
 
 use bytes::Bytes;
 use dynamo_core::crdt::{
@@ -11,7 +11,7 @@ use dynamo_proto::v1::{
 use crate::rng::Rng;
 
 const ELEMENTS: u64 = 4;
-/// The fields of a map are named by their index here.
+/// The type of each map field. A field's name is its index in this array.
 const FIELDS: [LeafType; 4] = [
     LeafType::Counter,
     LeafType::Set,
@@ -19,7 +19,8 @@ const FIELDS: [LeafType; 4] = [
     LeafType::Register,
 ];
 
-/// An operation of a write of that number; `seen`: its client has read the key and may remove what it saw.
+/// Returns a random operation for the write `number`. `seen` is true if the client has read the key, which
+/// allows removals.
 pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> TypedOperation {
     match data_type {
         DataType::Leaf(leaf_type) => TypedOperation::Leaf(leaf(rng, leaf_type, number, seen)),
@@ -31,10 +32,12 @@ pub fn draw(rng: &mut Rng, data_type: DataType, number: u32, seen: bool) -> Type
     }
 }
 
-/// A field of each type. Counters are not removed: what a removal leaves of one depends on who added what where.
+/// Returns a random operation on the map field `place`. Counters are never removed, because the result would
+/// depend on which replica applied which increment.
 fn part(rng: &mut Rng, place: u64, number: u32, seen: bool) -> FieldOperation {
     let leaf_type = FIELDS[place as usize];
-    // A removal on the wire means the fields of all types that have the name.
+    // On the wire, a removal applies to the fields of every type with this name, so each type has its own
+    // name.
     let name = Bytes::from(place.to_string());
     if seen && leaf_type != LeafType::Counter && rng.per_mille(250) {
         return FieldOperation::Remove(Field { leaf_type, name });
@@ -68,7 +71,7 @@ fn leaf(rng: &mut Rng, leaf_type: LeafType, number: u32, seen: bool) -> LeafOper
     }
 }
 
-/// An operation as a client sends it.
+/// Converts an operation to its request message.
 pub fn to_proto(operation: &TypedOperation) -> update_request::Operation {
     use field_update::Operation as OfField;
     use update_request::Operation as Whole;
@@ -109,7 +112,7 @@ pub fn to_proto(operation: &TypedOperation) -> update_request::Operation {
     }
 }
 
-/// A value that a client was shown.
+/// Converts a CRDT value from a response.
 pub fn from_proto(value: TypedValue) -> Option<ValueView> {
     Some(match value.value? {
         typed_value::Value::Counter(sum) => ValueView::Counter(sum),

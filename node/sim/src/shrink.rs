@@ -1,9 +1,10 @@
-//! Makes a failing plan short: takes faults away, by halves and then one by one, as long as the run still fails.
+//! Shrinks a failing fault plan by removing faults, first in halves and finally one by one, while the run
+//! still fails.
 
-/// Runs that one search makes at most.
+/// Maximum number of runs per search.
 pub const RUNS_MAX: usize = 60;
 
-/// The shortest plan found that still `fails`.
+/// Returns the shortest plan found for which `fails` is still true.
 pub fn shrink<T: Clone>(plan: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut best = plan.to_vec();
     let mut runs = 0;

@@ -1,4 +1,5 @@
-//! The policies of buckets, as administrators and programs set them.
+//! Sets, lists and deletes bucket policies for administrators, and implements `EnsureBucket` for
+//! applications.
 
 use std::{pin::pin, sync::Arc};
 

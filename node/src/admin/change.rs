@@ -1,4 +1,4 @@
-//! The administrators' calls for a change of the ring: plan, commit, and progress. Paper: §4.8.1, §4.9.
+//! Admin operations for ring changes: plan, commit, and progress. Paper: §4.8.1, §4.9.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,17 +21,20 @@ use crate::{
     tasks,
 };
 
-/// A change, worked out, and what it begins from.
+/// A planned ring change, and the ring version that it starts from.
 struct PlannedChange {
     plan: Plan,
     dead: BTreeSet<MemberId>,
     newest: RingVersion,
-    /// The newest ring is as asked for.
+    /// The newest ring already matches the target.
     unchanged: bool,
 }
 
+/// Plans the change to `target` and returns the resulting data movement, without proposing the ring.
+///
 /// # Errors
-/// INVALID_ARGUMENT if the target is no ring; FAILED_PRECONDITION if it names a member that has not joined.
+/// INVALID_ARGUMENT if the target is not a valid ring; FAILED_PRECONDITION if it lists a member that has not
+/// joined.
 pub(crate) async fn planned(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
@@ -69,8 +72,10 @@ pub(crate) async fn planned(
     })
 }
 
+/// Plans the change again and proposes the resulting ring, unless the newest ring already matches the target.
+///
 /// # Errors
-/// As [`planned`]; FAILED_PRECONDITION if the plan is stale or this node may not propose now.
+/// As [`planned`]; FAILED_PRECONDITION if the plan is stale or this node cannot propose a ring now.
 pub(crate) async fn commit(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
@@ -140,17 +145,17 @@ pub(crate) async fn commit(
     })
 }
 
-/// Goes by what this node has just put down, and tells all others.
+/// Applies the ring state that this node has just persisted, and announces it to all other members.
 async fn apply_and_announce(node: &Arc<Node>) {
     node.ring_changed();
     tasks::announce_rings(node).await;
     node.upkeep.catch_up();
 }
 
-/// Where a change stands.
+/// Returns the progress of the current ring transition.
 ///
 /// # Errors
-/// FAILED_PRECONDITION before the first ring.
+/// FAILED_PRECONDITION if this node has no ring yet.
 pub(crate) fn transition(node: &Node) -> Result<TransitionResponse, Failure> {
     let transition = known(node)?;
     let names = |ring: &Ring| {
@@ -253,7 +258,8 @@ fn dead(transition: &Transition, target: &RingTarget) -> Result<BTreeSet<MemberI
     Ok(dead)
 }
 
-/// Fills in what was left out, and checks that every new member is there.
+/// Converts the target to a [`DesiredRing`]. Fills in omitted fields, and checks that every new member has
+/// joined.
 fn read(node: &Node, newest: &Ring, base: &Ring, target: RingTarget) -> Result<DesiredRing, Failure> {
     let mut read = DesiredRing {
         partitions: match target.partitions {

@@ -1,4 +1,4 @@
-//! What single members hold of a key: nothing is merged or repaired.
+//! Reads individual replicas of a key for inspection, without merging or read repair.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use crate::{
     storage::DataKey,
 };
 
-/// What one member holds of a key. `fallback`: it need not be a primary, and its hints count.
+/// Reads one member's record of a key. If `fallback` is true, the member need not be a primary, and its hints
+/// are included.
 ///
 /// # Errors
-/// Why it gives no answer, in a few words.
+/// A short description of why the member could not be read.
 pub(crate) async fn held(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -33,7 +34,8 @@ pub(crate) async fn held(
     Ok(read.state)
 }
 
-/// The copy of one primary, as administrators see it.
+/// Returns one primary's replica of the key for the `Inspect` call. A failure is reported in the `error`
+/// field.
 pub(crate) async fn inspect(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -50,7 +52,7 @@ pub(crate) async fn inspect(
     }
 }
 
-/// A copy without its values.
+/// Returns a record's metadata, without its values.
 pub(crate) fn replica_state(member_id: String, state: Option<&KeyState>) -> ReplicaState {
     let Some(state) = state else {
         return ReplicaState {
@@ -62,7 +64,7 @@ pub(crate) fn replica_state(member_id: String, state: Option<&KeyState>) -> Repl
         incarnation_id: entry.actor.incarnation,
         epoch: entry.actor.epoch,
         counter: entry.counter,
-        // A run may be long; its ends are enough to name it.
+        // A run of counters may be long, so report only its first and last counter.
         beyond: entry
             .beyond
             .iter()

@@ -1,4 +1,4 @@
-//! What administrators ask of a node, apart from questions that it answers at once.
+//! Implements the admin operations. Simple queries are handled directly in `grpc::admin`.
 
 pub(crate) mod buckets;
 

@@ -1,4 +1,4 @@
-//! Older copies of a node's data, which it has set aside: what administrators are told of them, and their end.
+//! Lists and deletes quarantined (set-aside) stores, which are outdated copies of the node's data.
 
 use std::{io, path::Path};
 
@@ -11,7 +11,7 @@ use crate::{
     storage::set_aside::kept::{self, KeptStore},
 };
 
-/// Deletes one store that was set aside, or all of them if no name is given.
+/// Deletes the named quarantined store, or all quarantined stores if `name` is empty.
 ///
 /// # Errors
 /// INVALID_ARGUMENT if there is no store of that name; INTERNAL if it cannot be read or deleted.
@@ -47,9 +47,10 @@ pub(crate) async fn delete(node: &Node, name: String) -> Result<DeleteSetAsideRe
         .unwrap_or_else(|error| Err(Failure::new(Reason::Storage, error.to_string())))
 }
 
-/// All stores that a node has set aside, oldest first, and those that it has deleted since; none if they cannot be read.
+/// Returns the node's quarantined stores, oldest first, including those that have since been deleted. Returns
+/// an empty list if they cannot be read.
 pub(crate) async fn of(node: &Node) -> Vec<SetAsideStore> {
-    // In memory nothing is set aside.
+    // An in-memory store is never quarantined.
     if !node.records.store.blocks() {
         return Vec::new();
     }

@@ -1,4 +1,4 @@
-//! How a node is: what administrators are told, and other members, who show it to people.
+//! Builds the node's status for administrators, and for other members, which display it to users.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,11 +17,12 @@ use crate::{
     ui,
 };
 
-/// How long the other members may take to answer. A caller that asks this node for its status, such as the
-/// operator, waits for a second.
+/// The timeout for status requests to other members. It is shorter than the one second that callers such as
+/// the operator wait for this node's status.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(600);
 
-/// As [`of`], with what has to be read from the disk for it, and with what all members together say about the keys.
+/// Like [`of`], but also reads the list of quarantined stores from disk and queries all members for the
+/// cluster's availability.
 pub(crate) async fn in_full(node: &Arc<Node>) -> StatusResponse {
     let (set_aside, availability) = tokio::join!(set_aside::of(node), availability(node));
     let mut status = of(node);
@@ -34,14 +35,15 @@ pub(crate) async fn in_full(node: &Arc<Node>) -> StatusResponse {
     }
 }
 
-/// Which keys can be read and written now. Asks all members; none without a ring.
+/// Queries all members to determine which keys can currently be read and written. Returns `None` if this node
+/// has no ring.
 pub(crate) async fn availability(node: &Arc<Node>) -> Option<Availability> {
     let in_use = node.rings.in_use()?;
     let answers = ui::ask(node, in_use.layouts().members().cloned(), PATIENCE).await;
     Some(node.availability(&in_use, &answers))
 }
 
-/// All that a node says of itself, without asking others.
+/// Returns the node's local status, without contacting other members.
 pub(crate) fn of(node: &Node) -> StatusResponse {
     let membership = &node.membership;
     let (me, in_use) = (membership.me(), node.rings.in_use());
@@ -106,7 +108,7 @@ pub(crate) fn of(node: &Node) -> StatusResponse {
     response
 }
 
-/// What this node's data lack.
+/// Returns the recovery status of this node's data, including its unreadable partitions.
 fn data(node: &Node, in_use: Option<&RingsInUse>) -> DataStatus {
     let lacks = node.lacks();
     let compared = lacks.last_compared.into_iter();
@@ -132,7 +134,7 @@ fn bits(partitions: &PartitionSet) -> Bytes {
     Bytes::copy_from_slice(partitions.as_bytes())
 }
 
-/// What a node can say only once it has a ring.
+/// Fills in the status fields that require a ring.
 fn by_the_ring(node: &Node, in_use: &RingsInUse, response: &mut StatusResponse) {
     let placement = in_use.placement();
     response.ring_epoch = placement.ring().epoch();
@@ -174,7 +176,7 @@ fn comparisons(node: &Node) -> Comparisons {
     let now_ms = clock::monotonic_ms();
     node.upkeep.with_schedule(|schedule| Comparisons {
         overdue: schedule.overdue(now_ms) as u32,
-        // A pair without a comparison comes first, and then nothing is known.
+        // `None` sorts first, so the age is unknown if any pair has never been compared.
         oldest_ms: schedule
             .pairs()
             .map(|(_, _, last_ms)| last_ms)

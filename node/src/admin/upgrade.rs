@@ -1,4 +1,4 @@
-//! The end of an upgrade: an administrator confirms that no node goes back to the previous release.
+//! Finishes an upgrade: an administrator confirms that no node will be downgraded to the previous release.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::{
     policies,
 };
 
-/// Finishes the upgrade to this node's release, if every member runs it or a newer one.
+/// Finishes the upgrade to this node's release, if every member runs that release or a newer one.
 ///
 /// # Errors
-/// FAILED_PRECONDITION with the members that do not, or do not answer.
+/// FAILED_PRECONDITION, listing the members that run an older release or do not respond.
 pub(crate) async fn finish(node: &Arc<Node>, dry_run: bool) -> Result<FinishUpgradeResponse, Failure> {
     let membership = &node.membership;
     if membership.cluster_id().is_none() {
@@ -51,7 +51,7 @@ pub(crate) async fn finish(node: &Arc<Node>, dry_run: bool) -> Result<FinishUpgr
     })
 }
 
-/// Why a member does not let the upgrade be finished.
+/// Returns the reason why `member` blocks finishing the upgrade, or `None` if it does not.
 async fn hindrance(node: &Node, member: &MemberId) -> Option<String> {
     let Some(to) = node.membership.to(member) else {
         return Some(format!("the address of {member} is not known yet"));

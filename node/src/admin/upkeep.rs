@@ -1,4 +1,4 @@
-//! Shows administrators the background work: hints, exchanges, tasks.
+//! Admin operations that inspect and control background maintenance: hints, anti-entropy, recovery and tasks.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::{
     request::locate,
 };
 
-/// Hops of a search that names none.
+/// The default hop limit of a `Locate` request.
 const TTL_DEFAULT: u32 = 3;
 
 pub(crate) fn hints(node: &Node) -> HintsResponse {
@@ -75,7 +75,7 @@ pub(crate) fn exchanges(node: &Node) -> ExchangesResponse {
     ExchangesResponse { exchanges }
 }
 
-/// Exchanges a partition with all its other primaries, one after the other.
+/// Runs an anti-entropy exchange of the partition with each of its other primaries in sequence.
 pub(crate) async fn repair(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -123,7 +123,8 @@ pub(crate) async fn repair(
     Ok(response)
 }
 
-/// Takes an administrator's word that what is still missing is gone for good; `everywhere`: for all members.
+/// Records an administrator's confirmation that the writes that are still missing are permanently lost. With
+/// `everywhere`, also forwards the confirmation to all other members that are not declared dead.
 pub(crate) async fn accept_loss(node: &Arc<Node>, request: AcceptLossRequest) -> AcceptLossResponse {
     let AcceptLossRequest {
         partitions,
@@ -158,7 +159,8 @@ pub(crate) async fn accept_loss(node: &Arc<Node>, request: AcceptLossRequest) ->
     response
 }
 
-/// Passes the word on; gives the partitions that did not answer reads there.
+/// Forwards the confirmation of data loss to `member`. Returns the partitions that were unreadable on that
+/// member.
 async fn tell_accepted(node: &Node, member: &MemberId, partitions: &[u32]) -> Result<Vec<u32>, String> {
     let to = node.membership.to(member).ok_or("its address is not known")?;
     let request = GossipRequest {

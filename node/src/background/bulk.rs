@@ -1,18 +1,18 @@
-//! Copies a whole partition at once to a node that has next to nothing of it. Paper: §6.2 (strategy 3).
+//! Bulk-copies a partition to a node that has almost none of its data. Paper: §6.2 (strategy 3).
 //!
 //! ```text
-//!   source    page ─▶ page ─▶ page                records as they are stored, 1 MiB at a time
-//!   here                 │  checked
+//!   source    page ─▶ page ─▶ page                records in their stored encoding, 1 MiB per page
+//!   local                │  validated
 //!                        ▼
-//!                 a sorted run, a file           beside the store, no write waits for it
-//!                        │  taken in
+//!                 a sorted run (a file)           written outside the store; blocks no writes
+//!                        │  ingested
 //!                        ▼
-//!                 the store and its tree         what was written here meanwhile stays as it is
+//!                 the store and its Merkle tree   concurrently written records are left unchanged
 //! ```
 //!
-//! This only saves time: an exchange follows, which compares and counts. So the exchange deals with
-//! everything that goes wrong here. It also deals with records that were written here meanwhile, and with
-//! records that may expire.
+//! This is only an optimization. An anti-entropy exchange always follows, and only its result counts as
+//! progress. That exchange covers any failure here, records that were written concurrently, and records that
+//! may expire.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -40,17 +40,18 @@ use crate::{
     },
 };
 
-/// A run has about this many bytes at most; if a later one fails, the exchange gets what the earlier ones
-/// have not brought.
+/// Approximate maximum size of a sorted run. If a run fails, the earlier runs are kept and anti-entropy
+/// transfers the rest.
 const RUN_BYTES: u64 = 64 << 20;
-/// Their places are held in memory until it is written.
+/// Maximum number of records per run. Their key hashes stay in memory until the run is written.
 const RUN_RECORDS: usize = 250_000;
-/// A single page with fewer records is merged: that costs one sync.
+/// A partition that fits in one page and has fewer records than this is merged through the writer, at the
+/// cost of one sync.
 const RUN_RECORDS_MIN: usize = 256;
-/// Pages that wait for the disk.
+/// Maximum number of fetched pages that are buffered for the disk.
 const PAGES_AHEAD: usize = 2;
 
-/// Gets what a member has of a partition, if there is much of it there and little here.
+/// Bulk-copies a partition from `member` if most of its records are missing locally. Errors are only logged.
 pub(super) async fn copy_partition(node: &Arc<Node>, task: Task, partition: PartitionId, member: &MemberId) {
     let Some(to) = node.membership.to(member) else {
         return;
@@ -72,7 +73,7 @@ pub(super) async fn copy_partition(node: &Arc<Node>, task: Task, partition: Part
     }
 }
 
-/// One partition of one member.
+/// The member and partition that a bulk copy reads from.
 struct BulkSource {
     node: Arc<Node>,
     task: Task,
@@ -80,17 +81,17 @@ struct BulkSource {
     to: Destination,
 }
 
-/// Records of a run, in order.
+/// Keys and encoded states for a sorted run, in key order.
 type RunRecords = Vec<(Bytes, Bytes)>;
 
-/// A run, and what a tree is to have of it.
+/// A sorted run and the record hashes to add to the Merkle tree.
 struct Piece {
     run: SortedRun,
     hashes: Vec<(KeyHash, u64)>,
 }
 
 impl BulkSource {
-    /// Bytes that were taken in by runs.
+    /// Copies the partition, and returns the number of bytes ingested as sorted runs.
     async fn copy_runs(&self) -> anyhow::Result<u64> {
         if !exchange::differs(&self.node, self.task, self.partition, &self.to).await {
             return Ok(0);
@@ -121,7 +122,7 @@ impl BulkSource {
         }
     }
 
-    /// The keys of this node's records; `None` if there are many.
+    /// Returns the partition's local keys, or `None` if there are too many for a bulk copy.
     async fn keys_here(&self) -> Result<Option<BTreeSet<Bytes>>, StoreError> {
         let Some(in_use) = self.node.rings.in_use() else {
             return Ok(None);
@@ -149,11 +150,12 @@ impl BulkSource {
         Ok(page)
     }
 
-    /// Writes a page and those that follow it to a run; gives the first page that is no part of it.
+    /// Writes `first` and the following pages to a sorted run. Returns the run and the first page that did
+    /// not fit.
     async fn write_run(&self, first: PageResponse) -> anyhow::Result<(Option<Piece>, Option<PageResponse>)> {
         let store = Arc::clone(&self.node.records.store);
-        // A store in memory gets no thread, which the simulator could not repeat. It writes when all pages
-        // are there.
+        // An in-memory store uses no thread, which would make the simulation nondeterministic. It writes the
+        // run after all pages have arrived.
         let blocks = store.blocks();
         let (pages, mut arriving) =
             mpsc::channel::<RunRecords>(if blocks { PAGES_AHEAD } else { RUN_RECORDS });
@@ -188,7 +190,7 @@ impl BulkSource {
             bytes += bytes_of(&page.states);
             records_so_far += page.states.len();
             let records = self.checked(page.states, &mut last)?;
-            // Why it does not take them, it says below.
+            // If the send fails, awaiting `writing` below returns the cause.
             if pages.send(records).await.is_err() || page.next.is_empty() {
                 break None;
             }
@@ -202,7 +204,7 @@ impl BulkSource {
         Ok((run, rest))
     }
 
-    /// A page's records, but for those that are left to the exchange.
+    /// Validates a page's records. Omits those that may become garbage, which are left to anti-entropy.
     fn checked(&self, states: Vec<StoredState>, last: &mut Bytes) -> anyhow::Result<RunRecords> {
         let mut records = Vec::with_capacity(states.len());
         for StoredState { position, state } in states {
@@ -227,7 +229,8 @@ impl BulkSource {
         try_join_all(merges).await.map(drop)
     }
 
-    /// On the writer's thread, so that nobody writes meanwhile.
+    /// Ingests a run on the writer thread, which excludes concurrent writes. Returns false if the store
+    /// rejected the run.
     async fn take_in(&self, Piece { run, hashes }: Piece) -> anyhow::Result<bool> {
         let (trees, partition, bytes) = (Arc::clone(&self.node.records.trees), self.partition, run.bytes());
         let taken = self.node.records.writer.look(move |store| {

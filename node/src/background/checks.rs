@@ -1,8 +1,8 @@
-//! Compares primaries that a get did not ask, after the get. So one quorum read brings every stale primary up
-//! to date (§5), though the get waits for R of them only.
+//! Deferred read repair for the primaries that a get skipped. One quorum read thus updates every stale
+//! primary (§5), although the get waits for only R responses.
 //!
-//! The records of many gets go in one message. A key that was read often is sent once, and equal copies cost
-//! only their digests. For a copy that differs, a get asks all primaries and repairs them.
+//! The keys of many gets are batched into one message. A frequently read key is sent once, and identical
+//! replicas cost only a digest. For a key that differs, a get queries all primaries and repairs them.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::{
     storage::DataKey,
 };
 
-/// How long a key waits for company at most.
+/// Maximum time that a key waits to be batched with others.
 const EVERY: Duration = Duration::from_millis(50);
 
-/// Compares what gets leave out.
+/// Runs the loop that compares the replicas that gets skipped.
 pub(crate) async fn serve(node: Arc<Node>) {
     loop {
         node.upkeep.checks.due().await;
@@ -43,7 +43,7 @@ async fn compare(node: &Arc<Node>, member: MemberId, keys: HashSet<DataKey>) {
                     repair(node, key).await;
                 }
             }
-            // Hints and exchanges bring it what it lacks.
+            // Hinted handoff and anti-entropy will repair the peer.
             Err(error) => {
                 tracing::debug!(peer = %member, error = error.status.message(), "cannot compare what gets left out");
                 return;
@@ -52,7 +52,7 @@ async fn compare(node: &Arc<Node>, member: MemberId, keys: HashSet<DataKey>) {
     }
 }
 
-/// The keys of which a peer has another state than this node.
+/// Returns the keys whose state on `member` may differ from the local state.
 async fn differing(node: &Node, member: &MemberId, keys: &[DataKey]) -> Result<Vec<DataKey>, CallError> {
     let mut differing = Vec::new();
     let (mut compared, mut records) = (Vec::new(), Vec::new());
@@ -65,7 +65,7 @@ async fn differing(node: &Node, member: &MemberId, keys: &[DataKey]) -> Result<V
             });
             compared.push(key);
         } else {
-            // It is no longer in memory, or no longer here.
+            // The record is no longer cached or no longer exists locally.
             differing.push(key.clone());
         }
     }
@@ -78,7 +78,7 @@ async fn differing(node: &Node, member: &MemberId, keys: &[DataKey]) -> Result<V
     Ok(differing)
 }
 
-/// A get that nobody waits for.
+/// Runs a background get against all primaries, to trigger read repair.
 async fn repair(node: &Arc<Node>, key: DataKey) {
     let Some(in_use) = node.rings.in_use() else {
         return;

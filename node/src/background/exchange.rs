@@ -29,8 +29,8 @@ pub(crate) mod answers;
 
 mod returned;
 
-/// Compares one partition with one peer and makes both equal as far as the mode allows. `None`: this node's own tree is
-/// not ready, or the peer's address is not known.
+/// Runs an anti-entropy exchange of one partition with one peer, and repairs differences as far as `mode`
+/// allows. Returns `None` if the local Merkle tree is not ready or the peer's address is unknown.
 pub(crate) async fn run(
     node: &Arc<Node>,
     task: Task,
@@ -70,8 +70,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Whether a peer's copy of a partition is another one than this node's, as far as both have trees; and whole, or wanted though it
-/// is not.
+/// Returns true if both nodes have a Merkle tree for `partition`, the roots differ, and the peer is a valid
+/// source: not suspect, or the recovery accepts suspect sources.
 pub(super) async fn differs(node: &Arc<Node>, task: Task, partition: PartitionId, to: &Destination) -> bool {
     let Some(root) = node.records.trees.with(partition, Tree::root) else {
         return false;
@@ -97,9 +97,9 @@ struct ExchangeContext {
     to: Destination,
     partition: PartitionId,
     task: Task,
-    /// The moment of the peer's data, in milliseconds since 1970, if this node's are an older copy of theirs; else 0.
+    /// The peer's snapshot timestamp in Unix milliseconds if the local data is an older copy, otherwise 0.
     newer_ms: AtomicU64,
-    /// The other way round: the moment of this node's data, if the peer's are an older copy.
+    /// The local snapshot timestamp if the peer's data is an older copy, otherwise 0.
     mine_ms: AtomicU64,
 }
 
@@ -115,7 +115,7 @@ impl ExchangeContext {
         };
         match self.node.peers.tree_hashes(&self.to, request).await {
             Ok(response) => {
-                // A node that only waits for a peer's word on its disk has most likely lost nothing.
+                // A peer that is only waiting for confirmation of its store has most likely lost no data.
                 let waits = response.suspect && response.copy() == peer::Copy::Uncompared;
                 let suspect = response.suspect && !waits;
                 let is_older = response.copy() == peer::Copy::Older;
@@ -188,7 +188,7 @@ impl ExchangeContext {
         }
     }
 
-    /// Gets records from the peer and merges them, durably.
+    /// Fetches records from the peer and merges them durably.
     async fn pull(&self, positions: Vec<Position>) -> ExchangeEvent {
         let mut keys = Vec::with_capacity(positions.len());
         let mine_ms = self.mine_ms.load(Relaxed);
@@ -220,7 +220,7 @@ impl ExchangeContext {
             Err(error) => return self.failed("fetching records", &error),
         };
         let mut bytes = 0;
-        // All at once, so that the writer syncs them together.
+        // Merge concurrently, so that the writer syncs the records in one group commit.
         let merges = positions
             .into_iter()
             .zip(response.fetched)
@@ -270,7 +270,7 @@ impl ExchangeContext {
         }
     }
 
-    /// Sends records as they are now; the peer answers once they are on its disk.
+    /// Sends the current state of the records. The peer responds once they are on its disk.
     async fn push(&self, positions: Vec<Position>) -> ExchangeEvent {
         let mut results = Vec::new();
         let mut states = Vec::new();
@@ -308,8 +308,8 @@ impl ExchangeContext {
         }
     }
 
-    /// This node's record, also if it is marked to be removed: only news may clear the mark, not what was marked and comes
-    /// from a peer that the round has not reached yet.
+    /// Loads the local record even if it is marked for garbage collection. Only a new write may clear the
+    /// mark, not the same state pulled from a peer that the round has not reached yet.
     async fn known(&self, position: &Position) -> Result<Option<KeyState>, ()> {
         let key = DataKey::parse(position.as_bytes().clone()).map_err(drop)?;
         self.node
@@ -319,7 +319,7 @@ impl ExchangeContext {
             .map_err(|error| cannot_read(&key, &error))
     }
 
-    /// This node's record as exchanges see it.
+    /// Loads the local record, treating one that is marked for garbage collection as absent.
     async fn read(&self, position: &Position) -> Result<Option<KeyState>, ()> {
         let key = DataKey::parse(position.as_bytes().clone()).map_err(drop)?;
         let read = self.node.records.load_unmarked(&key).await;

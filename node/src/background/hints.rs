@@ -1,8 +1,8 @@
-//! Hinted handoff: delivers hints to the members for which they are kept. Paper: §4.6.
+//! Hinted handoff: delivers stored hints to their owners. Paper: §4.6.
 //!
-//! A hint is removed only after the owner has confirmed that the write is on its disk, and only if the hint
-//! has not grown meanwhile. The node looks for hints at an interval, after its start, and as soon as a member
-//! answers again.
+//! A hint is removed only after the owner has acknowledged that the write is on its disk, and only if the
+//! hint has not changed since it was read. Delivery runs periodically, at startup, and as soon as a member
+//! becomes reachable again.
 
 use std::sync::Arc;
 
@@ -16,25 +16,26 @@ use crate::{
     storage::{DataKey, ScanLimit, hints::Hint},
 };
 
-/// Hints on their way at a time.
+/// Limit on the hints that are delivered concurrently.
 const PAGE: ScanLimit = ScanLimit {
     entries: 64,
     bytes: 4 << 20,
 };
 
-/// Delivers what can be delivered now. False: a member that seemed to answer has not taken all of its hints.
+/// Delivers all hints whose owners are reachable. Returns false if such an owner did not accept all its
+/// hints.
 pub(crate) async fn deliver(node: &Arc<Node>) -> bool {
     let Some(in_use) = node.rings.in_use() else {
         if !node.records.hints.is_empty() && is_unlisted(node) {
-            // Nobody asks such a node before deleted keys are removed for good. If it joined again, its hints would
-            // bring them back.
+            // Tombstone garbage collection does not consult a node outside the ring. If the node rejoined,
+            // its hints would resurrect deleted keys.
             tracing::warn!("no ring lists this node; giving up its hints");
             give_up(node, None).await;
         }
         return true;
     };
     if node.trust.is_doubtful() {
-        // Those of an old volume may hold what was removed everywhere since.
+        // The hints of a rolled-back volume may hold records that have since been garbage-collected.
         return true;
     }
     let mut all = true;
@@ -47,7 +48,8 @@ pub(crate) async fn deliver(node: &Arc<Node>) -> bool {
     all
 }
 
-/// Gives up the hints of a volume that was put back in time, but for those that this life has kept under its own name.
+/// Discards the hints of a rolled-back volume, except those that this incarnation stored under its own member
+/// ID.
 pub(crate) async fn give_up_old(node: &Node) {
     if let Some(in_use) = node.rings.in_use() {
         give_up(node, Some(in_use.me())).await;
@@ -97,7 +99,7 @@ async fn deliver_to(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId
             .entries
             .into_iter()
             .map(|hint| hand_over(node, in_use, owner, hint));
-        // An owner that does not answer is asked again later, not for every hint.
+        // After a failure, retry this owner later instead of failing on every remaining hint.
         if join_all(deliveries).await.contains(&false) {
             return false;
         }
@@ -108,7 +110,8 @@ async fn deliver_to(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId
     }
 }
 
-/// Brings one hint to its owner, or to the key's primaries if the owner is none of them any more. True if it is gone.
+/// Delivers one hint to its owner, or to the key's primaries if the owner is no longer one of them. Returns
+/// true if the hint was removed.
 async fn hand_over(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId, hint: Hint) -> bool {
     let Hint { key, state, digest } = hint;
     let (_operation, in_use) = &node.rings.begin(in_use);
@@ -117,7 +120,7 @@ async fn hand_over(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId,
         return false;
     }
     match node.records.hints.remove_if(owner, &key, digest).await {
-        // One that has grown meanwhile goes the next time.
+        // A hint that has changed in the meantime is delivered in the next pass.
         Ok(removed) => {
             if removed {
                 node.metrics.hint_delivered();
@@ -131,7 +134,7 @@ async fn hand_over(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId,
     }
 }
 
-/// Has all these members take a state durably. True if they have.
+/// Writes a state durably to all `targets`. Returns true if all acknowledged it.
 pub(super) async fn bring(
     node: &Arc<Node>,
     in_use: &RingsInUse,

@@ -1,19 +1,21 @@
-//! Background work: hints, exchanges, recovery, reaping, and building hash trees. Paper: §6.5.
+//! Background maintenance: hinted handoff, anti-entropy, recovery, tombstone garbage collection and Merkle
+//! tree construction. Paper: §6.5.
 //!
 //! ```text
-//!   rebuild   trees of partitions from their records            after a start
-//!             and the index of listings                         where it is not whole
-//!   hints     to their owners (§4.6)                            at an interval, and when a member is back
-//!   recovery  of a store that lost writes, pulling only         until it is whole
-//!   transfer  of partitions that this node gains or loses       while the ring changes
-//!   exchange  of partitions with their other primaries (§4.7)   each pair once per interval × (N - 1)
-//!   refetch   damaged records, from the other primaries         as they are found
-//!   checks    of primaries that gets did not ask (§5)           soon after these gets, without a gate
-//!   reap      tombstones and long histories, if all agree       each partition once per interval
+//!   rebuild   builds Merkle trees from the records             at startup
+//!             and the listing index                            if it is incomplete
+//!   hints     delivers hints to their owners (§4.6)            periodically, and when a member returns
+//!   recovery  pulls the data that a suspect store lost         until fully recovered
+//!   transfer  moves partitions that this node gains or loses   during a ring transition
+//!   exchange  anti-entropy with the other primaries (§4.7)     each pair once per interval × (N - 1)
+//!   refetch   replaces corrupt records from other primaries    on detection
+//!   checks    compares primaries that gets skipped (§5)        soon after the gets, unthrottled
+//!   reap      removes tombstones, truncates version vectors    each partition once per interval,
+//!                                                              if all members agree
 //! ```
 //!
-//! All tasks but `checks` wait at one gate. It opens as far as the 99th percentile of client requests allows.
-//! `reap` may also bypass the gate in proportion to the rate of deletes and expiring writes.
+//! All tasks except `checks` share one throttle, whose rate adapts to the p99 latency of client requests.
+//! `reap` may also bypass the throttle in proportion to the rate of deletes and expiring writes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,23 +53,24 @@ pub(crate) mod transition;
 
 pub(crate) use dynamo_core::admission::Task;
 
-/// How long a task waits after it has failed.
+/// Delay before a failed task retries.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Reading records in a row and hashing them costs less than moving them.
+/// Number of sequentially read records that the throttle counts as one operation. Scanning and hashing is
+/// cheaper than transferring.
 const RECORDS_PER_OPERATION: usize = 8;
-/// Records that go into a tree at a time, while writes wait.
+/// Batch size for adding records to a Merkle tree. Writes wait while a batch is processed.
 const FOLD_LIMIT: ScanLimit = ScanLimit {
     entries: 256,
     bytes: 1 << 20,
 };
 
-/// Records whose entries go into the index of listings at a time.
+/// Batch size for adding records to the listing index.
 const INDEX_LIMIT: ScanLimit = ScanLimit {
     entries: 1024,
     bytes: 4 << 20,
 };
 
-/// Starts all tasks; they end with `shutdown`.
+/// Spawns the background tasks, which run until `shutdown` is cancelled.
 pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &CancellationToken) {
     let spawn = |task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
         tracker.spawn(shutdown.clone().run_until_cancelled_owned(task));
@@ -88,7 +91,7 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     spawn(Box::pin(copies::compare(Arc::clone(node))));
 }
 
-/// Until a task that had nothing to do looks again.
+/// Sleeps until the next poll of a task that has no work.
 async fn idle(node: &Node) {
     tokio::time::sleep(clock::until_next(node.tick())).await;
 }
@@ -118,7 +121,7 @@ async fn rebuild_loop(node: Arc<Node>) {
     }
 }
 
-/// Ends once the index is whole: the writer keeps it so.
+/// Builds the listing index and returns once it is complete. The writer maintains the index from then on.
 async fn index_loop(node: Arc<Node>) {
     let least = node.config.storage.free_bytes_min;
     loop {
@@ -146,7 +149,8 @@ async fn index_loop(node: Arc<Node>) {
     }
 }
 
-/// Hints for members that answer are not left lying: a member may have been put aside for a moment only, and by another node.
+/// Delivers hints in a loop. Polls frequently, because a coordinator on another node may have skipped an
+/// owner only briefly, while this node never saw the owner as unreachable.
 async fn hints_loop(node: Arc<Node>) {
     let interval = Duration::from_millis(node.config.background.hints_interval_ms);
     loop {
@@ -171,7 +175,7 @@ async fn exchange_loop(node: Arc<Node>) {
     loop {
         node.upkeep.wait_turn(Task::Exchange, 0, 0).await;
         let now_ms = clock::monotonic_ms();
-        // Recovery pulls what a suspect store lacks.
+        // Skip anti-entropy while the store is suspect: recovery pulls the missing data.
         let due = (!node.trust.is_suspect_anywhere())
             .then(|| {
                 let reachable = |member: &MemberId| node.peers.reachable(member);

@@ -39,15 +39,16 @@ mod scan;
 
 pub(super) use scan::run;
 
-/// A round takes at most this many times the time of one call.
+/// Timeout of a round, as a multiple of the peer timeout.
 const ROUND_CALLS: u32 = 20;
 
-/// Drops the marks that stand no more, so that their records take part in exchanges again.
+/// Drops stale marks, so that their records take part in anti-entropy again.
 async fn drop_stale(node: &Arc<Node>) {
     drop_marks(node, None, false).await;
 }
 
-/// Drops all marks, of a partition of the ring in use or of all records, durably. False if one may be left.
+/// Durably drops all garbage collection marks in a base ring partition, or in the whole store if `partition`
+/// is `None`. Returns false if a mark may be left.
 pub(crate) async fn unmark(node: &Arc<Node>, partition: Option<PartitionId>) -> bool {
     drop_marks(node, partition, true).await
 }
@@ -123,7 +124,7 @@ fn standing(node: &Node, key: &DataKey) -> NodeCondition {
 struct ReapCandidate {
     digest: u64,
     target: ReapTarget,
-    /// What is left of the record, if its history is shortened.
+    /// The truncated state, if the record's version vector is truncated instead of the record being removed.
     replacement: Option<KeyState>,
 }
 
@@ -196,7 +197,8 @@ impl RunningRound {
         }
     }
 
-    /// Puts a question to a member, this one included; no answer is an empty one.
+    /// Sends one step of the round to a member, which may be this node. A failed call is treated as an empty
+    /// response.
     fn ask(&self, member: MemberId, step: ReapStep, proposals: Vec<ReapProposal>) {
         let positions: Vec<Bytes> = proposals
             .iter()

@@ -1,7 +1,8 @@
-//! Makes a suspect store whole again, partition by partition, from the other primaries. Paper: §4.7.
+//! Recovers a suspect store from the other primaries, one partition at a time. Paper: §4.7.
 //!
-//! A suspect store was emptied, put back to an older state, or repaired. It takes writes. But it counts for
-//! no read quorum, and is no source for other nodes, until it has pulled everything that it may have lost.
+//! A store is suspect after it was emptied, rolled back or repaired. It accepts writes, but does not count
+//! towards read quorums or act as a source for other nodes until it has pulled all data that it may have
+//! lost.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use dynamo_core::{
 use super::{Task, bulk, exchange};
 use crate::{clock, durable, node::Node, rollback};
 
-/// Runs the next exchange that is needed, if one can begin now. False: there is nothing to do, or nothing new came of it.
+/// Runs the next recovery exchange, if one can start now. Returns false if there was no work or no progress.
 pub(crate) async fn step(node: &Arc<Node>) -> bool {
     if node.trust.recovery(|recovery| recovery.is_undecided()) == Some(true) {
         rollback::decide(node).await;
@@ -39,21 +40,23 @@ pub(crate) async fn step(node: &Arc<Node>) -> bool {
         }
         return false;
     };
-    // An older copy has most of it, and compares key by key what may have been deleted since.
+    // Skip the bulk copy for a rolled-back store. It has most of the data, and needs a per-key comparison to
+    // detect keys that were deleted since.
     if node.trust.recovery(|recovery| recovery.older().is_none()) == Some(true) {
         bulk::copy_partition(node, Task::Recovery, partition, &source).await;
     }
     let report = exchange::run(node, Task::Recovery, partition, &source, mode).await;
-    // Without one, this node's own tree is being made.
+    // No report means that the local Merkle tree is still being built.
     let report = report.unwrap_or(ExchangeReport {
         not_ready: true,
         ..ExchangeReport::default()
     });
-    // Reads count on every copy that calls itself whole: it gets at once what only this one has.
+    // Reads rely on every replica that reports itself as recovered, so immediately push the records that only
+    // this node has.
     if mode == Mode::PullFromAny && report.complete && report.keys_compared > 0 {
         exchange::run(node, Task::Recovery, partition, &source, Mode::Both).await;
     }
-    // What was equal may have come by a write that is not synced yet.
+    // Records that compared equal may come from local writes that are not synced yet.
     let synced = !report.merged || node.records.sync().await;
     let report = if synced { report } else { ExchangeReport::default() };
     let ended = node.trust.recovery(|recovery| {
@@ -67,7 +70,8 @@ pub(crate) async fn step(node: &Arc<Node>) -> bool {
     is_news || counts
 }
 
-/// An administrator accepts that acknowledged writes may be lost: of these partitions, or of all. Gives those that did not answer reads.
+/// Accepts the possible loss of acknowledged writes in `partitions` (all if empty), on an administrator's
+/// request. Returns those of the partitions that were not serving reads.
 pub(crate) async fn accept_loss(node: &Arc<Node>, partitions: &[u32], at_once: bool) -> Vec<u32> {
     let accept = |recovery: &mut Recovery| -> Vec<u32> {
         let asked: Vec<PartitionId> = if partitions.is_empty() {
@@ -97,8 +101,9 @@ pub(crate) async fn accept_loss(node: &Arc<Node>, partitions: &[u32], at_once: b
     accepted
 }
 
-/// Nothing is missing any more, of what the next ring makes this node hold either; and nobody can have retired the base ring by the
-/// word of the life before: then this node hears of it from one of them.
+/// Returns true if no data is missing, including the partitions gained in the next ring. Also requires that
+/// the base ring cannot have been retired, unknown to this node, on the strength of the previous
+/// incarnation's step marks: a peer would have reported that.
 fn is_whole(node: &Node) -> bool {
     let pulled = node
         .rings
@@ -108,7 +113,7 @@ fn is_whole(node: &Node) -> bool {
         && node.membership.may_be_trusted(pulled)
 }
 
-/// Persists how far it has come; forgets the suspicion once everything is whole.
+/// Persists the recovery progress. Clears the suspect state once the recovery is complete.
 pub(crate) async fn keep(node: &Arc<Node>) {
     let whole = is_whole(node);
     let Some(progress) = node.trust.recovery(|recovery| recovery.encode()) else {

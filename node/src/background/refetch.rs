@@ -1,8 +1,8 @@
-//! Replaces damaged records, whose bytes fail their checksum, with those of the other primaries. A damaged
-//! record is never served. Paper: §4.7.
+//! Replaces corrupt records, which fail their checksum, with the other primaries' copies. A corrupt record is
+//! never served. Paper: §4.7.
 //!
-//! The new record must have everything that was acknowledged here. So all other primaries have to answer, and
-//! none of them from a suspect store. Members that an administrator has declared dead are left out.
+//! The replacement must contain every write that this node acknowledged, so all other primaries must respond
+//! and none may be suspect. Members that an administrator has declared dead are excluded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,10 +12,10 @@ use futures::future::try_join_all;
 use super::Task;
 use crate::{node::Node, storage::DataKey};
 
-/// Time between two attempts while the other primaries cannot all be asked.
+/// Retry delay while not all other primaries are available.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Fetches damaged records as they are met.
+/// Runs the loop that repairs corrupt records as they are detected.
 pub(crate) async fn serve(node: Arc<Node>) {
     loop {
         let mut left = false;

@@ -1,7 +1,8 @@
-//! Replaces a store that has unreadable blocks. Single damaged records are fetched again when they are found
-//! ([`refetch`]). But unreadable blocks stop everything that reads a range: the node can build no tree, run
-//! no exchange, and be no source for a suspect peer. So the store is set aside as a whole, and the node
-//! begins with an empty one, if the other nodes can fill it.
+//! Replaces a store that has unreadable blocks.
+//!
+//! Individual corrupt records are repaired by [`refetch`]. An unreadable block, however, fails every range
+//! scan, so the node cannot build Merkle trees, run anti-entropy or act as a recovery source. If the other
+//! replicas can refill it, the node quarantines the whole store and restarts with an empty one.
 //!
 //! [`refetch`]: super::refetch
 
@@ -14,7 +15,7 @@ use crate::{
     storage::{StoreError, trees::FoldError},
 };
 
-/// Has the store set aside if this is damage that stays, and nobody is missing to make good for it.
+/// Quarantines the store if `error` indicates permanent corruption and all other replicas are intact.
 pub(crate) async fn met(node: &Arc<Node>, error: &FoldError) {
     let FoldError::Read(_, StoreError::Damaged { .. }) = error else {
         return;
@@ -24,7 +25,8 @@ pub(crate) async fn met(node: &Arc<Node>, error: &FoldError) {
     }
 }
 
-/// Whether all other primaries of all partitions of this node answer, trust their stores, and can read them.
+/// Returns true if all other primaries of this node's partitions respond, are not suspect and can read their
+/// stores.
 async fn others_are_whole(node: &Arc<Node>) -> bool {
     let pair = |(member, partition, _): (&MemberId, PartitionId, _)| (member.clone(), partition);
     let pairs: Vec<_> = node

@@ -1,6 +1,7 @@
-//! Merges the contents of a set-aside store back into the cluster, when an administrator asks for it. Paper:
-//! §4.7. The node never does this by itself, because values that were deleted and reaped since would come
-//! back.
+//! Merges a quarantined (set-aside) store back into the cluster on an administrator's request. Paper: §4.7.
+//!
+//! A salvage is never automatic, because it resurrects keys that have since been deleted and
+//! garbage-collected.
 
 use std::sync::Arc;
 
@@ -21,16 +22,17 @@ use crate::{
     },
 };
 
-/// Reports that wait for the administrator.
+/// Number of progress reports buffered for the caller.
 const REPORTS: usize = 2;
 
-/// What is told of the progress.
+/// The stream of salvage progress reports.
 pub(crate) type SalvageReports = mpsc::Receiver<Result<SalvageProgress, Status>>;
 
-/// Begins to merge a store, or only to read it. It ends early if nobody reads the reports any more.
+/// Starts to merge a quarantined store, or only to read it if `dry_run` is set. Dropping the returned
+/// receiver cancels the salvage.
 ///
 /// # Errors
-/// If there is no store of that name, it cannot be opened, or it is another cluster's.
+/// If the store does not exist, cannot be opened or belongs to another cluster.
 pub(crate) async fn start(
     node: &Arc<Node>,
     in_use: Arc<RingsInUse>,
@@ -120,7 +122,7 @@ fn add(progress: &mut SalvageProgress, portion: &Portion) {
     progress.percent = portion.percent;
 }
 
-/// True once all primaries of the key have taken the state durably.
+/// Writes a state to all primaries of the key. Returns true if all stored it durably.
 async fn merge(node: &Arc<Node>, in_use: &RingsInUse, key: DataKey, state: KeyState) -> bool {
     let primaries: Vec<MemberId> = in_use.primaries_of(in_use.partition_of(&key)).cloned().collect();
     bring(node, in_use, Task::Salvage, &primaries, &key, &state).await

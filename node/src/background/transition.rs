@@ -1,11 +1,11 @@
-//! Changes of the ring: this node confirms its steps when they are due, pulls the partitions that it gains,
-//! and hands over those that it loses. Paper: §4.9, §6.2.
+//! Ring transitions: this node confirms its steps when they are due, pulls the partitions that it gains, and
+//! hands off those that it loses. Paper: §4.9, §6.2.
 //!
 //! ```text
-//!   steps     known, synced, reading: each on disk before others hear   as soon as it is due
-//!   pull      partitions that are new here, from their old holders      once all members know the ring
-//!   strays    partitions that are not held here, to their owners;       after a change of the base ring,
-//!             then they are erased                                      and from time to time
+//!   steps     known, synced, reading: each persisted, then gossiped   as soon as it is due
+//!   pull      gained partitions, from their previous owners           once all members know the ring
+//!   strays    partitions that this node no longer holds: handed       after the base ring changes,
+//!             off to their owners, then erased                        and periodically
 //! ```
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -33,14 +33,14 @@ use crate::{
     tasks,
 };
 
-/// Exchanges that pull at a time: while one waits for the network, another one waits for the disk.
+/// Number of concurrent pulls. Two let network and disk waits overlap.
 pub(super) const PULLS: usize = 2;
-/// Strays of another origin than a change of the ring are looked for this often.
+/// Interval between scans for stray records that did not result from a ring transition.
 const STRAYS_INTERVAL: Duration = Duration::from_mins(1);
-/// Records that are erased at a time.
+/// Number of records erased per batch.
 const ERASED_RECORDS: usize = 256;
 
-/// Gives the steps that are due.
+/// Runs the loop that confirms ring transition steps as they become due.
 pub(super) async fn steps(node: Arc<Node>) {
     loop {
         node.upkeep.transition_changed(node.tick()).await;
@@ -57,7 +57,7 @@ pub(super) async fn steps(node: Arc<Node>) {
                 && last_step_is_due(&node, local)
             {
                 disconnect_clients(&node).await;
-                // The rings may be others by now.
+                // The rings may have changed while the clients were disconnected.
                 continue;
             }
             if !in_use.leaves() && node.process.clients_closing().is_cancelled() {
@@ -74,7 +74,8 @@ pub(super) async fn steps(node: Arc<Node>) {
                 "a step of a change of the ring is taken"
             );
             if mark.step == Step::Reading && in_use.leaves() {
-                // With the last of these marks it ends, and the others could not go on without its word.
+                // This node exits once all members have confirmed this step, and the others cannot proceed
+                // without its mark, so send it now.
                 tasks::announce_rings(&node).await;
             }
             node.ring_changed();
@@ -89,8 +90,8 @@ fn last_step_is_due(node: &Node, local: LocalProgress) -> bool {
     due.is_some_and(|mark| mark.step == Step::Reading)
 }
 
-/// Lets the clients of a member go that leaves the ring, as nobody serves it once all have taken the last
-/// step: first whatever sends clients here is to notice that the node is not ready, then it ends their
+/// Drains the clients of a leaving member, which can serve no requests once all members have taken the last
+/// step. First reports not ready, so that load balancers stop routing here, then closes the client
 /// connections.
 async fn disconnect_clients(node: &Node) {
     node.process.set_leaving(true);
@@ -104,7 +105,7 @@ async fn disconnect_clients(node: &Node) {
     }
 }
 
-/// Pulls partitions, one after the other.
+/// Runs a loop that pulls gained partitions, one at a time.
 pub(super) async fn pull_gained_partitions(node: Arc<Node>) {
     loop {
         if !pull_next(&node).await {
@@ -113,9 +114,11 @@ pub(super) async fn pull_gained_partitions(node: Arc<Node>) {
     }
 }
 
-/// Runs the next exchange that is needed, if one can begin now. False: there is nothing to do, or it came to nothing.
+/// Pulls the next partition, if a pull can start now. Returns false if there was no work or the pull was
+/// incomplete.
 async fn pull_next(node: &Arc<Node>) -> bool {
-    // A request in flight may count on what a lost disk took: it is waited for, as in a recovery.
+    // As in recovery, first wait for in-flight requests that may have counted an acknowledgement from the
+    // lost disk.
     let early = node
         .trust
         .recovery(|recovery| clock::monotonic_ms() < recovery.earliest_ms());
@@ -135,7 +138,7 @@ async fn pull_next(node: &Arc<Node>) -> bool {
     let report = exchange::run(node, Task::Transfer, partition, &member, Mode::PullOnly).await;
     let complete = holds(node, report).await;
     node.rings.with_sync(|sync| {
-        // Not of one that has taken its place: that may only begin once everybody knows of it.
+        // Do not credit the pull to a replacement ring, whose pulls may start only once all members know it.
         if sync.ring() == ring {
             sync.ended(partition, &member, complete);
         }
@@ -146,13 +149,13 @@ async fn pull_next(node: &Arc<Node>) -> bool {
     complete
 }
 
-/// Everything that the peer had is here, on the disk.
+/// Returns true if the exchange pulled all of the peer's records and they are synced to disk.
 async fn holds(node: &Node, report: Option<ExchangeReport>) -> bool {
-    // What was equal may have come by a write that is not synced yet.
+    // Records that compared equal may come from local writes that are not synced yet.
     report.is_some_and(|report| report.complete) && node.records.sync().await
 }
 
-/// Hands over what is nobody's here.
+/// Runs the loop that finds stray partitions, hands them off to their owners and erases them.
 pub(super) async fn strays(node: Arc<Node>) {
     let mut looked: Option<Instant> = None;
     loop {
@@ -187,7 +190,7 @@ pub(super) async fn strays(node: Arc<Node>) {
     }
 }
 
-/// The partitions of which this node has records though it holds them by no ring.
+/// Returns the partitions in which this node has records although no ring assigns them to it.
 async fn find(node: &Arc<Node>, in_use: &Arc<RingsInUse>) -> Result<BTreeSet<PartitionId>, StoreError> {
     let in_use = Arc::clone(in_use);
     look(&node.records.store, "looking for strays", move |store| {
@@ -213,7 +216,7 @@ async fn hand_over_next(node: &Arc<Node>, in_use: &RingsInUse) -> bool {
     let Some((partition, owner)) = next else {
         return false;
     };
-    // What is marked here would be kept back, and then erased.
+    // Records that are marked for garbage collection would be left out of the exchange and then erased.
     let unmarked = unmark(node, Some(partition)).await;
     let report = exchange::run(node, Task::Transfer, partition, &owner, Mode::Both).await;
     let complete = unmarked && report.is_some_and(|report| report.complete);
@@ -243,7 +246,7 @@ async fn erase_next(node: &Arc<Node>, in_use: &RingsInUse) -> bool {
     }
 }
 
-/// Erases a partition's records as they are now, but for those that change meanwhile.
+/// Erases a partition's records, except those that change concurrently. Returns the number erased.
 async fn erase(node: &Arc<Node>, partition: PartitionId) -> anyhow::Result<usize> {
     let (mut after, mut erased) = (None, 0);
     loop {
@@ -252,7 +255,7 @@ async fn erase(node: &Arc<Node>, partition: PartitionId) -> anyhow::Result<usize
             .await;
         let in_use = node.rings.in_use();
         if in_use.is_none_or(|in_use| in_use.has_a_part_in(partition)) {
-            // It is to hold the partition again.
+            // A ring has assigned the partition to this node again.
             return Ok(erased);
         }
         let page = node.page(partition, after.take(), ERASED_RECORDS).await?;

@@ -1,34 +1,36 @@
-//! Settings of background work.
+//! Settings for background maintenance.
 
 use dynamo_core::admission;
 use serde::{Deserialize, Serialize};
 
-/// Work behind the foreground: how often, and how much of it.
+/// Intervals and rate limits of background maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct BackgroundConfig {
-    /// Milliseconds between two looks for hints that can be delivered, 10..=3600000. A member that answers again gets its
-    /// hints at once.
+    /// Milliseconds between checks for deliverable hints, 10..=3600000. A member that becomes reachable again
+    /// receives its hints immediately.
     pub hints_interval_ms: u64,
-    /// Milliseconds in which each partition is compared with one of its other primaries, 10..=86400000: with all N - 1
-    /// of them in N - 1 intervals.
+    /// Anti-entropy interval in milliseconds, 10..=86400000. In each interval, every partition is compared
+    /// with one other primary, so all N - 1 are covered in N - 1 intervals.
     pub exchange_interval_ms: u64,
-    /// Milliseconds between two looks for tombstones that can go, 10..=86400000.
+    /// Milliseconds between scans for tombstones to garbage-collect, 10..=86400000.
     pub reap_interval_ms: u64,
-    /// Milliseconds that all replicas of a tombstone must have been left alone before it goes, 100..=2592000000. Longer than
-    /// any request, pause of a process or message under way can last: below a minute only in tests.
+    /// Milliseconds that a tombstone must remain unchanged on all replicas before it is garbage-collected,
+    /// 100..=2592000000. Must exceed the longest request, process pause and message delay; use less than a
+    /// minute only in tests.
     pub reap_grace_ms: u64,
-    /// Writers that a key's history names before those are left out that write no more, 4..=10000.
+    /// Number of actors in a key's version vector above which retired actors are pruned, 4..=10000.
     pub actors_max: usize,
-    /// Milliseconds that a store which lost writes waits before it begins to get them back, 0..=600000: the longest that a
-    /// request may take.
+    /// Milliseconds that a store that has lost writes waits before it starts recovery, 0..=600000. The
+    /// default is the maximum request timeout.
     pub recovery_delay_ms: u64,
-    /// Operations a second of all of it together while the foreground is idle or well, 1..=1000000.
+    /// Maximum operations per second of all background tasks together, which applies while client traffic is
+    /// idle or meets the latency target, 1..=1000000.
     pub operations_per_s_max: u64,
-    /// Operations a second that it may always do, 1..=1000000.
+    /// Operations per second that background tasks are always allowed, 1..=1000000.
     pub operations_per_s_min: u64,
-    /// Milliseconds that the 99th percentile of client requests over the last minute should stay below, 1..=30000; above,
-    /// background work slows down.
+    /// Target for the p99 latency of client requests over the last minute, in milliseconds, 1..=30000.
+    /// Background work is throttled while the latency exceeds it.
     pub p99_target_ms: u64,
 }
 
@@ -49,7 +51,7 @@ impl Default for BackgroundConfig {
 }
 
 impl BackgroundConfig {
-    /// For the gate of background work.
+    /// Returns the limits for admission control of background work.
     pub fn admission(&self) -> admission::BackgroundLimits {
         admission::BackgroundLimits {
             operations_per_s_max: self.operations_per_s_max,
@@ -58,7 +60,7 @@ impl BackgroundConfig {
         }
     }
 
-    /// Names every setting that is out of its range.
+    /// Calls `range` with the name, value, minimum and maximum of each setting.
     pub(super) fn check(&self, range: &mut dyn FnMut(&str, u64, u64, u64)) {
         const DAY_MS: u64 = 86_400_000;
         range(

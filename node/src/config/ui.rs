@@ -1,44 +1,45 @@
-//! Settings of the page that a node serves to browsers.
+//! Settings for the web UI that each node serves.
 
 use serde::{Deserialize, Serialize};
 
-/// Names that may be added.
+/// Maximum number of entries in `ui.hosts`.
 const HOSTS_MAX: usize = 100;
 
-/// The page for people, at `/` of the HTTP port.
+/// The web UI, served at `/` on the HTTP port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct UiConfig {
-    /// What it shows.
+    /// The access level of the UI.
     pub mode: UiMode,
-    /// Host names by which browsers reach it, besides those that nobody else can have; at most 100.
+    /// Host names by which browsers may reach the UI, at most 100. Names that a third party cannot control,
+    /// such as `localhost` and IP addresses, are always allowed.
     pub hosts: Vec<String>,
 }
 
-/// What the page shows to everybody who reaches the HTTP port.
+/// The access that the web UI gives to anyone who can reach the HTTP port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UiMode {
-    /// There is no page.
+    /// The UI is disabled.
     Off,
-    /// How the cluster is, and who holds a key; no values.
+    /// Shows the cluster's health and the replicas of a key, but no values.
     #[default]
     Read,
-    /// Values, too.
+    /// Also shows values.
     Values,
-    /// Values, and a comparison of copies that somebody asks for.
+    /// Shows values, and lets users start an anti-entropy exchange.
     Write,
 }
 
 impl UiMode {
-    /// Whether values are shown.
+    /// Returns true if the UI shows values.
     pub fn shows_values(self) -> bool {
         matches!(self, Self::Values | Self::Write)
     }
 }
 
 impl UiConfig {
-    /// What is wrong with it.
+    /// Returns one message for each invalid setting.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
         if self.hosts.len() > HOSTS_MAX {

@@ -28,7 +28,7 @@ fn write(store: &dyn Store, batch: Batch) {
     store.write(batch, true).unwrap();
 }
 
-/// A store whose node knows who it is.
+/// Returns a store that has an identity.
 fn assigned() -> MemoryStore {
     let store = MemoryStore::new();
     write(&store, identity(&who()));
@@ -48,7 +48,7 @@ fn stop_after(store: &dyn Store, started: &Started, epochs: u64) {
     .unwrap();
 }
 
-/// The layouts are on users' disks: this test may grow, never change.
+/// These layouts are on users' disks. Add assertions if needed, but never change existing ones.
 #[test]
 fn the_layouts_never_change() {
     let store = MemoryStore::new();
@@ -115,7 +115,7 @@ on_both! {
     an_index_is_made_anew_after_a_time_without_it
 }
 
-/// A release that does not keep the index counts its starts all the same.
+/// A release that does not maintain the index still increments the start count.
 fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
     let none = IndexCoverage::UpTo(Bytes::new());
     let first = start(subject.store(), 7, "").unwrap();
@@ -139,7 +139,7 @@ fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
     assert_eq!(start(subject.store(), 9, "").unwrap().listed, none);
 }
 
-/// What peers compare with what they remember.
+/// A start reports the history that peers check for a rollback.
 fn a_start_reports_what_it_recovered(subject: &mut impl Subject) {
     let first = start(subject.store(), 7, "").unwrap();
     write(subject.store(), view(b"1"));
@@ -152,7 +152,7 @@ fn a_start_reports_what_it_recovered(subject: &mut impl Subject) {
     let told = |started: &Started| (started.previous, started.recovered, started.fresh);
     assert_eq!(told(&second), (Some(first.incarnation), synced, false));
     assert_eq!(second.since, []);
-    // As long as no peer has compared it, that stays the question, and every life since is remembered.
+    // Until a peer has checked it, `previous` stays the same, and all later incarnations are recorded.
     subject.kill();
     let third = start(subject.store(), 9, "").unwrap();
     assert_eq!(told(&third), (Some(first.incarnation), synced, false));
@@ -161,7 +161,7 @@ fn a_start_reports_what_it_recovered(subject: &mut impl Subject) {
     let kept = start(subject.store(), 10, "").unwrap();
     assert_eq!(kept.incarnation, third.incarnation);
     assert_eq!(kept.since, [second.incarnation, third.incarnation]);
-    // Peers may have heard of more than was found then.
+    // Peers may have seen a higher sequence number than was recovered at that earlier start.
     assert!(kept.recovered == synced && kept.found > third.found);
     subject.kill();
     let fourth = start(subject.store(), 11, "").unwrap();
@@ -175,7 +175,7 @@ fn a_start_reports_what_it_recovered(subject: &mut impl Subject) {
     assert!(fifth.recovered > synced);
 }
 
-/// A store that was emptied is as good as new until a peer has said what it remembers, however often it is started.
+/// An empty store stays `fresh` across any number of restarts, until a peer confirms it.
 fn an_empty_store_stays_fresh_until_a_peer_confirms_it(subject: &mut impl Subject) {
     assert!(start(subject.store(), 7, "").unwrap().fresh);
     subject.kill();
@@ -261,7 +261,7 @@ fn a_kill_begins_another_life(subject: &mut impl Subject) {
         }
     );
     stop_after(subject.store(), &second, 1);
-    // A clean stop counts once: the kill after the next start is a kill.
+    // The clean-stop marker is valid for one start only, so the following kill is an unclean stop.
     start(subject.store(), 9, "").unwrap();
     subject.kill();
     assert_eq!(
@@ -314,7 +314,7 @@ fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
     );
 }
 
-/// What an administrator may do to a data directory.
+/// Covers manual changes that an administrator might make to a data directory.
 #[test]
 fn a_marker_that_proves_nothing_begins_another_life() {
     let renewed = |alter: &dyn Fn(&MemoryStore), expected| {
@@ -432,13 +432,13 @@ fn a_superseded_life_is_followed_by_one_newer_than_any_that_peers_remember() {
     );
 }
 
-/// How one life ends.
+/// The way in which a process ends.
 #[derive(Debug, Clone, Copy)]
 enum Ending {
     Clean,
     Kill,
     PowerLoss,
-    /// The stop marker is on disk, the process is killed in its next start.
+    /// The clean-stop marker is written, and the next process is killed during startup.
     KilledInNextStart,
 }
 
@@ -452,7 +452,8 @@ fn ending() -> impl Strategy<Value = Ending> {
 }
 
 proptest! {
-    /// However lives end, and whatever they had synced, no dot is given twice; generations and starts only grow.
+    /// No dot is issued twice, regardless of how processes end and what they had synced. Generations and
+    /// start counts never decrease.
     #[test]
     fn no_dot_is_ever_given_twice(lives in prop::collection::vec((ending(), 0u64..4), 1..12)) {
         let store = assigned();
@@ -482,7 +483,7 @@ proptest! {
     }
 }
 
-/// The dot of a record's first write; nothing of it is stored.
+/// Returns the dot of a record's first write, without storing anything.
 fn coordinated(minter: &mut Minter) -> Dot {
     let update = Update {
         content: Content::Tombstone,
@@ -496,7 +497,7 @@ fn coordinated(minter: &mut Minter) -> Dot {
         .dot
 }
 
-/// There may be another copy of the life that ended there, which goes on.
+/// Another copy of the store may still be running the old incarnation at the old address.
 #[test]
 fn a_start_with_another_address_is_another_life_and_a_copy_stays_one_until_it_is_at_home() {
     let store = &MemoryStore::new();

@@ -1,4 +1,4 @@
-//! The faults that are in effect, and the hooks that apply them.
+//! The currently injected faults, and the hooks that apply them.
 
 use std::{
     io,
@@ -20,12 +20,12 @@ use crate::storage::Store;
 /// Added to the wall clock of the whole process.
 static SKEW_MS: AtomicI64 = AtomicI64::new(0);
 
-/// The wall clock, as wrong as it is to be.
+/// Returns the wall-clock time with the injected skew added.
 pub(crate) fn skewed(now_ms: u64) -> u64 {
     now_ms.saturating_add_signed(SKEW_MS.load(Ordering::Relaxed))
 }
 
-/// The faults of one node; clones are the same.
+/// The injected faults of one node. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Faults {
     settings: Arc<RwLock<SetRequest>>,
@@ -33,7 +33,7 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    /// Replaces what is in effect.
+    /// Replaces the current fault settings.
     pub(super) fn set(&self, settings: SetRequest) -> io::Result<()> {
         if settings.lose_unsynced {
             self.logs.all_synced()?;
@@ -43,7 +43,7 @@ impl Faults {
         Ok(())
     }
 
-    /// A store was synced.
+    /// Records that `store` was synced, if `lose_unsynced` is set.
     pub(super) fn synced(&self, store: &Path) -> io::Result<()> {
         if self.settings.read().lose_unsynced {
             self.logs.synced(store)?;
@@ -51,7 +51,7 @@ impl Faults {
         Ok(())
     }
 
-    /// What the end of the process loses.
+    /// Discards unsynced writes before a simulated crash, if `lose_unsynced` is set.
     pub(super) fn crash(&self) -> io::Result<()> {
         if self.settings.read().lose_unsynced {
             self.logs.cut()?;
@@ -59,12 +59,13 @@ impl Faults {
         Ok(())
     }
 
-    /// What is in effect.
+    /// Returns the current fault settings.
     pub(super) fn settings(&self) -> SetRequest {
         self.settings.read().clone()
     }
 
-    /// Before a request leaves for a peer: waits for as long as it is delayed, for ever if it is lost.
+    /// Called before a request is sent to a peer. Waits for the injected delay, or forever if the request is
+    /// dropped.
     pub(crate) async fn before_request(&self, to: &MemberId) {
         for fault in self.towards(to.as_str()) {
             tokio::time::sleep(Duration::from_millis(fault.delay_ms.into())).await;
@@ -72,27 +73,27 @@ impl Faults {
         }
     }
 
-    /// Whether a request of a peer is lost on arrival.
+    /// Returns true if requests from this peer are dropped on arrival.
     pub(crate) fn loses_arrival(&self, from: &str) -> bool {
         self.towards(from).iter().any(|fault| fault.drop_arrivals)
     }
 
-    /// Whether an answer to a peer is lost.
+    /// Returns true if responses to this peer are dropped.
     pub(crate) fn loses_reply(&self, to: &str) -> bool {
         self.towards(to).iter().any(|fault| fault.drop_replies)
     }
 
-    /// When a request of a peer arrives.
+    /// Called when a request from a peer arrives. Never completes if the request is dropped.
     pub(crate) async fn on_arrival(&self, from: &str) {
         lost_if(self.loses_arrival(from)).await;
     }
 
-    /// Before an answer leaves for a peer.
+    /// Called before a response is sent to a peer. Never completes if the response is dropped.
     pub(crate) async fn before_reply(&self, to: &str) {
         lost_if(self.loses_reply(to)).await;
     }
 
-    /// A store that fails as it is told to; its files are in `path`.
+    /// Wraps `store`, whose files are in `path`, so that it fails according to the fault settings.
     pub(crate) fn wrap(&self, store: Arc<dyn Store>, path: PathBuf) -> Arc<dyn Store> {
         self.logs.add(path.clone());
         Arc::new(FaultyStore::new(store, path, self.clone()))

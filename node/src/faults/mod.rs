@@ -1,7 +1,7 @@
-//! Faults on demand, for tests: lost and slow messages, a failing or full disk, a wrong clock.
+//! Fault injection for tests: dropped and delayed messages, a failing or full disk, and clock skew.
 //!
-//! Everything is behind the feature `faults`. Without it the hooks are empty functions, and there is no
-//! service.
+//! Requires the `faults` feature. Without the feature, the hooks are no-ops and the fault service does not
+//! exist.
 
 #[cfg(feature = "faults")]
 mod active;
@@ -23,7 +23,7 @@ pub(crate) use service::FaultService;
 #[cfg(not(feature = "faults"))]
 pub(crate) use inactive::{Faults, skewed};
 
-/// Without the feature nothing ever happens.
+/// No-op hooks for builds without the `faults` feature.
 #[cfg(not(feature = "faults"))]
 mod inactive {
     use std::{path::PathBuf, sync::Arc};
@@ -32,11 +32,11 @@ mod inactive {
 
     use crate::storage::Store;
 
-    /// No faults.
+    /// A fault injector that injects nothing.
     #[derive(Debug, Clone, Default)]
     pub(crate) struct Faults;
 
-    /// The wall clock as it is.
+    /// Returns `now_ms` unchanged.
     pub(crate) const fn skewed(now_ms: u64) -> u64 {
         now_ms
     }
@@ -47,26 +47,26 @@ mod inactive {
         reason = "the same shape as with the feature"
     )]
     impl Faults {
-        /// Before a request leaves for a peer.
+        /// Called before a request is sent to a peer.
         pub(crate) async fn before_request(&self, _to: &MemberId) {}
 
-        /// When a request of a peer arrives.
+        /// Called when a request from a peer arrives.
         pub(crate) async fn on_arrival(&self, _from: &str) {}
 
-        /// Before an answer leaves for a peer.
+        /// Called before a response is sent to a peer.
         pub(crate) async fn before_reply(&self, _to: &str) {}
 
-        /// Whether a request of a peer is lost on arrival.
+        /// Returns false: requests from peers are never dropped.
         pub(crate) fn loses_arrival(&self, _from: &str) -> bool {
             false
         }
 
-        /// Whether an answer to a peer is lost.
+        /// Returns false: responses to peers are never dropped.
         pub(crate) fn loses_reply(&self, _to: &str) -> bool {
             false
         }
 
-        /// The store as it is.
+        /// Returns the store unchanged.
         pub(crate) fn wrap(&self, store: Arc<dyn Store>, _path: PathBuf) -> Arc<dyn Store> {
             store
         }

@@ -1,4 +1,4 @@
-//! `dynamo.fault.v1.Fault`: the service by which tests set faults.
+//! `dynamo.fault.v1.Fault`: the service that tests use to inject faults.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
 /// The exit code of a process that was killed.
 const KILLED: i32 = 137;
 
-/// The service.
+/// The fault injection service of one node.
 pub(crate) struct FaultService {
     node: Arc<Node>,
 }

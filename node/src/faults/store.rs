@@ -1,4 +1,4 @@
-//! A store that fails when a test tells it to.
+//! A store wrapper that injects storage failures for tests.
 
 use std::{
     path::PathBuf,
@@ -15,12 +15,12 @@ use crate::storage::{
     StoreError,
 };
 
-/// How often a held sync looks whether it may go on.
+/// How often a blocked sync checks whether it may continue.
 const HELD_LOOK: Duration = Duration::from_millis(5);
-/// So long a sync is held at most; then it fails.
+/// The longest time that a sync is blocked before it fails.
 const HELD_MAX: Duration = Duration::from_mins(2);
 
-/// Fails what its node's settings say, and passes everything else on.
+/// Fails the operations that the node's fault settings select, and delegates the rest to the inner store.
 pub(crate) struct FaultyStore {
     store: Arc<dyn Store>,
     path: PathBuf,
@@ -39,7 +39,7 @@ impl FaultyStore {
         })
     }
 
-    /// Before a sync, on the thread that makes it.
+    /// Blocks or fails a sync according to the fault settings. Runs on the syncing thread.
     fn before_sync(&self) -> Result<(), StoreError> {
         let began = Instant::now();
         while self.faults.settings().hold_syncs {

@@ -1,5 +1,5 @@
-//! Loses what was written and not synced, as a power failure does. It cuts off everything that a write-ahead
-//! log has got since its last sync.
+//! Simulates the loss of unsynced writes in a power failure, by truncating each write-ahead log to its length
+//! at the last sync.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The stores' directories, and how long their logs were when they were last synced.
+/// The store directories, and the length of each write-ahead log at its last sync.
 #[derive(Debug, Default)]
 pub(super) struct Logs {
     stores: Mutex<Vec<PathBuf>>,
@@ -21,7 +21,8 @@ impl Logs {
         self.stores.lock().push(store);
     }
 
-    /// A store was synced. To be called where nobody writes to it meanwhile.
+    /// Records the current lengths of a store's logs as synced. There must be no concurrent writes to the
+    /// store.
     pub(super) fn synced(&self, store: &Path) -> io::Result<()> {
         for log in logs(store)? {
             let bytes = fs::metadata(&log)?.len();
@@ -30,12 +31,12 @@ impl Logs {
         Ok(())
     }
 
-    /// All stores count as synced now.
+    /// Records the logs of all stores as synced.
     pub(super) fn all_synced(&self) -> io::Result<()> {
         self.stores.lock().iter().try_for_each(|store| self.synced(store))
     }
 
-    /// Cuts off all that was not synced. The process must end at once.
+    /// Truncates all logs to their synced lengths. The process must exit immediately afterwards.
     pub(super) fn cut(&self) -> io::Result<()> {
         for store in &*self.stores.lock() {
             for log in logs(store)? {

@@ -1,4 +1,4 @@
-//! `dynamo.admin.v1.Admin`: the service by which administrators and the operator talk to one node.
+//! `dynamo.admin.v1.Admin`: the service that administrators and the operator use to manage a node.
 
 use std::sync::Arc;
 
@@ -43,11 +43,11 @@ use crate::{
     ui,
 };
 
-/// Q of a bootstrap that names none.
+/// The default number of partitions (Q) at bootstrap.
 const PARTITIONS_DEFAULT: u32 = 256;
-/// N of a bootstrap that names none.
+/// The default replication factor (N) at bootstrap.
 const FACTOR_DEFAULT: u32 = 3;
-/// Seeds that a join may add.
+/// Maximum number of seeds in a `Join` or `NewCluster` request.
 const SEEDS_MAX: usize = 100;
 
 fn too_many_seeds() -> Failure {
@@ -396,7 +396,7 @@ impl Admin for AdminService {
         Ok(Response::new(deleted))
     }
 
-    /// Those that the caller may set.
+    /// Lists the buckets whose policy the caller may set.
     async fn list_buckets(
         &self,
         request: Request<ListBucketsRequest>,

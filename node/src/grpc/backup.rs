@@ -1,4 +1,4 @@
-//! `dynamo.admin.v1.Backup`: gives records to backups, and takes them back.
+//! `dynamo.admin.v1.Backup`: exports records for backups and imports them during restores.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(crate) struct BackupService {
     notes: Arc<Notes>,
 }
 
-/// As the administrators' port serves it.
+/// Builds the backup service for the admin port.
 pub(crate) fn service(node: &Arc<Node>) -> BackupServer<BackupService> {
     let bytes_max = node.config.peer_message_bytes_max();
     let service = BackupService {

@@ -1,8 +1,8 @@
-//! The last word on a call whose deadline has come: DEADLINE_EXCEEDED.
+//! Returns DEADLINE_EXCEEDED for a call whose handler misses the client's deadline.
 //!
-//! A node answers a little before its client stops waiting, with the truth. A node that stood still for a moment may miss
-//! that. tonic would then answer CANCELLED, which clients take for their own doing:
-//! <https://github.com/hyperium/tonic/blob/v0.14.9/tonic/src/status.rs> (`TimeoutExpired`).
+//! A handler normally responds shortly before the deadline, with the actual outcome. A node that was briefly
+//! paused may miss that point. tonic would then return CANCELLED, which clients interpret as their own
+//! cancellation: <https://github.com/hyperium/tonic/blob/v0.14.9/tonic/src/status.rs> (`TimeoutExpired`).
 
 use std::{
     pin::Pin,
@@ -20,10 +20,11 @@ use tonic::{
 
 use crate::failure::{Failure, Reason};
 
-/// tonic polls this service before it looks at its own timer; ours has to be due by then.
+/// How much earlier than the deadline our timer fires. tonic polls this service before it checks its own
+/// timer, and our timer must have expired by then.
 const SOONER: Duration = Duration::from_millis(2);
 
-/// A service of which each call is answered in the time that its client names.
+/// Middleware that responds to every call within its `grpc-timeout`.
 #[derive(Clone)]
 pub(crate) struct DeadlineLayer<S>(pub(crate) S);
 
@@ -83,7 +84,7 @@ where
     }
 }
 
-/// A client's deadline as gRPC spells it: up to eight digits and a unit.
+/// Parses a `grpc-timeout` header: up to eight digits and a unit.
 pub(crate) fn timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
@@ -117,7 +118,7 @@ mod tests {
         }
     }
 
-    /// A service that never answers.
+    /// A service that never responds.
     struct Silent;
 
     impl Service<http::Request<Body>> for Silent {

@@ -1,4 +1,5 @@
-//! Refuses whole ports to those whom they are not for, before anything of a request is read.
+//! Port-level authorization: rejects unauthorized callers of the peer and admin services before the request
+//! body is read.
 
 use std::{
     convert::Infallible,
@@ -18,14 +19,14 @@ use tonic::{
 
 use crate::{node::Node, security::Requester};
 
-/// Methods that look themselves whether they may be called, by the bucket that they are about.
+/// Admin methods that do their own authorization, per bucket.
 const BY_BUCKET: [&str; 3] = [
     "/dynamo.admin.v1.Admin/DeleteBucketPolicy",
     "/dynamo.admin.v1.Admin/SetBucket",
     "/dynamo.admin.v1.Admin/ListBuckets",
 ];
 
-/// Whom a port is for.
+/// The class of callers that may use a port.
 #[derive(Clone, Copy)]
 pub(crate) enum AllowedCallers {
     Peers,

@@ -1,10 +1,10 @@
-//! Bounds how many bytes of requests the node takes in at a time. Requests beyond the bound wait in the
-//! network. Their senders notice a slow connection, not an error.
+//! Limits the total size of the requests that the node processes at a time. Requests beyond the limit are
+//! delayed by backpressure, so their senders see a slow connection, not an error.
 //!
 //! ```text
-//!   first frame: 5 bytes of gRPC give the message's length ──▶ small: it passes
-//!                                                        └──▶ large: it waits for room,
-//!                                                             and holds it until the answer
+//!   first frame: the 5-byte gRPC prefix has the message length ──▶ small: admitted immediately
+//!                                                             └──▶ large: waits for budget, and
+//!                                                                  holds it until the response
 //! ```
 
 use std::{
@@ -35,13 +35,13 @@ use crate::{
     limit::Limit,
 };
 
-/// Messages of fewer bytes do not count, so that large ones do not hold them up.
+/// Smaller messages do not count against the budget, so that large messages cannot delay them.
 pub(crate) const SMALL_BYTES: u64 = 64 << 10;
 /// The longest time that a request body may make no progress.
 const STALL_MAX: Duration = Duration::from_secs(5);
 /// The lowest sustained rate of a request body. It bounds how long a slow client holds part of the budget.
 const BYTES_PER_S_MIN: u32 = 32 << 10;
-/// Room is counted in KiB.
+/// The budget is counted in KiB.
 const UNIT: u64 = 1 << 10;
 
 /// The deadline for the next part of a request body.
@@ -75,39 +75,41 @@ impl UploadDeadline {
     }
 }
 
-/// A service whose large requests share one budget of bytes.
+/// Middleware that makes the large requests of a service share one byte budget.
 #[derive(Clone)]
 pub(crate) struct Inflow<S> {
     service: S,
     room: Arc<ByteBudget>,
 }
 
-/// For the bytes of large requests.
+/// The byte budget for large requests.
 pub(crate) struct ByteBudget {
     free: Arc<Semaphore>,
     most: u32,
-    /// Longer messages are refused as soon as their head is read.
+    /// Longer messages are rejected as soon as their length prefix is read.
     message_bytes_max: u64,
     others: SpecialMethods,
 }
 
-/// Methods with rules of their own.
+/// Methods that the byte budget treats specially.
 #[derive(Clone, Copy)]
 pub(crate) struct SpecialMethods {
-    /// Their requests have one value each, so that nobody can send them in parts.
+    /// Methods whose requests contain a single value, so that the client cannot split them.
     pub(crate) one_value: &'static [&'static str],
-    /// Their requests do not count: they end only when others were served, or bound what they hold themselves.
+    /// Methods that do not count against the budget, because they wait for other requests to finish or limit
+    /// their own memory use.
     pub(crate) exempt: &'static [&'static str],
-    /// Streams that bound what they hold if no message of theirs has more bytes: others end the stream.
+    /// Streaming methods that limit their own memory use, each with its maximum message size in bytes. A
+    /// larger message ends the stream.
     pub(crate) streams: &'static [(&'static str, usize)],
 }
 
-/// What a request holds until it is answered.
+/// The share of the budget that a request holds until its response is ready.
 type HeldPermit = Arc<OnceLock<OwnedSemaphorePermit>>;
 
 impl<S> Inflow<S> {
-    /// Admits the given number of bytes at a time; a message that is larger than all of it is taken in alone.
-    /// `message_bytes_max` is the service's own limit.
+    /// Admits up to `bytes_max` bytes at a time. A message larger than the whole budget is admitted alone.
+    /// `message_bytes_max` is the service's own message size limit.
     pub(crate) fn new(
         service: S,
         bytes_max: usize,
@@ -181,7 +183,7 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for Inflow<S>
 }
 
 pin_project! {
-    /// The answer to a request; what it holds goes back with it.
+    /// The response future of a request. Dropping it releases the request's share of the budget.
     pub(crate) struct InflowFuture<F> {
         #[pin]
         answer: F,
@@ -201,9 +203,10 @@ struct MeteredBody {
     body: Body,
     room: Arc<ByteBudget>,
     held: HeldPermit,
-    /// It is a put of one key.
+    /// The request is a put of a single key.
     one_value: bool,
-    /// The service itself refuses what is too long, with OUT_OF_RANGE: by that, released Rust clients split their batches.
+    /// The client uses tonic. Its oversized batches are left for the service to reject with OUT_OF_RANGE,
+    /// which makes released Rust clients split them.
     is_rust: bool,
     state: BodyState,
 }
@@ -216,7 +219,7 @@ enum BodyState {
 }
 
 impl ByteBudget {
-    /// Waits for room for a request that is not gRPC.
+    /// Waits for budget for a non-gRPC request of `bytes` bytes.
     pub(crate) async fn take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free)
             .acquire_many_owned(self.needed(bytes))
@@ -224,12 +227,12 @@ impl ByteBudget {
             .ok()
     }
 
-    /// The bytes of a message that begins with this frame.
+    /// Returns the length of the message that starts with this frame.
     fn bytes(&self, first: &Frame<Bytes>) -> u64 {
         let Some(mut data) = first.data_ref().map(Bytes::as_ref) else {
             return 0;
         };
-        // Nobody sends the head of a message in parts, except to find out what happens then.
+        // Normal clients do not split the length prefix across frames, so assume the maximum length.
         if data.len() < 5 {
             return self.message_bytes_max;
         }
@@ -237,7 +240,7 @@ impl ByteBudget {
         u64::from(data.get_u32())
     }
 
-    /// The room that it needs; 0: none.
+    /// Returns the units of budget that a message of `bytes` bytes needs, or 0 if it does not count.
     fn needed(&self, bytes: u64) -> u32 {
         if bytes < SMALL_BYTES || bytes > self.message_bytes_max {
             return 0;
@@ -304,19 +307,19 @@ impl http_body::Body for MeteredBody {
     }
 }
 
-/// A stream whose messages are small.
+/// A streaming request body that fails on the first oversized message.
 struct SizeCheckedBody {
     body: Body,
     heads: FrameScanner,
 }
 
-/// Finds the heads of messages among the bytes of a stream.
+/// Finds the gRPC length prefixes in a byte stream.
 struct FrameScanner {
     message_bytes_max: usize,
     head: [u8; 5],
-    /// Bytes of the head that are there.
+    /// Bytes of the length prefix received so far.
     known: usize,
-    /// Bytes of the message that are still to come.
+    /// Remaining bytes of the current message.
     rest: usize,
 }
 
@@ -330,7 +333,7 @@ impl FrameScanner {
         }
     }
 
-    /// Goes on with these bytes; the length of a message that is too long.
+    /// Scans the next bytes of the stream. Fails with the message's length if a message exceeds the limit.
     fn pass(&mut self, mut bytes: &[u8]) -> Result<(), usize> {
         while !bytes.is_empty() {
             if self.rest > 0 {

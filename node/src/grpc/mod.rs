@@ -1,4 +1,5 @@
-//! The gRPC services, one file for each. They decode, call and encode, and have no logic of the protocol.
+//! The gRPC services, one module each, and their middleware. Handlers decode, delegate and encode; they
+//! contain no protocol logic.
 
 pub(crate) mod admin;
 
@@ -20,8 +21,8 @@ pub(crate) mod peer;
 
 pub(crate) mod tools;
 
-/// Whether a client is written in Rust: released ones take messages of 64 MiB, and go by the codes that tonic gives. They show by
-/// their user agent.
+/// Returns true if the user agent is that of a Rust (tonic) client. Released Rust clients accept 64 MiB
+/// messages and depend on tonic's own status codes.
 fn is_rust(agent: Option<&[u8]>) -> bool {
     agent.is_some_and(|agent| agent.windows(6).any(|part| part == b"tonic/"))
 }

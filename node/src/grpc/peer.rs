@@ -1,4 +1,4 @@
-//! `dynamo.peer.v1.Peer`: the service by which the nodes of one cluster talk to each other.
+//! `dynamo.peer.v1.Peer`: the service for calls between the nodes of a cluster.
 
 use std::sync::Arc;
 
@@ -44,14 +44,14 @@ impl PeerService {
         Self { node }
     }
 
-    /// Loses what is to be lost of messages that change no data.
+    /// Applies injected message loss to a request that changes no data.
     async fn through(&self, header: Option<&Header>) {
         let sender = header.map_or("", |header| header.member_id.as_str());
         self.node.faults.on_arrival(sender).await;
         self.node.faults.before_reply(sender).await;
     }
 
-    /// Serves a message about data.
+    /// Serves a data request after validating its header, and applies injected message loss.
     async fn data<T>(
         &self,
         header: Option<&Header>,

@@ -1,6 +1,7 @@
-//! What a port has for tools: its health, and reflection, which lists what the port serves.
+//! The standard gRPC health and reflection services, which are added to a port for use by generic tools.
 //!
-//! Both are streams without an end of their own. They end when the node stops, which would wait for them.
+//! Both have streams that never end by themselves. These streams are closed at shutdown, which would
+//! otherwise wait for them.
 
 use std::{
     convert::Infallible,
@@ -35,25 +36,25 @@ use tonic_reflection::{
     server::Builder,
 };
 
-/// What every port with tools needs to know.
+/// State that the health and reflection services of all ports share.
 pub(crate) struct Tools {
-    /// Whether the node serves its ranges. Its sender goes when the node stops.
+    /// Whether the node is serving its partitions. The sender is dropped at shutdown.
     pub(crate) ready: watch::Receiver<bool>,
     /// Cancelled when the node stops.
     pub(crate) stops: CancellationToken,
 }
 
 impl Tools {
-    /// Adds them to a port whose own service has this name.
+    /// Adds the health and reflection services to the router of a port whose main service is named `service`.
     ///
     /// # Errors
-    /// If the descriptors cannot be read.
+    /// If the file descriptor sets cannot be decoded.
     pub(crate) fn add<L>(&self, router: Router<L>, service: &str) -> anyhow::Result<Router<L>> {
         let described = || {
             Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
                 .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-                // Without names it would list all that the descriptors have.
+                // Without explicit names, reflection would list every service in the descriptors.
                 .with_service_name(service)
                 .with_service_name(health_server::SERVICE_NAME)
         };
@@ -70,11 +71,12 @@ impl Tools {
     }
 }
 
-/// The health service. That of `tonic-health` refuses to watch a service that it does not know, where the
-/// protocol wants an answer: <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>.
+/// The health service. The `tonic-health` implementation rejects a watch of an unknown service, although the
+/// protocol requires a response: <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>.
 struct HealthService(watch::Receiver<bool>);
 
-/// `""` says that the process lives, the client service's name that the node serves its ranges.
+/// Returns the health of `service`. The empty name reports liveness, and the name of the `KeyValue` service
+/// reports readiness.
 fn status_of(service: &str, ready: bool) -> ServingStatus {
     match service {
         "" => ServingStatus::Serving,
@@ -123,7 +125,7 @@ impl Health for HealthService {
     }
 }
 
-/// A service whose answers end with UNAVAILABLE when the node stops.
+/// A service whose responses end with UNAVAILABLE when the node stops.
 #[derive(Clone)]
 struct StoppableService<S>(S, CancellationToken);
 
@@ -150,7 +152,8 @@ where
             let stops = Some(Box::pin(stops.clone().cancelled_owned()));
             Body::new(StoppableBody { body, stops })
         };
-        // The service has a task that reads the questions. While it does, the connection does not end.
+        // End the request body too: the service reads it in a separate task, which would keep the connection
+        // open.
         let answering = self.0.call(request.map(&until));
         Box::pin(async move { Ok(answering.await?.map(until)) })
     }
@@ -159,7 +162,7 @@ where
 /// A body that ends when the node stops.
 struct StoppableBody {
     body: Body,
-    /// None once it has ended for that.
+    /// `None` once shutdown has ended the body.
     stops: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
@@ -185,7 +188,7 @@ impl http_body::Body for StoppableBody {
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
-    /// A refusal is all head: clients want its end there.
+    /// An error response has only headers, and clients expect the stream to end with them.
     fn is_end_stream(&self) -> bool {
         self.stops.is_none() || self.body.is_end_stream()
     }

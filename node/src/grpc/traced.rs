@@ -1,4 +1,5 @@
-//! Spans for single calls of clients, if they are traced. Requests on streams have theirs from `kv::stream`.
+//! Creates tracing spans for client calls if tracing is enabled. `kv::stream` creates the spans of requests
+//! on multiplexed streams.
 
 use std::task::{Context, Poll};
 
@@ -11,10 +12,10 @@ use tonic::{
 
 use crate::telemetry::traces;
 
-/// It lasts as long as the client.
+/// The multiplexed stream. It gets no span, because it lives as long as the client.
 const STREAM: &str = "dynamo.v1.KeyValue/Serve";
 
-/// A service of which each call has a span.
+/// Middleware that creates a span for each call.
 #[derive(Clone)]
 pub(crate) struct TracedService<S>(pub(crate) S);
 
@@ -48,7 +49,8 @@ where
     }
 }
 
-/// A call that fails says so before its body: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+/// Returns the reason of a failed call, or `None` if it succeeded. A call that fails before its body has the
+/// status in its headers: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 fn why<E>(answer: &Result<http::Response<Body>, E>) -> Option<String> {
     let headers = answer.as_ref().ok()?.headers();
     let failed = headers.get("grpc-status").is_some_and(|code| code != "0");

@@ -1,14 +1,15 @@
-//! How many files this process may have open, and how they are shared out.
+//! Raises the process's file descriptor limit and divides it among stores and ports.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::LimitsConfig;
 
-/// Open files are shared out in this many parts: one for each of the two stores and the four ports, and two
-/// for all else, such as connections to other nodes.
+/// The number of equal shares of the file descriptor limit: one for each of the two stores and four ports,
+/// and two for everything else, such as outgoing peer connections.
 const SHARES: u64 = 8;
 
-/// Lowers the bound on connections where the process may open few files: a store fails that cannot open one.
+/// Caps the connection limit at one share of the file descriptors, because a store fails if it cannot open a
+/// file.
 pub(crate) fn fit(limits: &mut LimitsConfig) {
     let share = files_each();
     if share < limits.connections_max {
@@ -21,15 +22,15 @@ pub(crate) fn fit(limits: &mut LimitsConfig) {
     }
 }
 
-/// The files that one store, or one port, may have open.
+/// Returns the number of file descriptors that one store or one port may use.
 pub(super) fn files_each() -> usize {
     usize::try_from(open_files() / SHARES)
         .unwrap_or(usize::MAX)
         .max(1)
 }
 
-/// How many files the process may have open, once it has raised its soft limit to the hard one: a container
-/// may begin with 1,024 and be allowed a thousand times as many.
+/// Raises the soft limit of open files to the hard limit, and returns the effective limit. A container may
+/// start with a soft limit of 1,024 and a hard limit a thousand times higher.
 fn open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {

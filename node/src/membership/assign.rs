@@ -1,4 +1,5 @@
-//! How a node gets its identity: an administrator starts a cluster with it, or makes it join one.
+//! Identity assignment: an administrator bootstraps a cluster on this node, or joins the node to an existing
+//! cluster.
 
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ use crate::{
 };
 
 impl Membership {
-    /// Mints the first ring of a cluster and makes this node one of its members.
+    /// Installs a cluster's initial ring and makes this node one of its members. Idempotent.
     ///
     /// # Errors
-    /// ALREADY_EXISTS if the node belongs to another cluster, or to this one with another first ring; INVALID_ARGUMENT if
-    /// the members do not make a ring.
+    /// ALREADY_EXISTS if the node belongs to another cluster, or to this cluster with a different initial
+    /// ring; INVALID_ARGUMENT if the members do not form a valid ring.
     pub(crate) async fn bootstrap(
         &self,
         writer: &Writer,
@@ -34,7 +35,7 @@ impl Membership {
         self.must_speak()?;
         if let Some((known, current)) = self.cluster_id().map(|known| (known, self.ring())) {
             return match current {
-                // The call again, perhaps after the answer was lost. A later ring of the same cluster is fine.
+                // A retry, possibly after a lost response. The cluster may have a later ring by now.
                 Some((name, current)) if known == ring.cluster_id() && name == me.id => {
                     if current.epoch() == ring.epoch() && current.hash() != ring.hash() {
                         return Err(Failure::new(
@@ -79,10 +80,10 @@ impl Membership {
         Ok(Bootstrapped { ring, created: true })
     }
 
-    /// Gives an unassigned node its identity; false if it has it already.
+    /// Assigns an identity to an unassigned node. Returns false if the node already has this identity.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION if it has another one.
+    /// FAILED_PRECONDITION if the node has a different identity.
     pub(crate) async fn join(
         &self,
         writer: &Writer,

@@ -1,5 +1,8 @@
-//! A store that does not run at its home: what it holds, and how its node comes to speak for a member.
-//! [`copy_check`](crate::copy_check) decides when.
+//! Membership of a store that was started at an address other than its home (the peer address that its member
+//! announced last).
+//!
+//! The node stays inactive: it does not act as the member until [`copy_check`](crate::copy_check) or an
+//! administrator decides that the member has moved or that the copy forms a new cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -15,34 +18,34 @@ use crate::{
     storage::writer::Writer,
 };
 
-/// A store that is not at home, and whose node speaks for nobody yet.
+/// The view of a store that runs away from its home address, held back while the node is inactive.
 pub(super) struct HeldStore {
     pub(super) view: View,
     pub(super) home: String,
     pub(super) copy: bool,
 }
 
-/// What such a store holds, for peers that ask; and the members that its node can ask.
+/// A summary of a [`HeldStore`]: the identity to report to peers, and the addresses to probe.
 #[derive(Debug, Clone)]
 pub(crate) struct AwayStore {
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
     pub(crate) zone: Zone,
     pub(crate) life: Incarnation,
-    /// The peer address that the member announced last, and that of this node.
+    /// The peer address that the member announced last. `here` is this node's peer address.
     pub(crate) home: String,
     pub(crate) here: String,
-    /// Where the other members were.
+    /// The other members' last known peer addresses.
     pub(crate) others: Vec<String>,
     pub(crate) seeds: Vec<String>,
-    /// The ring lists nobody else.
+    /// True if the ring lists no other member.
     pub(crate) alone: bool,
-    /// It was found to be a copy, and waits.
+    /// True if the store was found to be a copy and waits for an administrator.
     pub(crate) copy: bool,
 }
 
 impl AwayStore {
-    /// Why the node serves nothing.
+    /// Returns the reason why the node is not ready.
     pub(crate) fn why(&self) -> String {
         let Self {
             member,
@@ -63,7 +66,7 @@ impl AwayStore {
 }
 
 impl Membership {
-    /// What the store holds that is not at home, while this node speaks for nobody.
+    /// Returns a summary of the store while it is away from its home address and the node is inactive.
     pub(crate) fn away(&self) -> Option<AwayStore> {
         let state = self.state.lock();
         let HeldStore { view, home, copy } = state.held.as_ref()?;
@@ -83,15 +86,15 @@ impl Membership {
         })
     }
 
-    /// Completes when an administrator has said what this copy is to be.
+    /// Waits until the copy is resolved as a moved member or as part of a new cluster.
     pub(crate) async fn word(&self) {
         self.word.notified().await;
     }
 
-    /// The store is a copy: its node waits, over all restarts.
+    /// Durably marks the store as a copy, so that the node stays inactive across restarts.
     ///
     /// # Errors
-    /// If that cannot be kept.
+    /// If the mark cannot be persisted.
     pub(crate) async fn call_copy(&self, writer: &Writer) -> Result<(), Failure> {
         let _change = self.change.lock().await;
         let Some(home) = self.state.lock().held.as_mut().map(|held| {
@@ -103,10 +106,10 @@ impl Membership {
         self.persist(writer, durable::copy(&home)).await
     }
 
-    /// The member lives here now, and this node speaks for it.
+    /// Makes this node's address the member's home and starts to act as the member.
     ///
     /// # Errors
-    /// If that cannot be kept.
+    /// If the change cannot be persisted.
     pub(crate) async fn arrive(&self, writer: &Writer) -> Result<(), Failure> {
         let _change = self.change.lock().await;
         let held = self
@@ -125,15 +128,15 @@ impl Membership {
         Ok(())
     }
 
-    /// Where this member lived before it moved here.
+    /// Returns the member's previous peer address, if it has moved.
     pub(crate) fn before(&self) -> Option<String> {
         self.state.lock().before.clone()
     }
 
-    /// Makes the copy a member of a cluster of its own.
+    /// Makes this copy a member of a new, separate cluster, and returns the cluster ID.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// If the change cannot be persisted.
     pub(crate) async fn begin_cluster(
         &self,
         writer: &Writer,
@@ -161,7 +164,7 @@ impl Membership {
         });
         batch.append(durable::view(&view.encode()));
         batch.append(durable::seeds(seeds.join(",").as_bytes()));
-        // What others remember of the original's lives is not about this one.
+        // The incarnations that peers recorded for the original member do not apply to the new cluster.
         batch.append(durable::confirmed());
         batch.append(durable::original(None));
         self.persist(writer, batch).await?;
@@ -175,7 +178,7 @@ impl Membership {
         let speaks = state.held.is_none();
         drop(state);
         if speaks {
-            // It goes on as that until its process ends.
+            // The node keeps its old identity until the process exits.
             self.sealed.store(true, Ordering::Relaxed);
         } else {
             self.speak(view, None);
@@ -183,10 +186,10 @@ impl Membership {
         Ok(cluster)
     }
 
-    /// Adds addresses to gossip with.
+    /// Adds gossip seed addresses.
     ///
     /// # Errors
-    /// If they cannot be kept.
+    /// If the seeds cannot be persisted.
     pub(crate) async fn add_seeds(&self, writer: &Writer, seeds: Vec<String>) -> Result<(), Failure> {
         if seeds.is_empty() {
             return Ok(());
@@ -211,7 +214,8 @@ impl Membership {
         self.word.notify_one();
     }
 
-    /// A store that is not at home has an identity, although its node speaks for nobody.
+    /// Rejects an identity assignment while the store is away from its home address. Such a store already has
+    /// an identity, although the node is inactive.
     pub(super) fn must_speak(&self) -> Result<(), Failure> {
         match self.away() {
             Some(away) => Err(Failure::new(Reason::AlreadyAssigned, away.why())),

@@ -1,5 +1,4 @@
-//! Settings of the whole cluster, which the view carries: the policies of buckets, and the last upgrade that
-//! was finished.
+//! Cluster-wide settings carried in the gossip view: bucket policies and the last finished upgrade.
 
 use dynamo_core::{
     bucket::{BucketPolicy, PolicyError},
@@ -11,12 +10,12 @@ use super::Membership;
 use crate::{failure::Failure, storage::writer::Writer};
 
 impl Membership {
-    /// What holds for a bucket: its policy, or the default.
+    /// Returns the bucket's policy, or the default policy if it has none.
     pub(crate) fn bucket(&self, name: &str) -> BucketPolicy {
         self.state.lock().buckets.policy(name)
     }
 
-    /// The policies of all buckets that have one.
+    /// Returns all explicitly set bucket policies.
     pub(crate) fn buckets(&self) -> Vec<BucketPolicy> {
         self.state.lock().buckets.iter().cloned().collect()
     }
@@ -75,16 +74,16 @@ impl Membership {
         Ok(result)
     }
 
-    /// How far the cluster has finished its upgrades.
+    /// Returns the format generation of the cluster's last finished upgrade.
     pub(crate) fn formats(&self) -> Formats {
         let state = self.state.lock();
         state.view.as_ref().map_or_else(Formats::default, View::formats)
     }
 
-    /// Finishes the upgrade to this release.
+    /// Marks the upgrade to this release as finished.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// If the change cannot be persisted.
     pub(crate) async fn finish_upgrade(&self, writer: &Writer) -> Result<(), Failure> {
         let finish = |view: &mut View| {
             view.finish_upgrade(FORMATS);

@@ -1,4 +1,4 @@
-//! Translates between the client protocol and the core. Requests are checked; replies are only translated.
+//! Converts between the client protocol and the core. Requests are also validated.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -17,13 +17,13 @@ use crate::{
     storage::DataKey,
 };
 
-/// The bucket of requests that name none.
+/// The bucket of requests that do not specify one.
 pub(crate) const DEFAULT_BUCKET: &str = "default";
 
-/// Checks bucket and key.
+/// Validates a bucket name and a key, and returns the storage key.
 ///
 /// # Errors
-/// INVALID_ARGUMENT with the limit that is broken.
+/// INVALID_ARGUMENT, stating the violated limit.
 pub(crate) fn record_key(bucket: &str, key: &[u8]) -> Result<DataKey, Failure> {
     let bucket = bucket_name(bucket)?;
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
@@ -38,10 +38,10 @@ pub(crate) fn record_key(bucket: &str, key: &[u8]) -> Result<DataKey, Failure> {
     DataKey::new(bucket, key).map_err(|error| Failure::invalid(error.to_string()))
 }
 
-/// Checks a bucket's name; the empty one is the default bucket.
+/// Validates a bucket name. The empty name selects the default bucket.
 ///
 /// # Errors
-/// INVALID_ARGUMENT with the rule.
+/// INVALID_ARGUMENT, stating the naming rule.
 pub(crate) fn bucket_name(bucket: &str) -> Result<&str, Failure> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let invalid = || {
@@ -57,10 +57,10 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<&str, Failure> {
     }
 }
 
-/// Checks a value's size.
+/// Validates a value's size.
 ///
 /// # Errors
-/// INVALID_ARGUMENT with the limit.
+/// INVALID_ARGUMENT, stating the limit.
 pub(crate) fn value(value: Bytes, bytes_max: usize) -> Result<Bytes, Failure> {
     if value.len() > bytes_max {
         let length = value.len();
@@ -70,7 +70,7 @@ pub(crate) fn value(value: Bytes, bytes_max: usize) -> Result<Bytes, Failure> {
     Ok(value)
 }
 
-/// Checks an operation id: none, or 16 bytes.
+/// Parses an op ID, which must be empty or 16 bytes long.
 ///
 /// # Errors
 /// INVALID_ARGUMENT for any other length.
@@ -87,10 +87,10 @@ pub(crate) fn op_id(bytes: &Bytes) -> Result<Option<OpId>, Failure> {
     }
 }
 
-/// What a client's context covers; an empty one covers nothing.
+/// Decodes a client's context into the dots that it covers. An empty context covers no dots.
 ///
 /// # Errors
-/// INVALID_ARGUMENT if it is damaged, or of another key or cluster.
+/// INVALID_ARGUMENT if the context is corrupt, or belongs to another key or cluster.
 pub(crate) fn context(bytes: &Bytes, cluster: ClusterId, hash: KeyHash) -> Result<Seen, Failure> {
     if bytes.is_empty() {
         return Ok(Seen::new());
@@ -107,17 +107,17 @@ pub(crate) fn context(bytes: &Bytes, cluster: ClusterId, hash: KeyHash) -> Resul
     }
 }
 
-/// The quorum of a request.
+/// Applies a request's overrides to the default quorum.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a combination out of range.
+/// INVALID_ARGUMENT if the resulting quorum is out of range.
 pub(crate) fn quorum(defaults: &Quorum, overrides: &QuorumOverrides) -> Result<Quorum, Failure> {
     defaults
         .with(overrides)
         .map_err(|error| Failure::invalid(error.to_string()))
 }
 
-/// How many replicas a request asks for; none where it leaves that to the configuration.
+/// Converts a request's replica count. Returns `None` if the request uses the configured default.
 pub(crate) fn replica_count(replicas: Option<&v1::Replicas>) -> Option<ReplicaCount> {
     use v1::replicas::{Amount, Level};
     match replicas?.amount.as_ref()? {
@@ -131,7 +131,7 @@ pub(crate) fn replica_count(replicas: Option<&v1::Replicas>) -> Option<ReplicaCo
     }
 }
 
-/// The quorum in effect, for the reply.
+/// Converts the effective quorum for the reply.
 pub(crate) fn effective_quorum(quorum: &Quorum) -> v1::EffectiveQuorum {
     v1::EffectiveQuorum {
         replicas: quorum.n,
@@ -144,13 +144,13 @@ pub(crate) fn effective_quorum(quorum: &Quorum) -> v1::EffectiveQuorum {
     }
 }
 
-/// The values of a state that are live at `wall_ms`, for a client.
+/// Returns the values of a record that are live at `wall_ms`, as protobuf messages.
 pub(crate) fn versions(state: &KeyState, wall_ms: u64) -> Vec<v1::Version> {
     let live = state.live(wall_ms).into_iter();
     live.filter_map(|(_, sibling)| version(sibling)).collect()
 }
 
-/// A plain value, for a client.
+/// Converts a sibling to its protobuf message. Returns `None` if it has no plain value.
 pub(crate) fn version(sibling: &Sibling) -> Option<v1::Version> {
     Some(v1::Version {
         value: sibling.value()?.clone(),
@@ -159,7 +159,7 @@ pub(crate) fn version(sibling: &Sibling) -> Option<v1::Version> {
     })
 }
 
-/// A ring, with the client addresses that are known.
+/// Converts a ring to its protobuf message, including the known client addresses.
 pub(crate) fn ring(ring: &Ring, client_address: impl Fn(&str) -> Option<String>) -> v1::Ring {
     v1::Ring {
         cluster_id: Bytes::copy_from_slice(&ring.cluster_id().0),

@@ -1,5 +1,4 @@
-//! Translates operations on data types, and their values, between the client protocol and the core. Paper:
-//! §4.4.
+//! Converts CRDT operations and values between the client protocol and the core. Paper: §4.4.
 
 use dynamo_core::crdt::{Field, FieldOperation, LeafOperation, LeafType, TypedOperation, ValueView};
 use dynamo_proto::v1::{
@@ -9,10 +8,11 @@ use dynamo_proto::v1::{
 
 use crate::{failure::Failure, limit::Limit};
 
-/// What a client asks for; the core checks that it fits the bucket.
+/// Converts an update request to a CRDT operation. The core checks that the operation matches the bucket's
+/// type.
 ///
 /// # Errors
-/// INVALID_ARGUMENT if there is no operation, or a set is to be added to and removed from at once.
+/// INVALID_ARGUMENT if there is no operation, or a set update both adds and removes members.
 pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failure> {
     use update_request::Operation as OperationKind;
     let Some(asked) = request.operation.clone() else {
@@ -33,7 +33,8 @@ pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failu
     })
 }
 
-/// What an update is for, and the conflict policy of the buckets in which that can be done; for people.
+/// Returns two fragments for an error message: the purpose of the update, and the conflict policy that
+/// supports it.
 pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
     use update_request::Operation as OperationKind;
     match request.operation {
@@ -45,7 +46,7 @@ pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
     }
 }
 
-/// A merged value, for a client.
+/// Converts a merged CRDT value to its protobuf message.
 pub(crate) fn typed_value(view: ValueView) -> TypedValue {
     let value = match view {
         ValueView::Counter(sum) => {
@@ -92,7 +93,8 @@ fn flag_operation(on: bool) -> LeafOperation {
     }
 }
 
-/// What is asked of one field; fields of one name and different types are different ones, and a removal means all.
+/// Converts the update of one map field. Fields with the same name but different types are distinct, and a
+/// removal removes the fields of all types.
 fn field_operations(update: FieldUpdate) -> Result<Vec<FieldOperation>, Failure> {
     use field_update::Operation as OperationKind;
     let name = update.name;

@@ -1,5 +1,5 @@
-//! Keeps replies small enough for clients. Many gRPC libraries accept by default less in one message than
-//! siblings, or the values of a batch, can add up to.
+//! Keeps replies within the client's message size limit. The siblings of a key, or the values of a batch, can
+//! exceed the default limit of many gRPC libraries.
 
 use dynamo_core::version::Dot;
 use dynamo_proto::v1;
@@ -7,10 +7,12 @@ use prost::Message as _;
 
 use crate::failure::{Failure, Reason};
 
-/// For all that a message has beside its values: the context, who answered, lengths.
+/// Bytes reserved for the parts of a reply other than its values: the context, response metadata and length
+/// prefixes.
 const REST_BYTES: usize = 64 << 10;
 
-/// Bytes for values in a message of the given maximum size.
+/// Returns the bytes available for values in a reply of at most `bytes_max` bytes. A `bytes_max` of 0 means
+/// no limit.
 pub(crate) fn room(bytes_max: u32) -> usize {
     match bytes_max as usize {
         0 => usize::MAX,
@@ -19,10 +21,11 @@ pub(crate) fn room(bytes_max: u32) -> usize {
     }
 }
 
-/// As many values as have room, the smallest first, in the order in which they came; and the names of the others.
+/// Selects as many values as fit in `room` bytes, preferring the smallest. Returns them in their original
+/// order, and the dots of the omitted values.
 ///
 /// # Errors
-/// RESOURCE_EXHAUSTED if not even one has.
+/// RESOURCE_EXHAUSTED if not even one value fits.
 pub(crate) fn fit(
     mut versions: Vec<(Dot, v1::Version)>,
     room: usize,
@@ -47,7 +50,7 @@ pub(crate) fn fit(
     Ok((shown, left_out.into_iter().map(|(dot, _)| dot).collect()))
 }
 
-/// A value that the client cannot take.
+/// Returns the failure for a value of `bytes` bytes that exceeds the client's reply size limit.
 pub(crate) fn too_large(bytes: usize) -> Failure {
     let needed = bytes + REST_BYTES;
     let message = format!(
@@ -57,7 +60,7 @@ pub(crate) fn too_large(bytes: usize) -> Failure {
     Failure::new(Reason::ValueTooLarge, message)
 }
 
-/// Puts answers into one reply, in their order, until one has no room.
+/// Adds the results of a batch get to a reply, in order, until a result does not fit.
 pub(crate) struct ReplyFiller {
     room: usize,
     results: Vec<v1::GetResult>,
@@ -71,7 +74,7 @@ impl ReplyFiller {
         }
     }
 
-    /// False if it has no room. The first always has.
+    /// Adds a result, or returns false if it does not fit. The first result is always added.
     pub(crate) fn add(&mut self, result: Result<v1::GetResponse, Failure>) -> bool {
         let result = answer(result);
         let bytes = result.encoded_len() + 8;
@@ -83,7 +86,7 @@ impl ReplyFiller {
         true
     }
 
-    /// The reply to the given number of requests.
+    /// Returns a reply with `requests` results. Requests without a result get a REPLY_FULL error.
     pub(crate) fn finish(mut self, requests: usize) -> v1::BatchGetResponse {
         while self.results.len() < requests {
             let message = "the reply has no room for this key: ask for it again";

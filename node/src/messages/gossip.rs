@@ -1,4 +1,4 @@
-//! Translates digests and deltas of gossip between the peer protocol and the core. Paper: §4.8.1.
+//! Converts gossip digests and deltas between the peer protocol and the core. Paper: §4.8.1.
 
 use bytes::Bytes;
 use dynamo_core::{

@@ -1,4 +1,4 @@
-//! Between the values of the core and the messages of the protocols.
+//! Conversions between the core's types and protobuf messages.
 
 pub(crate) mod convert;
 

@@ -1,5 +1,5 @@
-//! Writes: between the messages by which clients ask for them, and the [`Command`] that a coordinator carries
-//! out.
+//! Validates client write requests and converts them to the [`Command`] that a coordinator executes. Also
+//! converts the replies.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -20,12 +20,12 @@ use crate::{
     storage::DataKey,
 };
 
-/// A put or a delete, checked.
+/// A validated put, delete or update.
 #[derive(Debug, Clone)]
 pub(crate) struct Command {
     pub(crate) key: DataKey,
     pub(crate) change: WriteEffect,
-    /// None: the client sent no context.
+    /// `None` if the client sent no context.
     pub(crate) context: Option<Seen>,
     pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
@@ -34,9 +34,9 @@ pub(crate) struct Command {
     /// An existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
     pub(crate) keeps_expiry: bool,
     pub(crate) quorum: Quorum,
-    /// Of the policy that the request was checked by.
+    /// The version of the bucket policy that the request was validated against.
     pub(crate) bucket_version: u64,
-    /// The reply tells the value of a data type after the write.
+    /// The reply includes the CRDT value after the write.
     pub(crate) returns_value: bool,
 }
 
@@ -50,37 +50,38 @@ pub(crate) enum WriteKind {
     ObservedLwwDelete,
 }
 
-/// What a write does to the record.
+/// The change that a write makes to the record.
 #[derive(Debug, Clone)]
 pub(crate) enum WriteEffect {
-    /// A value or a tombstone, beside what the context does not cover.
+    /// A value or a tombstone. Versions that the context does not cover remain as siblings.
     Siblings(Content),
-    /// A value or a tombstone, where the one written last wins.
+    /// A value or a tombstone in a last-write-wins bucket.
     Lww(Content),
-    /// An operation on a value of a data type.
+    /// A CRDT operation.
     Typed(DataType, TypedOperation),
-    /// A value that supersedes just what its context covers, whatever the bucket's policy, with a stamp from before.
+    /// A value or a tombstone with a predetermined timestamp. It supersedes only the versions that its
+    /// context covers, regardless of the bucket's policy.
     Stamped(Content, Stamp),
 }
 
-/// A write that has its name already: what all replicas are to merge.
+/// A write that already has its dot: the delta that all replicas must merge.
 #[derive(Debug, Clone)]
 pub(crate) struct NamedWrite {
     pub(crate) delta: KeyState,
-    /// What the client has seen then.
+    /// The causal context to return to the client.
     pub(crate) context: Seen,
 }
 
-/// What a write is checked by.
+/// The settings that a write is validated against.
 pub(crate) struct WriteRules<'a> {
     pub(crate) policy: &'a BucketPolicy,
-    /// Of writes to the bucket that name none.
+    /// The bucket's default quorum, which the request may override.
     pub(crate) quorum: Quorum,
     pub(crate) cluster: ClusterId,
     pub(crate) value_bytes_max: usize,
 }
 
-/// A write as a client asks for it.
+/// A client's write request, before validation.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientWrite {
     Put(v1::PutRequest),
@@ -88,26 +89,26 @@ pub(crate) enum ClientWrite {
     Update(v1::UpdateRequest),
 }
 
-/// What all writes are answered with.
+/// The reply fields that all kinds of write share.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WriteReply {
     pub(crate) context: Bytes,
     pub(crate) outcome: Option<v1::WriteOutcome>,
     pub(crate) info: Option<v1::ResponseInfo>,
-    /// The value of a data type after an update that wants it.
+    /// The CRDT value after an update with `return_value`.
     pub(crate) typed: Option<v1::TypedValue>,
 }
 
-/// What became of a conditional write.
+/// The result of a conditional write.
 #[derive(Debug, Clone)]
 pub(crate) enum ConditionalReply {
     Written(WriteReply),
-    /// Refused: this is there.
+    /// The condition failed. Carries the current value.
     There(v1::GetResponse),
 }
 
 impl ClientWrite {
-    /// The name under which a second one counts as the same; may be empty.
+    /// Returns the idempotency key that identifies retries of this write. May be empty.
     pub(crate) fn op_id(&self) -> &Bytes {
         match self {
             Self::Put(put) => &put.op_id,
@@ -116,7 +117,7 @@ impl ClientWrite {
         }
     }
 
-    /// The bucket, and the version of its policy that the client knows.
+    /// Returns the validated bucket name, and the policy version that the client knows.
     pub(crate) fn bucket(&self) -> Result<(&str, u64), Failure> {
         let (bucket, version) = match self {
             Self::Put(put) => (&put.bucket, put.bucket_version),
@@ -144,7 +145,7 @@ impl ClientWrite {
         }
     }
 
-    /// As it is passed on.
+    /// Converts the write to a request for forwarding to a coordinator.
     pub(crate) fn into_forwarded(self, bucket_version: u64) -> peer::coordinate_request::Request {
         use peer::coordinate_request::Request;
         match self {
@@ -165,7 +166,7 @@ impl ClientWrite {
 }
 
 impl ClientWrite {
-    /// As it is passed on if it is to succeed only where nothing else is.
+    /// Converts the write to a conditional request for forwarding to a coordinator.
     pub(crate) fn into_conditional(self, bucket_version: u64) -> peer::coordinate_request::Request {
         use peer::coordinate_request::Request;
         match self.into_forwarded(bucket_version) {
@@ -177,7 +178,8 @@ impl ClientWrite {
 }
 
 impl ConditionalReply {
-    /// The coordinator's answer, one hop further.
+    /// Converts the coordinator's response to a forwarded conditional write, and increments the hop count of
+    /// a successful write.
     pub(crate) fn forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
         use peer::coordinate_response::Response;
         use v1::{put_if_response::Result as OfPut, update_if_response::Result as OfUpdate};
@@ -302,7 +304,7 @@ fn wrong_kind(policy: &BucketPolicy, bucket: &str, update: &v1::UpdateRequest) -
         Some(data_type) => format!("values of type {data_type}"),
         None => "plain values, which Put changes".to_owned(),
     };
-    // Where somebody puts plain values, another policy would refuse them.
+    // Suggest a new bucket if this bucket may be used for plain values, which another policy would reject.
     let advice = if policy.version == 0 && bucket != convert::DEFAULT_BUCKET {
         format!("to {to_do} in bucket {bucket:?}: dynamoctl bucket set {bucket} --conflict {conflict}")
     } else {
@@ -371,7 +373,7 @@ fn update_expiry(policy: &BucketPolicy, update: &v1::UpdateRequest) -> Result<(O
     )
 }
 
-/// What the client has seen; none if it sent no context.
+/// Decodes the client's context. Returns `None` if the client sent no context.
 fn context(bytes: &Bytes, cluster: ClusterId, key: &DataKey) -> Result<Option<Seen>, Failure> {
     let sent = !bytes.is_empty();
     let seen = convert::context(bytes, cluster, key.hash())?;
@@ -401,7 +403,7 @@ fn overrides(
 }
 
 impl WriteReply {
-    /// The coordinator's answer, one hop further.
+    /// Converts the coordinator's response to a forwarded write, and increments its hop count.
     pub(crate) fn forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
         use peer::coordinate_response::Response;
         let (context, outcome, info, typed) = match response.response {

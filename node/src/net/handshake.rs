@@ -1,4 +1,4 @@
-//! How a connection begins where TLS is spoken: its first byte says whether it is.
+//! Connection setup for ports that accept TLS. The first byte distinguishes TLS from plaintext.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -18,15 +18,16 @@ use tokio_util::{either::Either, task::AbortOnDropHandle};
 use super::{Connection, ConnectionInfo, FIRST_BYTES, WORD_WAIT, pace::HandshakeLimiter};
 use crate::security::{Port, Security, outcome};
 
-/// The first byte of TLS (RFC 8446, 5.1: a handshake). HTTP/2 and links of replicas begin with text.
+/// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1). HTTP/2 and replica links
+/// start with ASCII text.
 const TLS: u8 = 0x16;
-/// The part of all connections of a port that may be about to begin.
+/// At most 1/`UNFINISHED_PART` of a port's connection limit may be used by pending handshakes.
 const UNFINISHED_PART: usize = 4;
 
-/// With TLS or without.
+/// A plaintext or TLS stream.
 pub(crate) type Transport<S> = Either<S, TlsStream<Connection<S>>>;
 
-/// What all connections of a port must pass.
+/// Detects TLS and performs the handshake for every connection of a port.
 pub(crate) struct Handshaker {
     security: Arc<Security>,
     port: Port,
@@ -35,14 +36,14 @@ pub(crate) struct Handshaker {
     begins_max: usize,
 }
 
-/// Connections that are about to begin, the oldest first.
+/// The tasks of pending handshakes, oldest first.
 #[derive(Default)]
 struct PendingConnections {
     next: u64,
     tasks: BTreeMap<u64, AbortHandle>,
 }
 
-/// Goes when a connection has begun, or will not.
+/// A guard that unregisters a pending handshake when it completes or fails.
 struct PendingSlot<'a> {
     door: &'a Handshaker,
     number: u64,
@@ -59,8 +60,8 @@ impl Handshaker {
         }
     }
 
-    /// Finds out how a connection begins, and who is at its other end. None: it does not begin. Beyond the
-    /// bound, the oldest one ends that has not begun either.
+    /// Detects TLS, performs the handshake and identifies the remote end. Returns `None` if the connection
+    /// could not be established. If too many handshakes are pending, aborts the oldest.
     pub(super) async fn pass<S>(
         self: &Arc<Self>,
         connection: Connection<S>,
@@ -71,7 +72,7 @@ impl Handshaker {
         if !self.security.is_on() {
             return Some(connection.map(Either::Left));
         }
-        // A task of its own: those that arrive must not wait for what it costs.
+        // Run the handshake in its own task, so that its CPU cost does not delay accepting other connections.
         let task = {
             let mut begins = self.begins.lock();
             let number = begins.next;
@@ -100,7 +101,7 @@ impl Handshaker {
         let (begun, result) = match timeout(WORD_WAIT, Box::pin(self.first(connection))).await {
             Ok(Ok(begun)) if matches!(begun.stream, Either::Left(_)) => return Some(begun),
             Ok(Ok(begun)) => (Some(begun), "done"),
-            // A client that said nothing did not begin TLS.
+            // The client disconnected, possibly without sending anything. This is not a TLS error.
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => (None, "broken"),
             Ok(Err(error)) => {
                 tracing::debug!(port = self.port.name(), %error, "a TLS connection did not begin");

@@ -1,4 +1,4 @@
-//! What a request knows of the connection that it came on.
+//! Per-connection state that is available to request handlers.
 
 use std::{
     sync::{
@@ -14,10 +14,10 @@ use tonic::codegen::http::Extensions;
 use super::reset::CloseDelimited;
 use crate::security::RemoteEnd;
 
-/// A connection, as its requests see it.
+/// A handle to the connection on which a request arrived.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionInfo {
-    /// The other end; none if callers are not identified.
+    /// The remote end. `None` if authentication is disabled.
     pub(crate) other: Option<Arc<RemoteEnd>>,
     shared: Arc<SharedState>,
 }
@@ -42,7 +42,7 @@ impl ConnectionInfo {
         extensions.get().cloned().unwrap_or_default()
     }
 
-    /// Closes the connection. Nothing else ends a stream whose client reads no more.
+    /// Closes the connection. This is the only way to end a stream whose client has stopped reading.
     pub(crate) fn cut(&self) {
         self.shared.is_cut.store(true, SeqCst);
         self.shared.waker.wake();
@@ -52,7 +52,7 @@ impl ConnectionInfo {
         &self.shared.close_delimited
     }
 
-    /// If not, the task is woken when it is.
+    /// Returns true if [`Self::cut`] was called. Otherwise the task is woken when that happens.
     pub(super) fn is_cut(&self, context: &Context<'_>) -> bool {
         self.shared.waker.register(context.waker());
         self.shared.is_cut.load(SeqCst)

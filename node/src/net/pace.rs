@@ -1,8 +1,8 @@
-//! How much of the processors handshakes may take: a storm of them must not slow down those who are
-//! connected.
+//! Limits the CPU time of TLS handshakes, so that a reconnect storm cannot slow down connected clients.
 //!
-//! The newest goes first. A client that has waited long has given up, or soon will: to serve them in the
-//! order in which they came would serve nobody, as in <https://github.com/memcached/memcached/issues/1139>.
+//! Handshakes are served in LIFO order. A client that has waited long has timed out or soon will, so under
+//! overload FIFO order would complete no handshake in time. See
+//! <https://github.com/memcached/memcached/issues/1139>.
 
 use std::{
     num::NonZero,
@@ -18,31 +18,32 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The part of all processors' time that handshakes get: a tenth.
+/// Handshakes may use 1/`PARTS` of the total CPU time of all cores.
 const PARTS: u32 = 10;
-/// What is not used is saved up for this long, for clients that all come at once.
+/// Unused CPU budget accumulates for up to this long, to absorb bursts of connections.
 const SAVED: Duration = Duration::from_secs(1);
 
-/// One step of a handshake takes less. What is beyond it was others' time, while this thread had to wait.
+/// The maximum time charged for one handshake step. A step needs less, so any excess is time during which the
+/// thread was preempted.
 const STEP_MAX: Duration = Duration::from_millis(2);
 
-/// Shared by the handshakes of a port.
+/// A CPU time limiter shared by all handshakes of a port.
 pub(super) struct HandshakeLimiter(Mutex<LimiterState>);
 
 struct LimiterState {
     processors: u32,
-    /// The next one may begin then.
+    /// The earliest time at which the next handshake may start.
     free_at: Instant,
-    /// Somebody has the turn.
+    /// True while a [`HandshakeTurn`] exists.
     taken: bool,
-    /// The newest last.
+    /// The waiting handshakes, newest last.
     waiting: Vec<oneshot::Sender<HandshakeTurn>>,
 }
 
-/// To begin with what costs time. Dropped, the next one has it.
+/// The exclusive permit to start a handshake. Dropping it passes it to the newest waiter.
 pub(super) struct HandshakeTurn(Arc<HandshakeLimiter>);
 
-/// What is charged for the time that it takes.
+/// A future whose poll time is charged to the limiter.
 pub(super) struct ChargedFuture<F> {
     work: F,
     pace: Arc<HandshakeLimiter>,
@@ -60,8 +61,8 @@ impl HandshakeLimiter {
         })))
     }
 
-    /// Begins work when it is its turn. Later, when it goes on after a wait of its own, it waits for no other
-    /// turn.
+    /// Waits for the permit and for CPU budget, then runs the future that `begin` creates. The permit is
+    /// released after the first poll. Later polls are charged but never delayed.
     pub(super) async fn run<F: Future + Unpin>(self: &Arc<Self>, begin: impl FnOnce() -> F) -> F::Output {
         let turn = self.turn().await;
         let free_at = self.0.lock().free_at;
@@ -84,7 +85,7 @@ impl HandshakeLimiter {
             state.waiting.push(sender);
             waits
         };
-        // The sender only goes with a turn in it.
+        // The sender is dropped only after it has sent a permit.
         waits.await.unwrap_or_else(|_| HandshakeTurn(Arc::clone(self)))
     }
 
@@ -107,7 +108,7 @@ impl Drop for HandshakeTurn {
     fn drop(&mut self) {
         let next = {
             let mut state = self.0.0.lock();
-            // Those who have given up need none.
+            // Skip cancelled waiters.
             let next = loop {
                 match state.waiting.pop() {
                     Some(gone) if gone.is_closed() => {}
@@ -118,7 +119,7 @@ impl Drop for HandshakeTurn {
             next
         };
         if let Some(next) = next {
-            // One who gives up just now passes it on, as it is dropped.
+            // If this waiter was just cancelled, dropping the permit passes it on.
             drop(next.send(HandshakeTurn(Arc::clone(&self.0))));
         }
     }
@@ -159,7 +160,7 @@ mod tests {
                 .iter_mut()
                 .all(|waits| waits.as_mut().now_or_never().is_none())
         );
-        // It has the turn, and goes without having looked.
+        // This waiter has received the permit and is dropped without polling.
         drop(newest);
         let next = waiting.pop().unwrap().now_or_never().unwrap();
         assert!(waiting[0].as_mut().now_or_never().is_none());
@@ -171,7 +172,7 @@ mod tests {
     async fn handshakes_get_their_part_and_what_they_have_saved() {
         let pace = HandshakeLimiter::new();
         let began = Instant::now();
-        // Its own wait is no work, and holds the turn no longer.
+        // Waiting for I/O is not charged and does not hold the permit.
         let waits = Box::pin(pace.run(pending::<()>));
         assert!(waits.now_or_never().is_none());
         pace.run(|| ready(())).await;

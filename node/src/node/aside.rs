@@ -1,4 +1,4 @@
-//! Room on the disk: what a node says when it has none, and how older copies of its data give way.
+//! Disk space monitoring: reports a full disk, and deletes quarantined (set-aside) stores to reclaim space.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,11 +16,12 @@ use crate::{
     },
 };
 
-/// Between two looks at the disk: short against the time in which it fills up.
+/// Interval between disk space checks. Short compared with the time that a disk takes to fill up.
 const INTERVAL: Duration = Duration::from_secs(5);
 const MIB: u64 = 1 << 20;
 
-/// Deletes stores that were set aside before they take the room of the data, and when there are too many of them.
+/// Monitors disk space. Deletes a quarantined store when space runs low or too many have accumulated,
+/// provided that its data is no longer needed.
 pub(crate) async fn keep_room(node: Arc<Node>) {
     let mut refuses = false;
     loop {
@@ -38,7 +39,8 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
         let Some((store, why)) = node.to_give_way(disk, least).await else {
             continue;
         };
-        // What is salvaged takes room, too, and may be nowhere else yet.
+        // Never delete during a salvage: it consumes disk space itself, and its data may not exist anywhere
+        // else yet.
         if !node.needs_no_copy().await || Arc::strong_count(&node.salvages) > 1 {
             continue;
         }
@@ -62,7 +64,7 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
 }
 
 impl Node {
-    /// Why this node takes no writes, for people; `None` while it takes them.
+    /// Returns a message with cause and remedy if the disk is too full for writes, otherwise `None`.
     pub(crate) fn refuses_writes(&self) -> Option<String> {
         let (disk, least) = self.disk()?;
         (disk.free_bytes < least).then(|| {
@@ -75,7 +77,7 @@ impl Node {
         })
     }
 
-    /// The disk with the data, and what writes leave free there.
+    /// Returns the data disk's usage and the minimum free bytes that writes require.
     fn disk(&self) -> Option<(Disk, u64)> {
         let disk = self.records.store.health().ok()?.disk?;
         let least = self.config.storage.free_bytes_min;
@@ -96,8 +98,9 @@ impl Node {
         })
     }
 
-    /// Whether everything that was acknowledged is elsewhere: here, or on other members, which give it back. Nobody counts on what a
-    /// member had before it joins, if they are whole.
+    /// Returns true if every acknowledged write exists outside the quarantined stores: in the live store, or
+    /// on members from which it can be recovered. A joining member's earlier data is not needed if all
+    /// primaries are intact.
     async fn needs_no_copy(&self) -> bool {
         let Some(in_use) = self.rings.in_use() else {
             return false;
@@ -113,7 +116,7 @@ impl Node {
                 .map(PartitionId)
                 .collect(),
         };
-        // A suspect store that lacks nothing does not know yet what it lacks.
+        // A suspect store that reports no missing partitions has not yet determined which are missing.
         if !lacks.stuck.is_empty() || partitions.is_empty() {
             return false;
         }
@@ -130,7 +133,8 @@ impl Node {
         true
     }
 
-    /// Whether a member answers, and trusts what it has of a partition.
+    /// Returns true if `member` responds, and its replica of `partition` is not suspect and has a Merkle
+    /// tree.
     pub(crate) async fn is_whole(&self, member: &MemberId, partition: PartitionId) -> bool {
         let Some(to) = self.membership.to(member) else {
             return false;

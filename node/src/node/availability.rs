@@ -1,4 +1,5 @@
-//! Which keys can be read and written now: what the core's rule makes of all that members say of themselves.
+//! Computes which keys are currently readable and writable, by applying the core's availability rule to the
+//! members' status reports.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,7 @@ use super::{Node, RingsInUse};
 use crate::{clock, storage::writer::free_bytes_min, ui::MemberAnswer};
 
 impl Node {
-    /// What all members together say. `answers` has everybody whom a ring lists.
+    /// Returns the cluster-wide availability. `answers` must have an entry for every member of every ring.
     pub(crate) fn availability(
         &self,
         in_use: &RingsInUse,
@@ -42,8 +43,8 @@ impl Node {
         message(self.judge(in_use, &says.collect()))
     }
 
-    /// What this node says of itself: what it would refuse. Whether all keys can be read and written it cannot know, so it says
-    /// no word about them.
+    /// Returns the reads and writes that this node would reject. Omits the summary sentence and command,
+    /// because a single node cannot determine cluster-wide availability.
     pub(crate) fn refuses(&self, in_use: &RingsInUse) -> pb::Availability {
         pb::Availability {
             sentence: String::new(),
@@ -52,8 +53,8 @@ impl Node {
         }
     }
 
-    /// What this node can tell without asking anybody: by its own data, and by whom it reaches. Others may know of more that
-    /// cannot be read or written.
+    /// Estimates availability from local state and the failure detector, without contacting peers. Other
+    /// members may know of further unavailable partitions.
     pub(crate) fn seen_from_here(&self, in_use: &RingsInUse) -> Availability {
         let kept = self.records.hints.owners();
         let says = in_use.layouts().members().map(|member| {
@@ -84,7 +85,7 @@ impl Node {
         availability::judge(in_use.layouts(), &self.needs(in_use), says, for_people)
     }
 
-    /// What requests need; buckets with equal numbers are one entry.
+    /// Returns the quorum requirements of all buckets. Buckets with the same quorum share one entry.
     fn needs(&self, in_use: &RingsInUse) -> Vec<QuorumNeeds> {
         let quorum = |policy: &BucketPolicy| in_use.quorum_of(policy).ok();
         let mut needs = vec![QuorumNeeds {
@@ -105,7 +106,7 @@ impl Node {
         needs
     }
 
-    /// The partitions that this node holds and does not answer reads for.
+    /// Returns the partitions that this node holds but does not serve reads for.
     pub(crate) fn unreadable(&self, in_use: &RingsInUse) -> PartitionSet {
         if !self.trust.waits() && !self.trust.is_suspect_anywhere() {
             return PartitionSet::default();
@@ -116,28 +117,30 @@ impl Node {
         partitions.filter(unreadable).collect()
     }
 
-    /// Whether a member that keeps the given number of bytes of hints keeps no more: all nodes have the same
-    /// budget.
+    /// Returns true if a member that stores `kept` bytes of hints has exhausted its hint budget. All nodes
+    /// have the same budget.
     fn is_spent(&self, kept: u64) -> bool {
         let bytes_max = self.config.hints.bytes_max;
         kept >= bytes_max - bytes_max / 64
     }
 
-    /// The restore from a backup that fills this node.
+    /// Returns the ID of the backup restore in progress on this node.
     pub(crate) fn restore_id(&self) -> Option<u64> {
         let restore = self.trust.recovery(|recovery| recovery.restore()).flatten();
         restore.map(|restore| restore.id)
     }
 }
 
-/// What follows from a member's status. `hash` and `partitions` are those of the ring by which it is judged.
+/// Converts a member's status into an availability report. `hash` and `partitions` describe the ring under
+/// evaluation.
 fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
     let refuses = status.availability.as_ref().map(|seen| UnavailablePartitions {
         reads: seen.unreadable,
         writes: seen.unwritable,
     });
     let now_ms = clock::wall_ms();
-    // Uptimes are whole seconds. To the minute, the moment is the same each time, and no status is rewritten.
+    // Uptime has a resolution of one second. Round to the minute, so that the start time is stable and causes
+    // no status updates.
     let began_ms = now_ms.saturating_sub(status.uptime_s * 1000);
     let says = MemberReport {
         starts: status.confirming,
@@ -146,7 +149,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
         ..MemberReport::default()
     };
     let Some(data) = &status.data else {
-        // An older release says only how many partitions it lacks, and how full its disk is.
+        // An older release reports only its number of suspect partitions and its disk usage.
         let disk = status.disk_free_bytes.zip(status.disk_bytes);
         let lacks = if status.partitions_suspect > 0 {
             partitions
@@ -165,7 +168,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
         Some((member, compared.at_ms))
     });
     MemberReport {
-        // For a moment it may go by another ring, whose partitions have other numbers.
+        // The member may briefly use another ring, in which partitions are numbered differently.
         unreadable: if unreadable.is_empty() || status.ring_hash == hash {
             unreadable
         } else {
@@ -174,7 +177,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
         stuck: PartitionSet::from_bytes(&data.stuck),
         full: !data.refuses_writes.is_empty(),
         restores: data.restore_id.is_some(),
-        // A member whose own copy is an older one says of which moment.
+        // A rolled-back member lists itself with its snapshot timestamp.
         older_since_ms: data
             .last_compared
             .iter()
@@ -186,7 +189,7 @@ fn said(status: &StatusResponse, hash: u64, partitions: u32) -> MemberReport {
     }
 }
 
-/// As others are told.
+/// Converts the availability to its protobuf form.
 fn message(known: Availability) -> pb::Availability {
     let (lost_from_ms, lost_until_ms) = known.lost_ms.unwrap_or_default();
     pb::Availability {
@@ -204,7 +207,7 @@ fn message(known: Availability) -> pb::Availability {
     }
 }
 
-/// A moment in milliseconds since 1970, such as `2026-12-22T14:03:10Z`.
+/// Formats Unix milliseconds as a timestamp such as `2026-12-22T14:03:10Z`.
 fn for_people(ms: u64) -> String {
     Timestamp::from(SystemTime::UNIX_EPOCH + Duration::from_secs(ms / 1000)).to_string()
 }
@@ -244,7 +247,7 @@ mod tests {
         };
         let status = |ring_hash| StatusResponse {
             ring_hash,
-            // Other numbers are for older readers.
+            // This count exists only for older readers and must be ignored.
             partitions_suspect: 9,
             data: Some(data.clone()),
             ..StatusResponse::default()

@@ -1,4 +1,4 @@
-//! Whom a request goes to.
+//! Selects the replicas for a request, from the preference list and the failure detector.
 
 use dynamo_core::{
     coordinator::{Candidate, Candidates},
@@ -12,11 +12,12 @@ use super::{
 };
 use crate::{failure::Failure, storage::DataKey};
 
-/// Reachable fallbacks that one request may try.
+/// Maximum number of reachable fallback nodes that one request may try.
 const FALLBACKS_MAX: usize = 16;
 
 impl Node {
-    /// Whom a get asks: as many primaries as the bucket has replicas, and fallbacks, of the ring that reads go to.
+    /// Returns the replicas for a get: the bucket's N primaries and the fallback nodes, in the ring that
+    /// serves reads.
     ///
     /// # Errors
     /// UNAVAILABLE while this node must not coordinate reads.
@@ -25,7 +26,7 @@ impl Node {
         self.read_candidates(in_use, partition, self.bucket(key.bucket()).n)
     }
 
-    /// As [`get_candidates`](Self::get_candidates), for a partition of the ring that reads go to.
+    /// Like [`get_candidates`](Self::get_candidates), for a partition of the ring that serves reads.
     pub(crate) fn read_candidates(
         &self,
         in_use: &RingsInUse,
@@ -36,8 +37,8 @@ impl Node {
         Ok(self.candidates(in_use, list))
     }
 
-    /// Whom a write goes to: the primaries of the base ring, and while another ring is to follow, those of it that they are
-    /// paired with.
+    /// Returns the replicas for a write: the base ring's primaries and fallback nodes and, during a
+    /// transition, the paired primaries of the next ring.
     pub(crate) fn put_candidates(&self, in_use: &RingsInUse, key: &DataKey) -> Candidates {
         let replicas = self.bucket(key.bucket()).n;
         self.candidates(in_use, in_use.write_list(key.hash(), replicas))

@@ -1,4 +1,5 @@
-//! Keys of which a get did not ask a primary, until [`checks`](crate::background::checks) has compared them.
+//! Queue of keys for which a get skipped a primary. [`checks`](crate::background::checks) compares the
+//! skipped replicas afterwards.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -12,15 +13,15 @@ use tokio::sync::Notify;
 use super::replica::Former;
 use crate::storage::DataKey;
 
-/// Keys that are remembered at a time, about 100 bytes each; with more, gets ask all primaries again.
+/// Maximum number of queued keys, at about 100 bytes each. While the queue is full, gets query all primaries.
 const KEYS_MAX: usize = 16_384;
 
-/// What is to be compared.
+/// Pending replica comparisons.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     left_out: Mutex<LeftOut>,
     due: Notify,
-    /// Whole buckets, since their numbers of replicas have changed.
+    /// Buckets that need comparing as a whole because their replica counts have changed.
     pub(super) former: Former,
 }
 
@@ -31,12 +32,12 @@ struct LeftOut {
 }
 
 impl Checks {
-    /// Whether a get may leave primaries out.
+    /// Returns true if the queue has capacity, so that a get may skip primaries.
     pub(crate) fn has_room(&self) -> bool {
         self.left_out.lock().count < KEYS_MAX
     }
 
-    /// A get did not ask this primary.
+    /// Records that a get of `key` skipped the primary `member`.
     pub(crate) fn left_out(&self, member: MemberId, key: &DataKey) {
         let mut left_out = self.left_out.lock();
         if left_out.keys.entry(member).or_default().insert(key.clone()) {
@@ -47,7 +48,7 @@ impl Checks {
         }
     }
 
-    /// Completes once there is something to be compared.
+    /// Waits until a key is queued.
     pub(crate) async fn due(&self) {
         self.due.notified().await;
     }

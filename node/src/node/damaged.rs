@@ -1,4 +1,4 @@
-//! Damaged records that were met, until [`refetch`](crate::background::refetch) has replaced them.
+//! Queue of corrupt records that [`refetch`](crate::background::refetch) has yet to replace.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use tokio::sync::Notify;
 
 use crate::storage::DataKey;
 
-/// Damaged records that are remembered at a time; others wait until they are read again.
+/// Maximum number of queued keys. Further corrupt records are queued when they are next read.
 const WANTED_MAX: usize = 1024;
 
-/// The damaged records that were met.
+/// The keys of corrupt records that await repair.
 #[derive(Debug, Default)]
 pub(crate) struct DamagedRecords {
     wanted: Mutex<BTreeSet<DataKey>>,
@@ -18,7 +18,7 @@ pub(crate) struct DamagedRecords {
 }
 
 impl DamagedRecords {
-    /// A record cannot be read for its damage.
+    /// Queues a corrupt record for repair.
     pub(crate) fn want(&self, key: &DataKey) {
         let mut wanted = self.wanted.lock();
         if wanted.len() < WANTED_MAX && wanted.insert(key.clone()) {
@@ -26,7 +26,7 @@ impl DamagedRecords {
         }
     }
 
-    /// Completes once another one was met.
+    /// Waits until another corrupt record is queued.
     pub(crate) async fn met(&self) {
         self.due.notified().await;
     }
@@ -35,7 +35,7 @@ impl DamagedRecords {
         self.wanted.lock().iter().cloned().collect()
     }
 
-    /// A record was replaced.
+    /// Removes a repaired record from the queue.
     pub(crate) fn replaced(&self, key: &DataKey) {
         self.wanted.lock().remove(key);
     }

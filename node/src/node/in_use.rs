@@ -1,4 +1,5 @@
-//! This node's place in the rings. Every request uses it.
+//! Request routing: the active rings, this node's position in them, and preference lists. Every request uses
+//! this module.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,33 +19,33 @@ use crate::{
     storage::DataKey,
 };
 
-/// The rings in use, by some moment's knowledge.
+/// An immutable snapshot of the active rings.
 pub(crate) struct RingsInUse {
     layouts: Layouts,
-    /// Of the base ring, by partition; worked out when one is first needed.
+    /// The base ring's fallback nodes by partition, computed lazily.
     fallbacks: Vec<OnceLock<Box<[u16]>>>,
     me: MemberId,
-    /// Where this node stands in the base ring; `None` for one that is joining.
+    /// This node's member index in the base ring. `None` while the node is joining.
     me_index: Option<u16>,
     quorum: Quorum,
 }
 
-/// Which node coordinated a request, and how.
+/// The coordinator of a request and the quorum that it reached.
 #[derive(Debug, Clone)]
 pub(crate) struct ServedBy {
     pub(crate) ring_epoch: u64,
     pub(crate) coordinator: MemberId,
     pub(crate) acks: u32,
     pub(crate) fallbacks_counted: u32,
-    /// Of a get: the primary that answered first with a state.
+    /// For a get, the first primary that returned a state.
     pub(crate) fastest: Option<MemberId>,
     pub(crate) quorum: Quorum,
 }
 
-/// The nodes of one key, in preference order.
+/// A key's preference list.
 pub(crate) struct KeyNodes<'a> {
     pub(crate) primaries: Vec<&'a Member>,
-    /// Of rings that are to follow, with the index of the primary that each is paired with.
+    /// Primaries in the proposed rings, each with the index of the base ring primary that it is paired with.
     pub(crate) partners: Vec<(usize, &'a Member)>,
     pub(crate) fallbacks: Box<dyn Iterator<Item = &'a Member> + 'a>,
 }
@@ -66,15 +67,16 @@ impl RingsInUse {
         &self.layouts
     }
 
-    /// The base ring's.
+    /// Returns the base ring's placement.
     pub(crate) fn placement(&self) -> &Placement {
         self.layouts.base()
     }
 
-    /// That of the ring which reads go to.
+    /// Returns the placement of the read ring: the ring that reads are routed by.
     ///
     /// # Errors
-    /// UNAVAILABLE while this node must not coordinate reads, since it lost its memory.
+    /// UNAVAILABLE while this node must not coordinate reads because it lost its state during a ring
+    /// transition.
     pub(crate) fn reading(&self) -> Result<&Placement, Failure> {
         let waits = "it lost its disk while the ring changes, and has not heard from all members since";
         self.layouts.reading().ok_or_else(|| not_ready(waits))
@@ -84,31 +86,33 @@ impl RingsInUse {
         self.placement().ring().version() == other.placement().ring().version()
     }
 
-    /// Whether reads go to the same ring by both.
+    /// Returns true if both snapshots have the same read ring.
     pub(crate) fn reads_like(&self, other: &Self) -> bool {
         let version = |rings: &Self| Some(rings.layouts.reading()?.ring().version());
         version(self) == version(other)
     }
 
-    /// The newest ring, by which operations are told apart.
+    /// Returns the version of the newest ring, under which in-flight operations are tracked.
     pub(crate) fn newest(&self) -> RingVersion {
         let newest = self.layouts.next().unwrap_or_else(|| self.placement());
         RingVersion::from(newest.ring().as_ref())
     }
 
-    /// Whether the newest ring, which is to follow the base, has no part for this node.
+    /// Returns true if a transition is in progress and the next ring does not list this node.
     pub(crate) fn leaves(&self) -> bool {
         let next = self.layouts.next();
         next.is_some_and(|next| next.ring().index_of(&self.me).is_none())
     }
 
-    /// Whether this node reads from a ring that does not list a member. Then the base ring may be retired at any moment.
+    /// Returns true if this node already reads from a ring that does not list `member`. The base ring may
+    /// then be retired at any time.
     pub(crate) fn is_about_to_go(&self, member: &MemberId) -> bool {
         let next = self.layouts.reading().filter(|_| self.layouts.in_transition());
         next.is_some_and(|next| next.ring().index_of(member).is_none())
     }
 
-    /// A destination of what goes by these rings, also if there are newer ones by now.
+    /// Stamps the destination's header with this snapshot's ring versions, even if the node has newer rings
+    /// by now.
     pub(crate) fn stamped(&self, mut to: Destination) -> Destination {
         let stamp = (
             self.placement().ring().epoch(),
@@ -127,15 +131,15 @@ impl RingsInUse {
         &self.me
     }
 
-    /// Whether the base ring lists this node.
+    /// Returns true if the base ring lists this node.
     pub(crate) fn serves(&self) -> bool {
         self.me_index.is_some()
     }
 
-    /// The quorum of requests in a bucket that name none.
+    /// Returns the bucket's default quorum, for requests that specify none.
     ///
     /// # Errors
-    /// If the bucket's numbers do not fit this ring.
+    /// If the policy's replica counts are invalid for this ring.
     pub(crate) fn quorum_of(&self, policy: &BucketPolicy) -> Result<Quorum, Failure> {
         policy.quorum(&self.quorum).map_err(|error| {
             Failure::invalid(format!(
@@ -145,12 +149,12 @@ impl RingsInUse {
         })
     }
 
-    /// By the base ring.
+    /// Returns the key's partition in the base ring.
     pub(crate) fn partition_of(&self, key: &DataKey) -> PartitionId {
         self.placement().ring().partition_of(key.hash())
     }
 
-    /// By the ring that reads go to.
+    /// Returns the key's partition in the read ring.
     ///
     /// # Errors
     /// As [`reading`](Self::reading).
@@ -158,14 +162,14 @@ impl RingsInUse {
         Ok(self.reading()?.ring().partition_of(key.hash()))
     }
 
-    /// The members that hold a partition of the base ring, best first.
+    /// Returns the primaries of a base ring partition, in preference order.
     pub(crate) fn primaries_of(&self, partition: PartitionId) -> impl Iterator<Item = &MemberId> {
         let members = self.placement().ring().members();
         let primaries = self.placement().primaries(partition).iter();
         primaries.map(|index| &members[usize::from(*index)].id)
     }
 
-    /// The partitions whose first primary this node is.
+    /// Returns the partitions for which this node is the first primary.
     pub(crate) fn first_of(&self) -> impl Iterator<Item = PartitionId> {
         let first = |partition: &PartitionId| {
             let first = self.placement().primaries(*partition).first();
@@ -176,7 +180,7 @@ impl RingsInUse {
             .filter(first)
     }
 
-    /// Whom a get of a partition asks.
+    /// Returns the preference list for reads of a partition.
     ///
     /// # Errors
     /// As [`reading`](Self::reading).
@@ -201,7 +205,7 @@ impl RingsInUse {
         })
     }
 
-    /// Whom a write of a key with this hash goes to.
+    /// Returns the preference list for writes to a key with this hash.
     pub(crate) fn write_list(&self, hash: KeyHash, replicas: Option<u32>) -> KeyNodes<'_> {
         let partition = self.placement().ring().partition_of(hash);
         let (primaries, rest) = first(self.placement(), partition, replicas);
@@ -215,7 +219,7 @@ impl RingsInUse {
         }
         let partners = self.partners(hash, &primaries);
         let fallbacks = fallbacks.chain(self.new_members(hash));
-        // A leaving member gets no hints any more, so that it can get rid of those that it has.
+        // A leaving member receives no new hints, so that it can drain its existing ones.
         let stays = |member: &&Member| {
             let next = self.layouts.next();
             next.is_none_or(|next| next.ring().index_of(&member.id).is_some())
@@ -247,7 +251,8 @@ impl RingsInUse {
         partners
     }
 
-    /// Members of the next ring that are none of the base ring; another one first for each key.
+    /// Returns the members that are in the next ring but not in the base ring, rotated by key hash to spread
+    /// the load.
     fn new_members(&self, hash: KeyHash) -> impl Iterator<Item = &Member> {
         let members = self.layouts.next().map_or(&[][..], |next| next.ring().members());
         let first = hash.0.checked_rem(members.len() as u64).unwrap_or_default() as usize;
@@ -256,7 +261,7 @@ impl RingsInUse {
         all.filter(|member| self.placement().ring().index_of(&member.id).is_none())
     }
 
-    /// Of the base ring.
+    /// Returns a partition's fallback nodes in the base ring.
     fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Member> {
         let list = self.fallbacks.get(partition.0 as usize).map_or(&[][..], |cell| {
             cell.get_or_init(|| {
@@ -272,25 +277,25 @@ impl RingsInUse {
         self.placement().ring().cluster_id()
     }
 
-    /// Whether this node is one of the key's primaries, by any ring that is written to.
+    /// Returns true if this node is a primary of the key in any ring that receives writes.
     pub(crate) fn is_primary(&self, key: &DataKey) -> bool {
         let index = self.me_index;
         index.is_some_and(|index| self.placement().primaries_of(key.hash()).contains(&index))
             || (self.layouts.in_transition() && self.layouts.holds(key.hash(), &self.me))
     }
 
-    /// Whether this node is a primary of a partition of the base ring, by that ring.
+    /// Returns true if this node is a primary of the partition in the base ring.
     pub(crate) fn holds(&self, partition: PartitionId) -> bool {
         self.me_index
             .is_some_and(|index| self.placement().holds(partition, index.into()))
     }
 
-    /// Whether this node is a primary of a partition of the base ring, by any ring that is written to.
+    /// Returns true if this node is a primary of the base ring partition in any ring that receives writes.
     pub(crate) fn has_a_part_in(&self, partition: PartitionId) -> bool {
         self.layouts.holds_partition(partition, &self.me)
     }
 
-    /// The epoch that clients are told: of the ring that reads go to.
+    /// Returns the epoch that is reported to clients: that of the read ring.
     pub(crate) fn epoch(&self) -> u64 {
         let reading = self.layouts.reading().unwrap_or_else(|| self.placement());
         reading.ring().epoch()
@@ -308,7 +313,7 @@ impl RingsInUse {
     }
 }
 
-/// The first nodes of a partition, as many as a bucket has replicas, and its other primaries.
+/// Splits a partition's primaries into the first `replicas` (the bucket's N) and the rest.
 fn first(
     placement: &Placement,
     partition: PartitionId,

@@ -1,29 +1,29 @@
-//! What this node's data lack, as other members and people are told.
+//! Reports this node's missing data to peers and administrators.
 
 use dynamo_core::types::{MemberId, PartitionId};
 
 use super::Node;
 use crate::clock;
 
-/// What a node's data lack.
+/// A node's missing data and recovery progress.
 #[derive(Debug, Default)]
 pub(crate) struct DataGaps {
-    /// Partitions that it holds and does not answer reads for.
+    /// Partitions that the node holds but does not serve reads for.
     pub(crate) unreadable: Vec<PartitionId>,
-    /// Of these, those that no other member can give back, since their copies are not whole either.
+    /// The unreadable partitions that cannot be recovered, because the other replicas are also suspect.
     pub(crate) stuck: Vec<PartitionId>,
-    /// Until everything that can be got back is here, at the pace so far.
+    /// Estimated time until all recoverable data is restored, at the rate so far.
     pub(crate) remaining_ms: Option<u64>,
-    /// For members whose data are not whole: when this node last compared its own data with what they had before, in milliseconds
-    /// since 1970, of the partition that was compared longest ago. If this node's own data were put back to an older state, the moment
-    /// of that. `None`: not known.
+    /// For each suspect member, the time of this node's last anti-entropy exchange with it before its data
+    /// loss, in Unix milliseconds, for the least recently compared partition. If this node's own store was
+    /// rolled back, also this node with its snapshot timestamp. `None` means unknown.
     pub(crate) last_compared: Vec<(MemberId, Option<u64>)>,
-    /// Deleted keys that may have come back with older copies of the data.
+    /// Number of deleted keys that older copies of the data may have resurrected.
     pub(crate) returned_keys: u64,
 }
 
 impl Node {
-    /// What this node's data lack now.
+    /// Returns this node's current data gaps.
     pub(crate) fn lacks(&self) -> DataGaps {
         let (now_ms, wall_ms) = (clock::monotonic_ms(), clock::wall_ms());
         let of_recovery = self.trust.recovery(|recovery| DataGaps {

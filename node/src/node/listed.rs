@@ -1,4 +1,4 @@
-//! The contents of buckets on this node, page by page: keys for a listing, and totals.
+//! Paginated scans of this node's buckets, for key listings and counts.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -22,9 +22,9 @@ use crate::{
     },
 };
 
-/// Bytes of records that one page reads.
+/// Maximum record bytes that one page reads.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
-/// Records that are counted in one go.
+/// Maximum number of records counted per page.
 const COUNTED_MAX: usize = 10_000;
 
 impl Node {
@@ -36,7 +36,7 @@ impl Node {
     pub(crate) async fn scan_local(&self, request: peer::ScanRequest) -> Result<peer::ScanResponse, Failure> {
         let hashes = request.hash_first..=request.hash_last;
         if let Some(partition) = self.first_suspect_partition(&hashes)? {
-            // Not NOT_READY, for which the sender would count this node as unreachable.
+            // Do not return NOT_READY, which would make the sender mark this node as unreachable.
             let message = format!(
                 "cannot list partition {}: this replica is recovering",
                 partition.0
@@ -78,10 +78,10 @@ impl Node {
         Ok(partitions.find(|partition| self.is_suspect(*partition)))
     }
 
-    /// What buckets have among the next records of a range.
+    /// Returns the per-bucket totals of the next page of records in a range.
     ///
     /// # Errors
-    /// Also where the store may lack some.
+    /// If the store cannot be read or is suspect.
     pub(crate) async fn count_local(
         &self,
         request: peer::CountRequest,
@@ -116,7 +116,8 @@ impl Node {
         })
     }
 
-    /// What `tell` makes of the next records that are wanted; and of the page, how far it went.
+    /// Reads the next page of records that match `wanted` and maps each with `tell`. Also returns the page's
+    /// end position.
     async fn wanted<T: Send + 'static>(
         &self,
         wanted: IndexQuery,

@@ -1,9 +1,9 @@
-//! One node, while it runs: its parts, and how news of one reach the others.
+//! The state of a running node: its components, and the propagation of changes between them.
 //!
 //! ```text
-//!   membership  who it is, and whom it knows          records  what it has on its disk
-//!   rings       which rings it goes by                trust    how far it believes that
-//!   room        for requests of clients               upkeep   what is due behind them
+//!   membership  identity and gossip view        records  data and hint stores
+//!   rings       active rings, transitions       trust    data loss detection and recovery
+//!   room        client concurrency limit        upkeep   scheduling of background work
 //! ```
 
 use std::{sync::Arc, time::Duration};
@@ -73,10 +73,10 @@ pub(crate) use room::{KeyPermit, Permit};
 pub(crate) use status::step_name;
 pub(crate) use trust::NodeTrust;
 
-/// The lowest W that a request may ask for.
+/// The lowest write quorum (W) that a request may specify.
 const LOWEST_W: u32 = 1;
 
-/// One node, while it runs.
+/// The shared state of a running node.
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) membership: Membership,
@@ -89,19 +89,19 @@ pub(crate) struct Node {
     pub(crate) metrics: Metrics,
     pub(crate) faults: Faults,
     pub(crate) security: Arc<Security>,
-    /// What goes over the streams of clients.
+    /// Traffic counters of the clients' multiplexed streams.
     pub(crate) client_traffic: Arc<Traffic>,
-    /// Searches that it has taken part in.
+    /// Searches for a key's copies that this node has already responded to.
     pub(crate) asked: AnsweredSearches,
-    /// When all members were last asked for newer policies of buckets; held while they are.
+    /// Start time of the last round that fetched bucket policies from all members. Locked during a round.
     pub(crate) policies_asked: Mutex<Option<Instant>>,
-    /// Of the conditional writes that it coordinates.
+    /// Per-key locks of the conditional writes that this node coordinates.
     pub(crate) turns: Arc<ConditionalWrites>,
     pub(crate) watches: Watches,
     pub(crate) memory: NodeMemory,
-    /// The ring for which all members had got what they are to hold when this one last looked.
+    /// The last ring for which this node saw that all members had completed the `synced` step.
     synced_by_all: parking_lot::Mutex<Option<RingVersion>>,
-    /// Held by the task that merges a store that was set aside: none is deleted meanwhile.
+    /// Cloned by each running salvage task. No quarantined store is deleted while a clone exists.
     pub(crate) salvages: Arc<()>,
     room: RequestLimiter,
 }
@@ -151,22 +151,23 @@ impl Node {
         Ok(Arc::new(node))
     }
 
-    /// The store is at home here from now on.
+    /// Activates the node once its current address has become the store's home.
     pub(crate) fn arrived(&self) {
         self.trust.speaks();
         self.take_up_rings(true);
     }
 
-    /// Notes how a client's request went, and how long it took: background work keeps out of the way of the next ones.
+    /// Records a client request's result and latency in the metrics and the background throttle.
     pub(crate) fn foreground(&self, operation: ClientOperation, word: &'static str, latency: Duration) {
         self.metrics.request(operation, word, latency);
         self.upkeep.foreground(operation, latency);
     }
 
-    /// Takes room for a client's request.
+    /// Acquires a concurrency permit for a client request.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED if all is taken: early, instead of a queue that nobody waits for.
+    /// RESOURCE_EXHAUSTED at the limit. The request is shed immediately instead of being queued past its
+    /// deadline.
     pub(crate) fn admit(&self) -> Result<Permit, Failure> {
         self.room.take().map_err(|bound| {
             self.metrics.shed();
@@ -189,20 +190,20 @@ impl Node {
         })
     }
 
-    /// The rings to serve by. Also while the node stops: what still arrives was sent before the client could
-    /// know, and its connection takes no more once it does.
+    /// Returns the rings for serving a request. Also succeeds during shutdown: requests that still arrive
+    /// were sent before the client was notified, and the connection accepts none after that.
     ///
     /// # Errors
-    /// UNAVAILABLE while there is none that lists this node.
+    /// UNAVAILABLE while no ring lists this node.
     pub(crate) fn serving(&self) -> Result<Arc<RingsInUse>, Failure> {
         let rings = self.rings.in_use();
         rings.ok_or_else(|| not_ready(&self.membership.not_ready_reason()))
     }
 
-    /// As [`serving`](Self::serving), to coordinate writes, that is to name them.
+    /// Like [`serving`](Self::serving), for coordinating a write, which includes assigning its dot.
     ///
     /// # Errors
-    /// As there, and while the start waits for a peer's word.
+    /// As `serving`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn coordinating(&self) -> Result<Arc<RingsInUse>, Failure> {
         if !self.trust.may_coordinate() {
             return Err(not_ready("it waits for a peer's word on its disk"));
@@ -210,11 +211,11 @@ impl Node {
         self.serving()
     }
 
-    /// As [`serving`](Self::serving), to coordinate a read. An old copy of this node's disk may not know that others serve by
-    /// another ring: until a peer has had the chance to say so, another node coordinates.
+    /// Like [`serving`](Self::serving), for coordinating a read. A rolled-back disk may hold an outdated
+    /// ring, so other nodes must coordinate until a peer has had the chance to report a newer one.
     ///
     /// # Errors
-    /// As there, and while the start waits for a peer's word.
+    /// As `serving`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn reading(&self) -> Result<Arc<RingsInUse>, Failure> {
         if self.trust.waits() {
             return Err(not_ready("it waits for a peer's word on its disk"));
@@ -222,15 +223,15 @@ impl Node {
         self.serving()
     }
 
-    /// Whether this node has joined, and no ring lists it yet.
+    /// Returns true if the node is running and no ring lists it yet.
     pub(crate) fn awaits_ring(&self) -> bool {
         !self.process.is_stopping() && self.rings.in_use().is_none()
     }
 
-    /// See [`Transition::takes_early_write`](dynamo_core::transition::Transition::takes_early_write). If
-    /// the ring of the sender turns out not to list this node, the node gives the record up again.
+    /// See [`Transition::takes_early_write`](dynamo_core::transition::Transition::takes_early_write). If the
+    /// sender's ring turns out not to list this node, the node gives up the record.
     pub(crate) fn takes_early_write(&self, sender: &MemberId, base: u64, newest: RingVersion) -> bool {
-        // Whoever takes up that ring has to find the note.
+        // Hold the lock, so that the task that installs the sender's ring sees the early write.
         let _one = self.rings.taking_up();
         let known = self.membership.transition();
         let takes = known.is_some_and(|known| known.takes_early_write(sender, base, newest));
@@ -240,12 +241,13 @@ impl Node {
         takes
     }
 
-    /// Takes up the rings that the membership holds now.
+    /// Installs the rings of the current membership view.
     pub(crate) fn ring_changed(&self) {
         self.take_up_rings(false);
     }
 
-    /// `starts`: what the store holds is from before this start. Later, a node that is to join has some records early.
+    /// Installs the rings of the current membership view. `starts` means that all stored records predate this
+    /// start. After that, a joining node may also hold records from early writes.
     fn take_up_rings(&self, starts: bool) {
         let _one = self.rings.taking_up();
         let Some((me, transition)) = self.membership.me().zip(self.membership.transition()) else {
@@ -305,7 +307,7 @@ impl Node {
         self.trust.ring_has(ring.members().len());
     }
 
-    /// The quorum of requests that name none; `None` if the configured one does not fit.
+    /// Returns the default quorum, or `None` if the configured quorum is invalid for `ring`.
     fn quorum(&self, ring: &Ring) -> Option<Quorum> {
         let replication = &self.config.replication;
         let majority = ring.factor() / 2 + 1;
@@ -318,7 +320,7 @@ impl Node {
             .ok()
     }
 
-    /// Keeps the trees of what this node holds by any ring, and of what it may have to give.
+    /// Retains Merkle trees only for the partitions that this node holds in any ring or may have to hand off.
     fn keep_trees(&self, layouts: &Layouts, me: &MemberId) {
         let q = layouts.base().ring().partitions();
         let held = |partition: &PartitionId| {
@@ -330,15 +332,15 @@ impl Node {
             .keep(q, &(0..q).map(PartitionId).filter(held).collect());
     }
 
-    /// What a suspect store has to get back.
+    /// Updates the set of partitions that a suspect store has to recover.
     pub(crate) fn place_recovery(&self, layouts: &Layouts, me: &MemberId) {
         let now_ms = clock::monotonic_ms();
         self.trust
             .recovery(|recovery| recovery.place(layouts.base(), me, LOWEST_W, layouts.dead(), now_ms));
     }
 
-    /// Takes up partitions that were found here by the rings of `found_by`, though no ring gives them to this node; not if the
-    /// rings are others by now, for then it is looked for again.
+    /// Schedules stray partitions for handoff. Does nothing if the base ring has changed since `found_by`,
+    /// because the scan for strays will run again.
     pub(crate) fn stray(&self, found_by: &RingsInUse, found: impl IntoIterator<Item = PartitionId>) {
         let _one = self.rings.taking_up();
         let same =
@@ -350,7 +352,7 @@ impl Node {
         }
     }
 
-    /// A partition that this node held no more is erased.
+    /// Records that a stray partition has been erased.
     pub(crate) fn erased(&self, partition: PartitionId) {
         let _one = self.rings.taking_up();
         self.rings.with_strays(|strays| strays.erased(partition));
@@ -359,7 +361,7 @@ impl Node {
         }
     }
 
-    /// What the next step of a change of the ring depends on.
+    /// Returns the local progress that the next ring transition step depends on.
     pub(crate) fn local(&self, in_use: &RingsInUse) -> LocalProgress {
         let local = LocalProgress {
             oldest: self.rings.oldest(),
@@ -374,22 +376,25 @@ impl Node {
         local
     }
 
-    /// Whether the members of the ring that came to serve had got everything from this one before it left. Not if it was declared
-    /// dead before that, or if a later ring took the place of the one that they had got everything for.
+    /// Returns true if the new owners had pulled all of this node's data before it left the ring. Returns
+    /// false if this node was declared dead first, or if a later ring replaced the one for which they had
+    /// pulled.
     fn has_handed_over(&self, before: &RingsInUse) -> bool {
         let newest = before.newest();
         let layouts = before.layouts();
-        // A member that reads from a ring has given its last mark, perhaps before this start.
+        // A member that reads from the new ring has confirmed its last step, possibly before this start.
         let reads = layouts
             .reading()
             .map(|reading| RingVersion::from(reading.ring().as_ref()));
-        // Nobody pulls from a member that was declared dead, though it may be back and take part in the steps.
+        // No member pulls from a member that was declared dead, even if it has returned and takes part in the
+        // steps.
         let is_dead = layouts.dead().contains(before.me());
         let synced = reads == Some(newest) || *self.synced_by_all.lock() == Some(newest);
         before.leaves() && !is_dead && synced
     }
 
-    /// The newest ring, if everything that it makes this node hold is here, and nothing is kept here for others by one that leaves.
+    /// Returns the newest ring if this node has pulled all its partitions in that ring, is not suspect and,
+    /// if it is leaving, has delivered all its hints.
     fn synced_ring(&self, in_use: &RingsInUse) -> Option<RingVersion> {
         let next = in_use.layouts().next()?.ring();
         let newest = RingVersion::from(next.as_ref());
@@ -400,9 +405,9 @@ impl Node {
         (done && !self.trust.is_suspect_anywhere() && (!in_use.leaves() || rid_of_hints())).then_some(newest)
     }
 
-    /// If a peer has refused what went by `used` because it knows a later ring, waits for that news for as
-    /// long as for a call. Gives the newer rings, by which the peer can be asked again. It is well, and a
-    /// stand-in would only make reads miss a write.
+    /// If a peer rejected a request because it knows a newer ring than `used`, waits up to one peer timeout
+    /// for that ring. Returns the newer rings, with which the caller can retry. The peer is healthy, so using
+    /// a fallback node instead would only make reads miss the write.
     pub(crate) async fn newer_rings<T>(
         &self,
         used: &RingsInUse,
@@ -413,22 +418,23 @@ impl Node {
         }
         self.upkeep.catch_up();
         let news = self.rings.until_newer_than(used.newest());
-        // On the heap, as few requests come here.
+        // Boxed because few requests take this path.
         Box::pin(tokio::time::timeout(self.peers.call_timeout(), news))
             .await
             .ok()?;
         self.rings.in_use()
     }
 
-    /// Whether gossip is to be quick, since all members wait for news.
+    /// Returns true during a ring transition, when gossip runs faster because all members wait for each
+    /// other's steps.
     pub(crate) fn has_much_to_tell(&self) -> bool {
         let rings = self.rings.in_use();
         rings.is_some_and(|rings| rings.layouts().in_transition())
     }
 
-    /// No ring lists this node any more. What it holds may be removed by the members from now on: the process
-    /// ends, to restart with an empty store, should a ring list it again. What was handed over is deleted;
-    /// else it may be nowhere else.
+    /// Handles this node's removal from the ring. The remaining members may now garbage-collect keys that the
+    /// node still holds, so it restarts with an empty store in case it rejoins. The old store is deleted if
+    /// its data was handed over. Otherwise it is quarantined, because it may hold the only copy.
     fn leave(&self, base: &Ring, handed_over: bool) {
         let epoch = base.epoch();
         let (reason, fate) = if handed_over {
@@ -448,13 +454,13 @@ impl Node {
         self.begin_anew(&reason, fate);
     }
 
-    /// Ends the process; the next start sets its data aside, and gets back from others what it lacks then.
+    /// Ends the process. The next start quarantines the store and recovers the data from other members.
     pub(crate) fn set_data_aside(&self, reason: &str) {
         tracing::error!(reason, "setting the data aside");
         self.begin_anew(reason, Disposal::SetAside);
     }
 
-    /// Ends the process; the next start begins with an empty store.
+    /// Ends the process. The next start uses an empty store.
     fn begin_anew(&self, reason: &str, fate: Disposal) {
         match set_aside::request(&self.config.data_dir, reason, fate) {
             Ok(()) => self.process.end("the node is to begin with an empty store"),
@@ -462,7 +468,7 @@ impl Node {
         }
     }
 
-    /// Where clients reach a member; none while it is not known.
+    /// Returns a member's client address, if known.
     pub(crate) fn client_address(&self, member: &str) -> Option<String> {
         self.membership
             .entry(&MemberId::new(member).ok()?)

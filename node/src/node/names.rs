@@ -1,4 +1,4 @@
-//! What this node knows about other nodes that use its member's name, or the name of another member.
+//! Tracks duplicate member IDs: other nodes that use this node's member ID or another member's.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -6,24 +6,25 @@ use dynamo_core::types::Incarnation;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Lives of copies that were refused and are remembered, so that each is logged once.
+/// Maximum number of rejected incarnations to retain, so that each is logged only once.
 const REFUSED_MAX: usize = 1000;
 
-/// What was heard of them.
+/// The member ID conflicts that this node has detected.
 #[derive(Default)]
 pub(crate) struct NameConflicts {
-    /// Another node runs by this one's name.
+    /// Set if peers treat another node as this member. Describes the conflict.
     namesake: Mutex<Option<String>>,
-    /// This member answers in another place, too, though each is a member among its own.
+    /// Set if this member also responds at its previous address, and each of the two nodes has its own set of
+    /// peers.
     twice: Mutex<Option<String>>,
-    /// Lives of other members' copies.
+    /// Incarnations of rejected copies of other members.
     refused: Mutex<BTreeSet<Incarnation>>,
-    /// Where this member is said to live, and nobody has answered since then.
+    /// An address that gossip reports for this member, and the time since which it has not responded.
     silent: Mutex<Option<(String, Instant)>>,
 }
 
 impl NameConflicts {
-    /// Others go with another node of this one's name.
+    /// Records that peers treat another node as this member. Logs the first occurrence.
     pub(crate) fn meets_namesake(&self, what: String) {
         let mut namesake = self.namesake.lock();
         if namesake.is_none() {
@@ -32,7 +33,7 @@ impl NameConflicts {
         *namesake = Some(what);
     }
 
-    /// This member answers in another place, too; or does so no more.
+    /// Sets or clears the warning that this member also responds at another address.
     pub(crate) fn lives_twice(&self, what: Option<String>) {
         let mut twice = self.twice.lock();
         if let Some(what) = &what
@@ -43,12 +44,12 @@ impl NameConflicts {
         *twice = what;
     }
 
-    /// What an administrator should know of a node that serves.
+    /// Returns the duplicate-member warning for a node that is still serving.
     pub(crate) fn warning(&self) -> Option<String> {
         self.twice.lock().clone()
     }
 
-    /// Whether a node has not been refused before that goes by another member's name in this life.
+    /// Records the rejection of a copy's incarnation. Returns true the first time.
     pub(crate) fn refuses_first(&self, life: Incarnation) -> bool {
         let mut refused = self.refused.lock();
         if refused.len() >= REFUSED_MAX {
@@ -57,7 +58,7 @@ impl NameConflicts {
         refused.insert(life)
     }
 
-    /// How long nobody has answered there; to be asked each time that nobody does.
+    /// Returns how long `address` has been unresponsive. Call this after every probe that times out.
     pub(crate) fn is_silent_for(&self, address: &str) -> Duration {
         let mut silent = self.silent.lock();
         if silent.as_ref().is_none_or(|(known, _)| known != address) {
@@ -69,7 +70,7 @@ impl NameConflicts {
             .unwrap_or_default()
     }
 
-    /// What is known of the other node of this one's name, and what to do.
+    /// Returns the not-ready reason, with a remedy, if peers treat another node as this member.
     pub(super) fn namesake(&self) -> Option<String> {
         let namesake = self.namesake.lock();
         let way_out = "it is to be stopped, or this one: then the other goes on by itself";

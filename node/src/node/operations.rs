@@ -1,16 +1,16 @@
-//! The operations under way on this node, each with the newest ring at its begin. The step `known` of a ring
-//! change waits for the operations that began before the node knew that ring.
+//! Tracks in-flight operations by the ring that was newest when they started. The `known` step of a ring
+//! transition waits for all operations that started before the node knew the new ring.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use dynamo_core::membership::RingVersion;
 use parking_lot::Mutex;
 
-/// Counts of operations under way. Usually there is one entry, of the ring in use.
+/// The number of in-flight operations per ring version. Usually has a single entry, for the active ring.
 #[derive(Debug, Default)]
 pub(crate) struct Operations(Mutex<BTreeMap<RingVersion, u64>>);
 
-/// One operation, until it is dropped.
+/// Counts one operation as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct OperationGuard {
     all: Arc<Operations>,
@@ -18,7 +18,7 @@ pub(crate) struct OperationGuard {
 }
 
 impl Operations {
-    /// Begins one. `newest` must have been read before what the operation goes by.
+    /// Registers an operation. `newest` must have been read before the rings that the operation uses.
     pub(crate) fn begin(self: &Arc<Self>, newest: RingVersion) -> OperationGuard {
         *self.0.lock().entry(newest).or_default() += 1;
         OperationGuard {
@@ -27,7 +27,7 @@ impl Operations {
         }
     }
 
-    /// The newest ring when the oldest one began.
+    /// Returns the ring that was newest when the oldest in-flight operation started.
     pub(crate) fn oldest(&self) -> Option<RingVersion> {
         self.0.lock().keys().next().copied()
     }

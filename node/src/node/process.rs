@@ -1,4 +1,4 @@
-//! How the process of a node ends: at an administrator's request, or to restart.
+//! Process lifecycle: draining, shutdown and self-requested restarts.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -8,16 +8,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 
-/// The process of one node.
+/// The lifecycle state of a node's process.
 pub(crate) struct Process {
     started_ms: u64,
-    /// Cancelled once the node is about to stop.
+    /// Cancelled when the node starts to drain.
     draining: CancellationToken,
-    /// Cancelled once it refuses new requests.
+    /// Cancelled when the node starts to reject new requests.
     stopping: CancellationToken,
-    /// Cancelled once it ends its connections with clients: it stops, or leaves the ring.
+    /// Cancelled when the node starts to close client connections, because it is stopping or leaving the
+    /// ring.
     clients_closing: CancellationToken,
-    /// Cancelled once the last of them has ended.
+    /// Cancelled when the last client connection has closed.
     clients_closed: CancellationToken,
     leaving: AtomicBool,
     end: Notify,
@@ -42,12 +43,13 @@ impl Process {
         (clock::monotonic_ms() - self.started_ms) / 1000
     }
 
-    /// The node is not ready any more, so that clients are sent to others. It still serves those that come.
+    /// Marks the node as not ready, so that clients are routed elsewhere. Requests that still arrive are
+    /// served.
     pub(crate) fn drain(&self) {
         self.draining.cancel();
     }
 
-    /// Cancelled once the node drains.
+    /// Returns a token that is cancelled when the node starts to drain.
     pub(crate) fn draining(&self) -> CancellationToken {
         self.draining.clone()
     }
@@ -56,14 +58,14 @@ impl Process {
         self.draining.is_cancelled()
     }
 
-    /// The node ends its connections from now on. What arrives on them before their clients know is served.
+    /// Starts to close all connections. Requests that arrive before a client has noticed are still served.
     pub(crate) fn stop(&self) {
         self.drain();
         self.stopping.cancel();
         self.clients_closing.cancel();
     }
 
-    /// Whether the node is about to leave the ring, and so is not ready.
+    /// Sets whether the node is about to leave the ring. A leaving node reports not ready.
     pub(crate) fn set_leaving(&self, leaving: bool) {
         self.leaving.store(leaving, Relaxed);
     }
@@ -72,22 +74,22 @@ impl Process {
         self.leaving.load(Relaxed)
     }
 
-    /// The node ends its connections with clients from now on, and goes on otherwise.
+    /// Starts to close client connections. The rest of the node keeps running.
     pub(crate) fn close_clients(&self) {
         self.clients_closing.cancel();
     }
 
-    /// Cancelled once the node ends its connections with clients.
+    /// Returns a token that is cancelled when the node starts to close client connections.
     pub(crate) fn clients_closing(&self) -> CancellationToken {
         self.clients_closing.clone()
     }
 
-    /// To be cancelled once the node has no connection with a client any more.
+    /// Returns the token that the server cancels when the last client connection has closed.
     pub(crate) fn clients_closed(&self) -> CancellationToken {
         self.clients_closed.clone()
     }
 
-    /// Cancelled once the node ends its connections.
+    /// Returns a token that is cancelled when the node starts to close all connections.
     pub(crate) fn stopping(&self) -> CancellationToken {
         self.stopping.clone()
     }
@@ -96,13 +98,13 @@ impl Process {
         self.stopping.is_cancelled()
     }
 
-    /// Has the process end. Its supervisor starts the next one.
+    /// Requests that the process exit, so that its supervisor restarts it.
     pub(crate) fn end(&self, reason: &str) {
         reason.clone_into(&mut self.end_reason.lock());
         self.end.notify_one();
     }
 
-    /// Completes when the process must end, so that it can be restarted.
+    /// Waits until [`end`](Self::end) is called, and returns the reason.
     pub(crate) async fn must_end(&self) -> String {
         self.end.notified().await;
         self.end_reason.lock().clone()

@@ -1,5 +1,5 @@
-//! What a node has on its disk: its own records, hints for others, and what is worked out of them. Rings and trust
-//! are none of their business.
+//! A node's local data: its own records, hints for other members, and the structures derived from them. This
+//! layer is independent of rings and of whether the store is suspect.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -29,27 +29,27 @@ use crate::{
     },
 };
 
-/// Bytes of records that one page reads.
+/// Maximum record bytes that one page of a scan reads.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
-/// Bytes of records in one message between nodes at most, beside its first one.
+/// Maximum record bytes in one message between nodes, not counting the first record.
 pub(crate) const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
-/// The stores of a node, and what follows them.
+/// A node's data and hint stores, and the structures derived from them.
 pub(crate) struct Records {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) writer: Writer,
     pub(crate) hints: HintStore,
     pub(crate) trees: Arc<PartitionTrees>,
-    /// Which keys a bucket has.
+    /// Index of keys by bucket, for listings.
     pub(crate) index: Index,
     pub(crate) garbage: Arc<GarbageTracker>,
-    /// Records that cannot be read, and are to be got from other members.
+    /// Corrupt records that must be refetched from other members.
     pub(crate) damaged: DamagedRecords,
-    /// Gives new versions their stamps.
+    /// Hybrid logical clock that timestamps new versions.
     pub(crate) hlc: Mutex<Hlc>,
 }
 
-/// Equal ones mean equal records.
+/// The hash of a stored record. Records with equal digests are treated as identical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordDigest(pub(crate) u64);
 
@@ -60,17 +60,17 @@ impl RecordDigest {
 }
 
 impl Records {
-    /// A stamp for a new version.
+    /// Returns the timestamp for a new version.
     pub(crate) fn stamp(&self) -> Stamp {
         self.hlc.lock().tick(clock::wall_ms())
     }
 
-    /// The digest of this node's copy, if the store knows it without reading the record.
+    /// Returns the local record's digest if the store has it cached, without reading the record.
     pub(super) fn cached_digest(&self, key: &DataKey) -> Option<RecordDigest> {
         self.store.digest(key.as_bytes()).map(RecordDigest)
     }
 
-    /// The digest of this node's copy, if there is one and no need to wait for the disk.
+    /// Returns the local record's digest if the record exists and no disk read is needed.
     pub(crate) fn digest_now(&self, key: &DataKey) -> Option<RecordDigest> {
         if let Some(digest) = self.cached_digest(key) {
             return Some(digest);
@@ -81,8 +81,8 @@ impl Records {
         }
     }
 
-    /// The record of a key in this node's own data. What is in memory is read in place; the disk only by a
-    /// thread that may wait.
+    /// Loads a key's record from the data store, ignoring hints. Cached records are read inline; disk reads
+    /// run on a blocking thread.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -91,7 +91,7 @@ impl Records {
         stored.map(|stored| self.decoded(key, stored)).transpose()
     }
 
-    /// A damaged record is to be got from other members.
+    /// Decodes a stored record. Queues a corrupt record to be refetched from other members.
     pub(super) fn decoded(&self, key: &DataKey, stored: Bytes) -> Result<KeyState, StoreError> {
         let decoded = records::decode(&key.into(), stored);
         if matches!(decoded, Err(StoreError::Damaged { .. })) {
@@ -119,7 +119,8 @@ impl Records {
         stored
     }
 
-    /// The record as exchanges see it: one that is marked to be removed is not there.
+    /// Loads a record for anti-entropy, which treats a record that is marked for garbage collection as
+    /// absent.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -130,10 +131,10 @@ impl Records {
         self.load(key).await
     }
 
-    /// Merges a state into this node's own record.
+    /// Merges a state into the local record.
     ///
     /// # Errors
-    /// As a replica's failure.
+    /// Returns a replica failure of kind `Storage` if the write fails.
     pub(crate) async fn merge(
         &self,
         key: DataKey,
@@ -161,12 +162,12 @@ impl Records {
         self.writer.meta(batch, true).await.is_ok()
     }
 
-    /// A copy of a partition's tree; none while it is being made.
+    /// Returns a snapshot of a partition's Merkle tree, or `None` while the tree is being built.
     pub(crate) fn tree(&self, partition: PartitionId) -> Option<Tree> {
         self.trees.snapshot(partition)
     }
 
-    /// The next keys of some leaves, ascending, and their hashes.
+    /// Returns the next page of keys and record hashes in the given Merkle tree leaves, in ascending order.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -194,7 +195,8 @@ impl Records {
                     bytes: SCAN_BYTES_MAX,
                 };
                 let mut after = after.clone().filter(|after| range.contains(&after.hash().0));
-                // A page that shows no key at all could not be gone on from: the leaf is read until one is found.
+                // A page without keys gives the caller no position to resume from, so keep reading the leaf
+                // until a key is found.
                 loop {
                     let found = leaf_keys(store, &range, after.as_ref(), limit)?;
                     page.keys
@@ -217,7 +219,7 @@ impl Records {
         .await
     }
 
-    /// The next records whose keys have these hashes, ascending, with their values.
+    /// Returns the next page of records in a hash range, in ascending order and with their values.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -238,7 +240,7 @@ impl Records {
         .await
     }
 
-    /// About 1 MiB of the next records, as they are stored.
+    /// Returns the next page (about 1 MiB) of records in a hash range, in their stored encoding.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -258,7 +260,7 @@ impl Records {
         .await
     }
 
-    /// Whether there is a record.
+    /// Returns true if the data store contains any record.
     pub(super) fn any(&self) -> bool {
         records::any(self.store.as_ref(), &HashRange::all(&(0..=u64::MAX))).unwrap_or(false)
     }
@@ -303,7 +305,8 @@ impl Records {
             records::read_mark(store, &(&key).into())
         })
         .await?;
-        // A mark that cannot be read keeps its record out of exchanges no longer than until the next write.
+        // Ignore a mark that cannot be decoded. It excludes its record from anti-entropy at most until the
+        // next write.
         Ok(mark.and_then(|bytes| ReapMark::decode(bytes).ok()))
     }
 }

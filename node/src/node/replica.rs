@@ -1,4 +1,5 @@
-//! This node as one of the replicas: its records as its rings and its trust in them let others see them.
+//! This node's role as a replica: exposes the local records to coordinators and peers, subject to the active
+//! rings and to whether the store is suspect.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,16 +24,16 @@ mod former;
 
 pub(super) use former::Former;
 
-/// What a replica holds.
+/// The result of a read that is conditional on a digest.
 pub(crate) enum ReadIfChanged {
-    /// What the requester knows.
+    /// The local record matches the requester's digest.
     Same {
         suspect: bool,
     },
     Other(ReplicaRead),
 }
 
-/// What both stores have of a key.
+/// A key's entries in the data store and the hint store.
 struct LocalCopies {
     stored: Option<Bytes>,
     hinted: Option<KeyState>,
@@ -40,17 +41,19 @@ struct LocalCopies {
 }
 
 impl Node {
-    /// What holds for a bucket: its policy, or the default.
+    /// Returns the bucket's policy, or the default policy if it has none.
     pub(crate) fn bucket(&self, name: &str) -> BucketPolicy {
         self.membership.bucket(name)
     }
 
-    /// Whether this node's copy of a partition fills no quorum, since its store may have lost writes.
+    /// Returns true if the local replica of `partition` must not count towards a quorum, because the store
+    /// may have lost writes.
     pub(crate) fn is_suspect(&self, partition: PartitionId) -> bool {
         self.trust.is_suspect(partition, || self.membership.remembers())
     }
 
-    /// The local copy of a key as a coordinator counts it; never an error taken for an absence.
+    /// Reads the local replica for a coordinator on this node. A read error is reported as a failure, never
+    /// as "not found".
     pub(crate) async fn read_local(&self, key: &DataKey) -> Result<ReplicaRead, ReplicaFailure> {
         self.read_replica(key).await.map_err(|error| {
             tracing::warn!(key_hash = %key.hash(), %error, "the local read failed");
@@ -61,7 +64,7 @@ impl Node {
         })
     }
 
-    /// This node's copy of a key, hints for others included, and whether it fills a quorum.
+    /// Returns the local record merged with any hints for the key, and whether the result is suspect.
     ///
     /// # Errors
     /// If either store cannot be read.
@@ -71,7 +74,7 @@ impl Node {
         self.merged(key, found)
     }
 
-    /// As [`read_replica`](Self::read_replica), for one who may hold what has the digest `known`.
+    /// Like [`read_replica`](Self::read_replica), but omits the record if its digest equals `known`.
     ///
     /// # Errors
     /// If either store cannot be read.
@@ -93,7 +96,9 @@ impl Node {
         self.merged(key, found).map(ReadIfChanged::Other)
     }
 
-    /// Ask this before reading the record: a store that becomes whole meanwhile was not whole when it was read.
+    /// Returns true if the local replica of `key` must not count towards a read quorum. Call this before
+    /// reading the record: otherwise a recovery that finishes in between would make an incomplete read appear
+    /// valid.
     async fn counts_for_no_read(&self, key: &DataKey) -> bool {
         let complete = self.complete(key).await;
         let partition = self.rings.in_use().map(|in_use| in_use.partition_of(key));
@@ -103,7 +108,7 @@ impl Node {
     async fn find(&self, key: &DataKey, suspect: bool) -> Result<LocalCopies, StoreError> {
         let stored = self.records.stored_record(key).await?;
         if self.trust.waits() {
-            // What an old copy holds may have been removed everywhere since.
+            // A rolled-back store may hold records that all other replicas have since garbage-collected.
             let (stored, hinted) = (None, None);
             return Ok(LocalCopies {
                 stored,
@@ -138,7 +143,8 @@ impl Node {
         Ok(ReplicaRead { state, suspect })
     }
 
-    /// This node's copy and its digest, if there is no need to wait for the disk, and nothing to be said but what is stored.
+    /// Fast path that returns the local record and its digest without disk I/O. Returns `None` if the record
+    /// is not cached, or if hints, an unconfirmed store or a changed policy require the full read path.
     pub(crate) fn read_now(&self, key: &DataKey) -> Option<(ReplicaRead, Option<RecordDigest>)> {
         let in_use = self.rings.in_use()?;
         let suspect = self.is_suspect(in_use.partition_of(key));
@@ -156,8 +162,9 @@ impl Node {
         Some((ReplicaRead { state, suspect }, digest))
     }
 
-    /// Under whose name a hint is kept: a doubtful store keeps all under its own, which are brought to the key's primaries;
-    /// the others are given up with it.
+    /// Returns the member ID under which to store a hint. A store that may still be quarantined files all
+    /// hints under this node's own ID. Those hints are delivered to the key's primaries, whereas all others
+    /// are discarded on quarantine.
     pub(crate) fn hint_owner(&self, owner: MemberId) -> MemberId {
         match self.rings.in_use().filter(|_| self.trust.is_doubtful()) {
             Some(in_use) => in_use.me().clone(),
@@ -165,8 +172,9 @@ impl Node {
         }
     }
 
-    /// Ends a write that this node's own data took: while the store is doubtful, the write is also kept as a hint for the
-    /// node itself. So it outlives the store, should that be set aside. Where hints have no room it is taken all the same.
+    /// Finishes a local write. While the store may still be quarantined, also stores the write as a hint for
+    /// this node, so that the write survives the quarantine. The write still succeeds if the hint store is
+    /// full.
     pub(crate) async fn keep_for_itself(
         &self,
         key: &DataKey,
@@ -193,7 +201,7 @@ impl Node {
         }
     }
 
-    /// The next records of a partition, ascending, with their values.
+    /// Returns the next page of a partition's records, in ascending order and with their values.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -213,7 +221,7 @@ impl Node {
         self.records.page(&hashes, after.as_ref(), entries).await
     }
 
-    /// About 1 MiB of a partition's next records, as they are stored.
+    /// Returns the next page (about 1 MiB) of a partition's records, in their stored encoding.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -232,7 +240,7 @@ impl Node {
         self.records.stored(&ring.range(partition), after.as_ref()).await
     }
 
-    /// How this node stands when it is asked whether records may go.
+    /// Returns the node state that decides whether this node may agree to garbage collection in `partition`.
     pub(crate) fn standing(&self, partition: PartitionId) -> NodeCondition {
         NodeCondition {
             epoch: self
@@ -247,7 +255,7 @@ impl Node {
         }
     }
 
-    /// What this node keeps of a partition on behalf of others.
+    /// Returns whether this node has hints or stray records in `partition`.
     ///
     /// # Errors
     /// If a store cannot be read.
@@ -262,7 +270,8 @@ impl Node {
         Ok(Holdings { hints, strays })
     }
 
-    /// Tells whether an actor gives no dots any more, as far as this node knows: its life is over.
+    /// Returns a predicate that is true for actors whose incarnation has ended according to this node's view.
+    /// Such actors issue no more dots.
     pub(crate) fn retired_actors(&self) -> impl Fn(Actor) -> bool + use<> {
         let entries = self.membership.entries();
         let alive: BTreeSet<u64> = entries.iter().map(|entry| entry.incarnation.id).collect();

@@ -1,5 +1,5 @@
-//! The rings that this node goes by, and a change of them as far as it has come here: what is under way, what has to be
-//! pulled, and what this node holds for others no more. `background::transition` drives it.
+//! The rings that this node uses and its local ring transition state: in-flight operations, partitions to
+//! pull, and stray partitions to hand off. `background::transition` drives the transition.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,31 +17,32 @@ use super::{
     operations::{OperationGuard, Operations},
 };
 
-/// The rings of a node.
+/// A node's active rings and transition progress.
 #[derive(Default)]
 pub(crate) struct Rings {
     in_use: ArcSwapOption<RingsInUse>,
     taking_up: Mutex<()>,
     taken_up: Notify,
     operations: Arc<Operations>,
-    /// For the newest ring, while one is to follow the base.
+    /// Progress of the pulls for the newest ring. `None` outside a transition.
     sync: Mutex<Option<RingSync>>,
-    /// The newest ring that was known when no record was marked for reaping any more.
+    /// The newest ring that was known when all garbage collection marks had been cleared.
     unmarked: Mutex<Option<RingVersion>>,
-    /// When the first pull for it began.
+    /// Start time of the first pull for the newest ring.
     pulling_since: Mutex<Option<Instant>>,
     strays: Mutex<Strays>,
-    /// The newest ring of those whose writes this node took before any ring listed it.
+    /// The newest ring known to any sender of an early write: a write that this node accepted before a ring
+    /// listed it.
     early_for: Mutex<Option<RingVersion>>,
 }
 
 impl Rings {
-    /// Those in use, also while the node stops; none before the first.
+    /// Returns the active rings, even during shutdown. Returns `None` while no ring lists this node.
     pub(crate) fn in_use(&self) -> Option<Arc<RingsInUse>> {
         self.in_use.load_full()
     }
 
-    /// Rings are taken up one after the other: the last one has seen the newest.
+    /// Locks ring updates. They are serialized so that the last update always sees the newest ring.
     pub(super) fn taking_up(&self) -> MutexGuard<'_, ()> {
         self.taking_up.lock()
     }
@@ -51,10 +52,10 @@ impl Rings {
         self.taken_up.notify_waiters();
     }
 
-    /// Completes once this node has taken up a newer ring than that one, or has left.
+    /// Waits until this node uses a ring newer than `newest`, or has left the cluster.
     pub(super) async fn until_newer_than(&self, newest: RingVersion) {
         loop {
-            // It hears `notify_waiters` from its creation on, says tokio's documentation of
+            // The future receives `notify_waiters` from its creation on; see tokio's documentation of
             // `Notify::notified`.
             let taken_up = self.taken_up.notified();
             if self.in_use().is_none_or(|in_use| in_use.newest() > newest) {
@@ -69,43 +70,44 @@ impl Rings {
         *early_for = early_for.max(Some(newest_of_sender));
     }
 
-    /// This node has taken early writes, and knows all rings now that their senders knew.
+    /// Returns true if this node has accepted early writes and now knows every ring that their senders knew.
     pub(super) fn has_caught_up_with_early_writes(&self, newest: RingVersion) -> bool {
         self.early_for.lock().is_some_and(|early_for| early_for <= newest)
     }
 
-    /// Begins what a change of the ring has to wait for, such as a write; gives the rings that it goes by. `in_use` may have
-    /// been read some time ago.
+    /// Registers an operation that a ring transition must wait for, such as a write. Returns its guard and
+    /// the rings that it must use. `in_use` may be stale.
     pub(crate) fn begin(&self, in_use: &Arc<RingsInUse>) -> (Arc<OperationGuard>, Arc<RingsInUse>) {
         let operation = self.operations.begin(in_use.newest());
-        // A ring that was taken up in between is gone by, whether the operation is counted as an older one or not.
+        // Reload the rings: the operation must use a ring that was installed in between, even if it is
+        // registered under the older one.
         let in_use = self.in_use().unwrap_or_else(|| Arc::clone(in_use));
         (Arc::new(operation), in_use)
     }
 
-    /// The newest ring when the oldest operation under way began.
+    /// Returns the ring that was newest when the oldest in-flight operation started.
     pub(super) fn oldest(&self) -> Option<RingVersion> {
         self.operations.oldest()
     }
 
-    /// The newest ring that was known when no record was marked for reaping any more.
+    /// Returns the newest ring that was known when all garbage collection marks had been cleared.
     pub(super) fn last_unmarked(&self) -> Option<RingVersion> {
         *self.unmarked.lock()
     }
 
-    /// Whether marks of reaping are still to be dropped before the newest ring is known: rounds that began before it have
-    /// ended.
+    /// Returns true if garbage collection marks still have to be cleared before the `known` step for
+    /// `newest`, and all rounds that started under older rings have ended.
     pub(crate) fn must_unmark(&self, newest: RingVersion) -> bool {
         self.last_unmarked() < Some(newest) && self.oldest().is_none_or(|oldest| oldest >= newest)
     }
 
-    /// No record is marked any more, since this ring is known.
+    /// Records that all garbage collection marks were cleared after `newest` became known.
     pub(crate) fn unmarked(&self, newest: RingVersion) {
         let mut unmarked = self.unmarked.lock();
         *unmarked = unmarked.max(Some(newest));
     }
 
-    /// Works with what is to be pulled, while a ring is to follow.
+    /// Runs `with` on the pull progress. Returns `None` outside a transition.
     pub(crate) fn with_sync<T>(&self, with: impl FnOnce(&mut RingSync) -> T) -> Option<T> {
         self.sync.lock().as_mut().map(with)
     }
@@ -114,7 +116,7 @@ impl Rings {
         with(&mut self.strays.lock())
     }
 
-    /// Takes up what the newest ring makes this node pull. What was pulled for the same one stays.
+    /// Plans the pulls for the newest ring. Keeps the progress if that ring has not changed.
     pub(super) fn place_sync(&self, layouts: &Layouts, me: &MemberId) {
         let newest = layouts.next().map(|next| RingVersion::from(next.ring().as_ref()));
         let mut sync = self.sync.lock();
@@ -124,18 +126,18 @@ impl Rings {
         }
     }
 
-    /// What was pulled is lost, or may be.
+    /// Restarts all pulls, because data that was already pulled may have been lost.
     pub(crate) fn sync_again(&self, layouts: &Layouts, me: &MemberId) {
         *self.sync.lock() = RingSync::new(layouts, me);
     }
 
-    /// A pull for the newest ring begins.
+    /// Records the start of a pull for the newest ring, for the time estimate.
     pub(crate) fn pulls(&self) {
         self.pulling_since.lock().get_or_insert_with(Instant::now);
     }
 
-    /// How far the pulls for the newest ring have come, and how many milliseconds the rest takes at that pace, if that can be
-    /// told.
+    /// Returns the progress of the pulls for the newest ring and, if it can be estimated, the remaining time
+    /// in milliseconds.
     pub(crate) fn pull_progress(&self) -> (SyncProgress, Option<u64>) {
         let progress = self.with_sync(|sync| sync.progress()).unwrap_or_default();
         let since = *self.pulling_since.lock();
@@ -143,11 +145,12 @@ impl Rings {
         (progress, progress.remaining_ms(elapsed.as_millis() as u64))
     }
 
-    /// The base ring is another one: what this node held by the rings before, and does by none now, is handed to its owners.
+    /// Handles a change of the base ring: schedules the partitions that this node no longer holds under any
+    /// ring for handoff to their owners.
     pub(super) fn freed(&self, before: &RingsInUse, layouts: &Layouts) {
         let mut strays = self.strays.lock();
         let q = layouts.base().ring().partitions();
-        // A member that had a part in a partition that was cut in two has it in both halves.
+        // A member that held a partition before it was split in two holds both halves.
         let same_q = before.placement().ring().partitions() == q;
         let held = (0..q)
             .map(PartitionId)

@@ -1,4 +1,4 @@
-//! How many requests of clients a node serves at a time.
+//! Adaptive concurrency limit for client requests.
 
 use std::sync::{
     Arc,
@@ -13,13 +13,14 @@ use parking_lot::Mutex;
 
 use crate::{clock, config::Config};
 
-/// Requests should take this part of what one call to a peer may take, in the mean: those above it are then still in time.
+/// The target mean request latency is the peer timeout divided by this value, so that slower requests still
+/// finish in time.
 const PATIENCE_PARTS: u64 = 4;
 
 /// Number of per-key counters. A key that shares one with a hot key is treated as hot.
 const KEY_COUNTERS: usize = 4096;
 
-/// Room for requests. It shrinks while they take too long.
+/// Limits concurrent client requests. The limit shrinks while latency is above the target.
 pub(crate) struct RequestLimiter {
     overload: Arc<Mutex<Overload>>,
     /// Requests in flight, by hash of the key.
@@ -29,10 +30,10 @@ pub(crate) struct RequestLimiter {
 /// Counts one request against its key until it is dropped.
 pub(crate) struct KeyPermit<'a>(&'a AtomicU64);
 
-/// Room for one request, held while it is served; it goes back when this value goes.
+/// One request's concurrency slot, released on drop.
 pub(crate) struct Permit {
     room: Arc<Mutex<Overload>>,
-    /// None: the client decides how long it takes.
+    /// Start time of the request. `None` if the client controls the duration.
     began_ms: Option<u64>,
 }
 
@@ -49,7 +50,7 @@ impl RequestLimiter {
         }
     }
 
-    /// Room for one request; or how many there are if all of it is taken.
+    /// Acquires a permit. Returns the current limit as the error if no slot is free.
     pub(super) fn take(&self) -> Result<Permit, u64> {
         let mut room = self.overload.lock();
         if !room.begin() {
@@ -68,7 +69,7 @@ impl RequestLimiter {
         (in_flight <= HOT_KEY_REQUESTS || self.overload.lock().admits_hot_key()).then_some(permit)
     }
 
-    /// Requests in flight, and how many there may be.
+    /// Returns the number of requests in flight and the current limit.
     pub(super) fn taken(&self) -> (u64, u64) {
         let room = self.overload.lock();
         (room.in_flight(), room.bound())
@@ -76,7 +77,8 @@ impl RequestLimiter {
 }
 
 impl Permit {
-    /// For a stream, which its client reads as slowly as it likes.
+    /// Excludes the request from latency measurement. Used for streams, which the client may read arbitrarily
+    /// slowly.
     pub(crate) fn untimed(mut self) -> Self {
         self.began_ms = None;
         self

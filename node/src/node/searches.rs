@@ -1,20 +1,20 @@
-//! Searches for copies of a key that this node has answered: each is answered once.
+//! Deduplicates searches for a key's copies, so that this node responds to each search only once.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-/// Questions whose ids are remembered.
+/// Maximum number of search IDs to retain.
 const ASKED_MAX: usize = 4096;
 
-/// The questions that this node has answered.
+/// The IDs of the most recent searches that this node has responded to.
 #[derive(Debug, Default)]
 pub(crate) struct AnsweredSearches {
     ids: Mutex<VecDeque<[u8; 16]>>,
 }
 
 impl AnsweredSearches {
-    /// True the first time.
+    /// Records a search ID. Returns true if it is new.
     pub(crate) fn first(&self, id: [u8; 16]) -> bool {
         let mut ids = self.ids.lock();
         if ids.contains(&id) {

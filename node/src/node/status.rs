@@ -1,4 +1,4 @@
-//! What others are told of this node: why it does not serve, and what it measures.
+//! Readiness reasons and the metrics snapshot of this node.
 
 use dynamo_core::{transition::Step, types::MemberId};
 
@@ -6,7 +6,7 @@ use super::{Node, in_use::RingsInUse};
 use crate::{clock, storage::set_aside, telemetry::metrics::Snapshot};
 
 impl Node {
-    /// Why the node does not serve its ranges; none if it does.
+    /// Returns the reason why the node is not ready, or `None` if it is ready.
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
         if self.process.is_draining() {
             return Some("draining: the node is stopping".to_owned());
@@ -49,7 +49,7 @@ impl Node {
         self.trust.is_suspect_anywhere().then(progress)
     }
 
-    /// What an administrator can do where stores wait for each other.
+    /// Returns the remedy for `stuck` partitions, whose replicas are all suspect and wait for each other.
     fn way_out(&self, stuck: usize) -> String {
         let aside = set_aside::names(&self.config.data_dir).unwrap_or_default();
         let first = aside.last().map_or_else(String::new, |store| {
@@ -61,7 +61,7 @@ impl Node {
         )
     }
 
-    /// Why a node that is joining does not serve yet.
+    /// Returns the not-ready reason of a node that the base ring does not list.
     fn joining(&self, in_use: &RingsInUse) -> String {
         let Some(next) = in_use.layouts().next() else {
             return "leaving: keeps what it holds until a ring without the dead takes the place of the one that serves".to_owned();
@@ -87,7 +87,7 @@ impl Node {
         why
     }
 
-    /// What a scrape of the metrics shows.
+    /// Collects the current values for a metrics scrape.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let estimate = self.records.store.estimate().unwrap_or_default();
         let writer = self.records.writer.counters();
@@ -147,7 +147,7 @@ impl Node {
     }
 }
 
-/// The word for people.
+/// Returns the display name of a ring transition step.
 pub(crate) fn step_name(step: Step) -> &'static str {
     match step {
         Step::Known => "known",

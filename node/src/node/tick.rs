@@ -1,4 +1,5 @@
-//! How often a node looks for work. Waking up is most of what an idle node costs.
+//! Polling intervals of background tasks. An idle node polls less often, because wakeups are most of its CPU
+//! cost.
 
 use std::time::Duration;
 
@@ -8,13 +9,15 @@ use super::Node;
 
 const TICK: Duration = Duration::from_millis(250);
 const IDLE_TICK: Duration = Duration::from_secs(1);
-/// An idle node makes the exchanges of this time in a row, which costs less than waking up for each.
+/// An idle node batches the anti-entropy exchanges of this interval, which is cheaper than waking up for
+/// each.
 const IDLE_EXCHANGE_TICK: Duration = Duration::from_secs(4);
-/// A node is idle after this time without a client's request.
+/// Time without client requests after which a node can be idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Whether no client asks, and nothing is being mended or moved.
+    /// Returns true if there are no recent client requests, no unreachable peers, and no repair or data
+    /// transfer is pending.
     pub(crate) fn is_idle(&self) -> bool {
         let all_answer = |detector: &Detector| detector.unreachable().next().is_none();
         self.upkeep.without_requests() >= IDLE_AFTER
@@ -28,12 +31,13 @@ impl Node {
             && self.peers.with_detector(all_answer)
     }
 
-    /// How long a task that had nothing to do waits before it looks again.
+    /// Returns how long a task without work sleeps before it polls again.
     pub(crate) fn tick(&self) -> Duration {
         if self.is_idle() { IDLE_TICK } else { TICK }
     }
 
-    /// The same for exchanges. They wait longer only where that fits into the reserve of their schedule.
+    /// Like [`tick`](Self::tick), for anti-entropy. Uses the longer idle interval only if it fits within the
+    /// schedule's slack, a tenth of the exchange interval.
     pub(crate) fn exchange_tick(&self) -> Duration {
         let reserve = Duration::from_millis(self.config.background.exchange_interval_ms) / 10;
         match self.tick() {

@@ -1,4 +1,5 @@
-//! How far this node believes its own store. The rules are the core's ([`dynamo_core::trust`]).
+//! Tracks whether the local store is confirmed, suspect or rolled back. The rules are in
+//! [`dynamo_core::trust`].
 
 use std::{
     collections::BTreeSet,
@@ -15,39 +16,41 @@ use parking_lot::Mutex;
 use super::names::NameConflicts;
 use crate::{clock, limit::Limit, rollback::copies::CopiedVolumes};
 
-/// Deleted keys that came back are counted up to here.
+/// Maximum number of resurrected keys to count.
 const RETURNED_KEYS_MAX: usize = 100_000;
 
-/// What this node knows of its own store.
+/// The confirmation and recovery state of the local store.
 pub(crate) struct NodeTrust {
     rules: Mutex<trust::Trust>,
-    /// Two answers of the rules that never change once they are true: every request asks for them.
+    /// `open` and `compared` cache results of `rules` that stay true once set, because every request checks
+    /// them.
     open: AtomicBool,
     compared: AtomicBool,
-    /// The store is not at home, and the node speaks for nobody yet.
+    /// True while the store runs away from its home address and the node does not act as its member.
     away: AtomicBool,
-    /// The ring lists nobody else.
+    /// True if the ring lists no other member.
     alone: AtomicBool,
-    /// The store has been found to be an old copy, and may have to be set aside.
+    /// True if the store was found to be rolled back and may have to be quarantined.
     old: AtomicBool,
-    /// A member whose store was put back to an older state has asked what this one is worth.
+    /// True if a rolled-back peer has queried this store's condition.
     asked_by_older: AtomicBool,
-    /// Of which moment the data were at the start, in milliseconds since 1970; 0: not known.
+    /// The store's snapshot timestamp at startup, in Unix milliseconds; 0 if unknown.
     as_of_ms: AtomicU64,
-    /// It has agreed since then that deleted keys are removed for good.
+    /// True if the node has agreed to tombstone garbage collection since startup.
     removed: AtomicBool,
-    /// Deleted keys that may have come back with this store, by their hashes.
+    /// Hashes of deleted keys that this store may have resurrected.
     returned_keys: Mutex<BTreeSet<KeyHash>>,
-    /// While the store may have lost writes.
+    /// Present while the store is suspect, that is, may have lost writes.
     recovery: Mutex<Option<Recovery>>,
-    /// What it knows of others that go by its name.
+    /// Detected member ID conflicts.
     pub(crate) names: NameConflicts,
-    /// What it knows of the copies with which it has begun a cluster.
+    /// The other cloned volumes with which this node has formed a new cluster.
     pub(crate) copies: CopiedVolumes,
 }
 
 impl NodeTrust {
-    /// `compared`: a peer had compared the store before this start. `away`: the store is not at home.
+    /// Creates the startup state. `compared` means that a peer had confirmed the store before this start.
+    /// `away` means that the node is not at the store's home address.
     pub(crate) fn new(life: LifeOrigin, compared: bool, away: bool, recovery: Option<Recovery>) -> Self {
         Self {
             rules: Mutex::new(trust::Trust::new(life, compared, clock::monotonic_ms())),
@@ -66,13 +69,13 @@ impl NodeTrust {
         }
     }
 
-    /// The node speaks for its member from now on.
+    /// Records that the node now acts as its member.
     pub(super) fn speaks(&self) {
         self.rules.lock().speaks(clock::monotonic_ms());
         self.away.store(false, Relaxed);
     }
 
-    /// Another ring is in use.
+    /// Records the member count of a new base ring. A sole member does not wait for confirmation.
     pub(super) fn ring_has(&self, members: usize) {
         self.alone.store(members == 1, Relaxed);
         if members == 1 {
@@ -80,14 +83,15 @@ impl NodeTrust {
         }
     }
 
-    /// A round of gossip is over, answered or not.
+    /// Records that a gossip round has finished, with or without a response.
     pub(crate) fn asked(&self) {
         self.rules.lock().asked();
     }
 
-    /// Whether the node still waits for a peer's word on its disk, and answers no reads.
+    /// Returns true while the node waits for a peer to confirm that the local store is not stale. The node
+    /// rejects reads until then.
     pub(crate) fn waits(&self) -> bool {
-        // What an old copy holds may have been removed everywhere since.
+        // A rolled-back store may hold records that all other replicas have since garbage-collected.
         if self.old.load(Relaxed) || self.doubled().is_some() {
             return true;
         }
@@ -99,7 +103,7 @@ impl NodeTrust {
         waits
     }
 
-    /// Whether the node may coordinate writes.
+    /// Returns true if the node may coordinate writes.
     pub(crate) fn may_coordinate(&self) -> bool {
         if self.compared.load(Relaxed) {
             return true;
@@ -110,82 +114,84 @@ impl NodeTrust {
             .may_coordinate(waits, suspect, clock::monotonic_ms())
     }
 
-    /// Whether the store may yet be found to be an old copy, and be set aside.
+    /// Returns true if the store may still turn out to be rolled back and be quarantined.
     pub(crate) fn is_doubtful(&self) -> bool {
         let open = !self.compared.load(Relaxed);
         self.old.load(Relaxed) || (open && self.rules.lock().is_doubtful(self.alone.load(Relaxed)))
     }
 
-    /// Whether this node's own answer compares nobody's store.
+    /// Returns true if this node's gossip response must not count as confirmation of a peer's store.
     pub(crate) fn is_forgetful(&self, vouches: bool, asker_has_ring: bool) -> bool {
         let waits = self.waits();
         self.rules.lock().is_forgetful(vouches, waits, asker_has_ring)
     }
 
-    /// Whether a peer's answer compares the store.
+    /// Returns true if the store is unconfirmed and a peer's gossip response counts as confirmation.
     pub(crate) fn counts(&self, peer_is_forgetful: bool) -> bool {
         let now_ms = clock::monotonic_ms();
         !self.old.load(Relaxed) && self.rules.lock().counts(peer_is_forgetful, now_ms)
     }
 
-    /// A peer has compared the store.
+    /// Records that a peer has confirmed the store.
     pub(crate) fn compared(&self) {
         self.rules.lock().compared();
         self.open.store(true, Relaxed);
         self.compared.store(true, Relaxed);
     }
 
-    /// Whether a peer has compared the store since the start.
+    /// Returns true if a peer has confirmed the store since startup.
     pub(crate) fn is_compared(&self) -> bool {
         self.compared.load(Relaxed)
     }
 
-    /// A peer has told all that it remembers of this member, and that shows nothing amiss. True if it had not before.
+    /// Records that `peer` has reported its state about this member and that it shows no data loss. Returns
+    /// true the first time.
     pub(crate) fn heard_from(&self, peer: &MemberId) -> bool {
         !self.old.load(Relaxed) && self.rules.lock().heard_from(peer)
     }
 
-    /// Those of the given members that have not compared the store.
+    /// Returns the first of `others` that has not confirmed the store.
     pub(crate) fn not_heard_from<'a>(&self, others: impl Iterator<Item = &'a MemberId>) -> Option<MemberId> {
         self.rules.lock().not_heard_from(others).cloned()
     }
 
-    /// Whether the store is an old copy that may still be set aside.
+    /// Sets whether the store is rolled back and may still be quarantined.
     pub(crate) fn is_old(&self, may_be_set_aside: bool) {
         self.old.store(may_be_set_aside, Relaxed);
     }
 
-    /// Whether a member whose store was put back to an older state has asked, since this start, what this one is worth.
+    /// Returns the flag that is set once a rolled-back peer has queried this store's condition since startup.
     pub(crate) fn asked_by_older(&self) -> &AtomicBool {
         &self.asked_by_older
     }
 
-    /// Of which moment the data were at the start; 0: not known.
+    /// Returns the store's snapshot timestamp at startup, in Unix milliseconds; 0 if unknown.
     pub(crate) fn as_of_ms(&self) -> u64 {
         self.as_of_ms.load(Relaxed)
     }
 
-    /// What the disk says of that, before this process writes to it.
+    /// Sets the snapshot timestamp to the value read from disk, before this process overwrites it.
     pub(crate) fn data_are_of(&self, as_of_ms: u64) {
         self.as_of_ms.store(as_of_ms, Relaxed);
     }
 
-    /// The node agrees that deleted keys are removed for good.
+    /// Records that the node has agreed to tombstone garbage collection.
     pub(crate) fn removes(&self) {
         self.removed.store(true, Relaxed);
     }
 
-    /// Whether it has since its start.
+    /// Returns true if the node has agreed to tombstone garbage collection since startup.
     pub(crate) fn has_removed(&self) -> bool {
         self.removed.load(Relaxed)
     }
 
-    /// Deleted keys that may have come back with this store.
+    /// Returns the number of deleted keys that this store may have resurrected.
     pub(crate) fn returned_keys(&self) -> u64 {
         self.returned_keys.lock().len() as u64
     }
 
-    /// A deleted key may have come back. Gives how many did so far, if it was not known.
+    /// Records a possibly resurrected key. Returns the new total, or `None` if the key was already recorded
+    /// or the limit is reached.
     pub(crate) fn returned(&self, key: KeyHash) -> Option<usize> {
         let mut known = self.returned_keys.lock();
         if known.len() >= RETURNED_KEYS_MAX {
@@ -195,15 +201,15 @@ impl NodeTrust {
         known.insert(key).then(|| known.len())
     }
 
-    /// Peers remember a life of this member that the store does not, or more of its own.
+    /// Classifies the data loss when peers know an incarnation of this member, or synced writes, that the
+    /// store lacks.
     pub(crate) fn exposed(&self, own: Incarnation, remembered: Incarnation) -> DataLoss {
         let exposed = self.rules.lock().exposed(own, remembered);
         self.old.fetch_or(exposed == DataLoss::Old, Relaxed);
         exposed
     }
 
-    /// Why this node has no part in its cluster though it runs: another one of its name has, and no peer has spoken with
-    /// this one.
+    /// Returns the not-ready reason if another node holds this member ID and no peer has confirmed this node.
     pub(crate) fn doubled(&self) -> Option<String> {
         if self.compared.load(Relaxed) {
             return None;
@@ -211,8 +217,8 @@ impl NodeTrust {
         self.names.namesake()
     }
 
-    /// Whether this node's copy of a partition fills no quorum, since its store may have lost writes. `remembers` as in
-    /// [`is_suspect`].
+    /// Returns true if the local replica of `partition` must not count towards a quorum, because the store
+    /// may have lost writes. See [`is_suspect`] for `remembers`.
     pub(super) fn is_suspect(&self, partition: PartitionId, remembers: impl FnOnce() -> bool) -> bool {
         self.waits()
             || self
@@ -224,23 +230,23 @@ impl NodeTrust {
         self.recovery.lock().is_some()
     }
 
-    /// Works with the recovery, while there is one.
+    /// Runs `with` on the recovery state. Returns `None` if no recovery is in progress.
     pub(crate) fn recovery<T>(&self, with: impl FnOnce(&mut Recovery) -> T) -> Option<T> {
         self.recovery.lock().as_mut().map(with)
     }
 
-    /// Partitions that this node holds but does not answer reads for.
+    /// Returns the number of partitions that this node holds but does not serve reads for.
     pub(crate) fn partitions_suspect(&self) -> u32 {
         let progress = self.recovery(|recovery| recovery.progress()).unwrap_or_default();
         (progress.partitions - progress.whole) as u32
     }
 
-    /// The store has lost writes.
+    /// Marks the store as suspect and starts `recovery`.
     pub(crate) fn recovers(&self, recovery: Recovery) {
         *self.recovery.lock() = Some(recovery);
     }
 
-    /// The store is whole.
+    /// Marks the store as fully recovered.
     pub(crate) fn recovered(&self) {
         *self.recovery.lock() = None;
     }

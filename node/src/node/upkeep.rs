@@ -1,4 +1,4 @@
-//! What the work behind the foreground shares: how much it may do, what is due, and when.
+//! State shared by background maintenance tasks: the throttle, the anti-entropy schedule and wakeup signals.
 
 use std::{
     collections::BTreeMap,
@@ -16,29 +16,29 @@ use tokio::{sync::Notify, time::Instant};
 use super::checks::Checks;
 use crate::{clock, config::Config, telemetry::metrics::ClientOperation};
 
-/// Least time between two rounds of gossip.
+/// Minimum interval between gossip rounds.
 const NEWS_DELAY: Duration = Duration::from_millis(20);
 
-/// What all background work of a node shares.
+/// The throttle, schedule and wakeup signals of a node's background tasks.
 pub(crate) struct Upkeep {
     admission: Mutex<Admission>,
-    /// Latencies of clients' gets, and of their writes, for people.
+    /// Recent latencies of client gets, for status output. `writes` is the same for writes.
     gets: Mutex<LatencyWindow>,
     writes: Mutex<LatencyWindow>,
     last_request_ms: AtomicU64,
     schedule: Mutex<Schedule>,
-    /// A member answers again, or this node has just started.
+    /// Notified when a member becomes reachable again or this node has just started.
     hints_due: Notify,
-    /// The rings in use are others, or a step of a change may be due.
+    /// Notified when the active rings change or a transition step may be due.
     transition_due: Notify,
-    /// There is news to be heard, or to be told.
+    /// Notified when there is a gossip update to send or fetch.
     gossip_due: Notify,
-    /// Primaries that gets did not ask.
+    /// Primaries that gets skipped and that await comparison.
     pub(crate) checks: Checks,
     operations: BTreeMap<Task, AtomicU64>,
 }
 
-/// One task, as an administrator sees it.
+/// The status of a background task, as shown to administrators.
 pub(crate) struct TaskStatus {
     pub(crate) task: Task,
     pub(crate) paused: bool,
@@ -64,7 +64,7 @@ impl Upkeep {
         }
     }
 
-    /// Notes how long a client's request took.
+    /// Records the latency of a client request.
     pub(crate) fn foreground(&self, operation: ClientOperation, latency: Duration) {
         let (latency_us, now_ms) = (latency.as_micros() as u64, clock::monotonic_ms());
         self.admission.lock().sample(latency_us, now_ms);
@@ -77,13 +77,13 @@ impl Upkeep {
         window.lock().add(latency_us, now_ms);
     }
 
-    /// Time since the last request of a client, or since the start.
+    /// Returns the time since the last client request, or since startup.
     pub(super) fn without_requests(&self) -> Duration {
         Duration::from_millis(clock::monotonic_ms().saturating_sub(self.last_request_ms.load(Relaxed)))
     }
 
-    /// The 99th percentiles of clients' gets and of their writes in the last minute, in microseconds; none
-    /// without any.
+    /// Returns the p99 latencies of client gets and writes over the last minute, in microseconds. An entry is
+    /// `None` without samples.
     pub(crate) fn latencies(&self) -> [Option<u64>; 2] {
         let now_ms = clock::monotonic_ms();
         [&self.gets, &self.writes].map(|window| {
@@ -93,7 +93,7 @@ impl Upkeep {
         })
     }
 
-    /// Waits until a task may do so much more work.
+    /// Waits until the throttle admits `operations` and `bytes` of work for `task`.
     pub(crate) async fn wait_turn(&self, task: Task, operations: u32, bytes: u64) {
         if let Some(count) = self.operations.get(&task) {
             count.fetch_add(operations.into(), Relaxed);
@@ -108,7 +108,7 @@ impl Upkeep {
         }
     }
 
-    /// Stops or continues a task.
+    /// Pauses or resumes a task.
     pub(crate) fn pause(&self, task: Task, paused: bool) {
         self.admission.lock().pause(task, paused);
     }
@@ -123,36 +123,37 @@ impl Upkeep {
         self.operations.iter().map(status).collect()
     }
 
-    /// The foreground's 99th percentile in microseconds, and the operations a second that background work may do.
+    /// Returns the p99 client latency in microseconds, and the background rate limit in operations per
+    /// second.
     pub(crate) fn pace(&self) -> (u64, u64) {
         let admission = self.admission.lock();
         (admission.p99_us(), admission.operations_per_s())
     }
 
-    /// Waits until hints are to be looked for.
+    /// Waits until hint delivery is triggered.
     pub(crate) async fn hints_due(&self) {
         self.hints_due.notified().await;
     }
 
-    /// Hints are to be looked for now.
+    /// Triggers hint delivery immediately.
     pub(crate) fn hurry_hints(&self) {
         self.hints_due.notify_one();
     }
 
-    /// A step of a change of the ring may be due.
+    /// Signals that a ring transition step may be due.
     pub(crate) fn transition_due(&self) {
         self.transition_due.notify_one();
     }
 
-    /// Waits for that, but no longer than so.
+    /// Waits for [`transition_due`](Self::transition_due), for at most `longest`.
     pub(crate) async fn transition_changed(&self, longest: Duration) {
-        // Whether it was told or the time is over, it is looked after.
+        // The caller checks for due steps after both a signal and a timeout.
         let _ = tokio::time::timeout(clock::until_next(longest), self.transition_due.notified()).await;
     }
 
-    /// Waits for the next round of gossip: so long, or until there is news.
+    /// Waits until the next gossip round: for `interval`, or until [`catch_up`](Self::catch_up) is called.
     pub(crate) async fn gossip_due(&self, interval: Duration) {
-        // Too many news make no more rounds than are quick.
+        // Limit the rate of triggered rounds.
         let earliest = Instant::now() + NEWS_DELAY;
         let news = async {
             self.gossip_due.notified().await;
@@ -161,7 +162,7 @@ impl Upkeep {
         let _ = tokio::time::timeout(interval, news).await;
     }
 
-    /// There is news to be heard, or to be told: gossip does not wait for its time.
+    /// Triggers a gossip round early, because there is an update to send or fetch.
     pub(crate) fn catch_up(&self) {
         self.gossip_due.notify_one();
     }

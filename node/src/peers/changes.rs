@@ -1,4 +1,4 @@
-//! Asks a peer which keys have changed, for watches.
+//! Polls a peer for changed keys, on behalf of watches.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use dynamo_proto::peer::{ChangesRequest, ChangesResponse};
 use super::{Destination, Peers, classify};
 
 impl Peers {
-    /// None if the peer does not answer, or its release does not know the question. The failure detector
-    /// hears nothing of it: the answer is late on purpose.
+    /// Long-polls a peer for changed keys. Returns `None` if the call fails or the peer's release does not
+    /// support it. Bypasses the failure detector, because the response is delayed on purpose.
     pub(crate) async fn changes(
         &self,
         to: &Destination,

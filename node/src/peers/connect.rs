@@ -15,7 +15,8 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
-/// As the host does, and in TLS if the cluster has come that far.
+/// Returns a connector that dials through `host`, using TLS if the cluster's current security settings enable
+/// it for outgoing connections.
 pub(crate) fn connect_on(host: impl Host, security: Arc<Security>) -> Connector {
     Arc::new(move |address| {
         let (connecting, tls) = (host.connect(address), security.dials());

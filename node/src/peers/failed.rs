@@ -1,4 +1,4 @@
-//! How calls to peers fail, and what that says about the peer.
+//! Classifies failed peer calls for the coordinator and the failure detector.
 
 use dynamo_core::coordinator::{FailureKind, ReplicaFailure};
 use dynamo_lane::Lost;
@@ -8,13 +8,13 @@ use tonic::{Code, Status};
 use super::Destination;
 use crate::{failure, limit::Limit};
 
-/// How a call to a peer failed.
+/// A failed call to a peer.
 #[derive(Debug, Clone)]
 pub(crate) struct CallError {
-    /// The peer may have acted on it.
+    /// True if the peer may have applied the request.
     pub(crate) sent: bool,
     pub(crate) kind: FailureKind,
-    /// The peer is alive and this status is its answer.
+    /// True if the peer is alive and `status` is its response.
     pub(crate) answered: bool,
     pub(crate) status: Status,
 }
@@ -37,10 +37,10 @@ pub(super) fn classify(status: Status, past_handshake: bool) -> CallError {
     }
 }
 
-/// The peer says why it does not do it.
+/// Classifies an error response by its reason.
 fn answered(reason: &str, past_handshake: bool, status: Status) -> CallError {
     let (sent, kind, answered) = match reason {
-        // Refusals before anything was done.
+        // Rejections that precede any processing of the request.
         "NOT_READY"
         | "FOREIGN_CLUSTER"
         | "WRONG_RECIPIENT"
@@ -62,7 +62,7 @@ fn answered(reason: &str, past_handshake: bool, status: Status) -> CallError {
     }
 }
 
-/// The stream gave no answer.
+/// Classifies a request that got no response on the multiplexed stream.
 pub(super) fn lost(lost: Lost) -> CallError {
     if matches!(lost, Lost::Full) {
         Limit::PeerQueue.record();
@@ -79,18 +79,18 @@ pub(super) fn lost(lost: Lost) -> CallError {
     }
 }
 
-/// A replica's refusal.
+/// Classifies a replica's rejection of a request.
 pub(super) fn refused(refusal: &Refusal) -> CallError {
     answered(&refusal.reason, true, Status::unknown(refusal.message.clone()))
 }
 
-/// An answer to another question than the one that was asked.
+/// Returns the error for a response that does not match the request.
 pub(super) fn unfitting(to: &Destination) -> CallError {
     let message = format!("{} answered another question", to.member);
     answered("", true, Status::internal(message))
 }
 
-/// No connection could be made, so nothing left this node.
+/// Returns true if the connection could not be established, so the request was never sent.
 fn never_connected(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -102,7 +102,7 @@ fn never_connected(status: &Status) -> bool {
     false
 }
 
-/// Of a call, for its span.
+/// Returns the error message of a failed call, for its trace span.
 pub(super) fn why<T>(answer: &Result<T, CallError>) -> Option<String> {
     let failed = answer.as_ref().err()?;
     Some(failed.status.message().to_owned())

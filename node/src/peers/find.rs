@@ -1,4 +1,4 @@
-//! Finds out which node answers at an address, whichever it is.
+//! Identifies the node at an address, without assuming which member it is.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -11,19 +11,20 @@ use dynamo_proto::peer::{Header, Standing};
 use super::{Peers, handshake};
 
 impl Peers {
-    /// Which node answers at an address, and whether it goes by the name of `whom`. Asked without a name, so
-    /// that nobody asks back.
+    /// Probes `address` and reports whether the node there uses the member ID `whom`. The handshake carries
+    /// no sender ID, so it cannot trigger a probe in return.
     pub(crate) async fn find(&self, address: &str, cluster: ClusterId, whom: &MemberId) -> ProbeResult {
         let Ok(mut client) = self.connect(address) else {
             return ProbeResult::Nobody;
         };
         let request = handshake(Header {
             cluster_id: Bytes::copy_from_slice(&cluster.0),
-            // After an upgrade is finished, nodes refuse a caller that does not say which formats it reads.
+            // After an upgrade is finished, nodes reject a caller that does not declare the formats it can
+            // read.
             formats_read: FORMATS,
             ..Header::default()
         });
-        // Somebody may wait for this before he answers a call himself.
+        // Use half the timeout, because the caller may be serving a peer's call that has the full timeout.
         let answer = tokio::time::timeout(self.call_timeout / 2, client.handshake(request)).await;
         let answer = match answer {
             Err(_) => return ProbeResult::Silent,

@@ -1,4 +1,4 @@
-//! Asks a peer how it is, for people who look at the cluster.
+//! Fetches a peer's status for cluster status views.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tonic::Code;
 use super::{Destination, Peers, classify};
 
 impl Peers {
-    /// What a peer says of itself; nothing if its release does not know the question. The failure detector
-    /// hears nothing of it: a node does the same whether somebody looks or not.
+    /// Fetches a peer's status. Returns `None` if the peer's release does not support the call. Bypasses the
+    /// failure detector, so that viewing the status does not change the node's behavior.
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// Returns the error message if the call fails.
     pub(crate) async fn see(
         &self,
         to: &Destination,

@@ -1,5 +1,5 @@
-//! Counts the contents of buckets. One member counts each partition, page by page, and some partitions are
-//! counted at a time.
+//! Counts the keys and bytes in buckets. One primary counts each partition, page by page, and several
+//! partitions are counted concurrently.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,19 +16,19 @@ use crate::{
     node::{Node, RingsInUse},
 };
 
-/// Partitions that are counted at a time.
+/// Number of partitions that are counted concurrently.
 const AT_ONCE: usize = 4;
-/// Reports that wait for the administrator.
+/// Number of reports that are buffered for the caller.
 const REPORTS: usize = 2;
-/// Buckets in one report.
+/// Maximum number of buckets in one report.
 const BUCKETS_PER_REPORT: usize = 1000;
-/// More are not counted: their names are held in memory.
+/// Maximum number of buckets in one count, because their names are held in memory.
 const BUCKETS_MAX: usize = 100_000;
 
 type Counts = BTreeMap<String, BucketCount>;
 type CountReports = mpsc::Sender<Result<CountBucketsResponse, Status>>;
 
-/// Begins to count one bucket, or all if none is named. Ends early if nobody reads the reports any more.
+/// Starts counting `bucket`, or all buckets if it is empty. The count stops early if the receiver is dropped.
 pub(crate) fn start(
     node: &Arc<Node>,
     in_use: Arc<RingsInUse>,
@@ -90,7 +90,7 @@ async fn run(
     }
 }
 
-/// Members that have a say in what is removed, and do not answer.
+/// Returns the unreachable ring members. Tombstone garbage collection waits for them.
 fn silent_members(node: &Node, in_use: &RingsInUse) -> Vec<String> {
     let members = in_use
         .placement()
@@ -104,7 +104,7 @@ fn silent_members(node: &Node, in_use: &RingsInUse) -> Vec<String> {
         .collect()
 }
 
-/// None if no member of the partition can tell.
+/// Counts one partition on the first primary that succeeds. Returns `None` if no primary can count it.
 async fn count_partition(
     node: &Arc<Node>,
     in_use: &RingsInUse,

@@ -1,5 +1,5 @@
-//! Gets. The node that receives a get coordinates it, and repairs stale replicas after the answer. Paper:
-//! §4.5, §4.6, §5.
+//! Coordinates quorum reads. The node that receives a get coordinates it, and runs read repair on stale
+//! replicas after the reply. Paper: §4.5, §4.6, §5.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
     storage::DataKey,
 };
 
-/// A get, checked.
+/// A validated get.
 #[derive(Debug, Clone)]
 pub(crate) struct Query {
     pub(crate) key: DataKey,
@@ -29,21 +29,23 @@ pub(crate) struct Query {
     pub(crate) ask: ReadFanout,
 }
 
-/// Which primaries a get asks.
+/// The primaries that a get queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadFanout {
-    /// As many as it needs, if this node's own copy is one of them and in memory; others if one of these is late or fails. Who is
-    /// left out is [compared](crate::background::checks) afterwards.
+    /// Only as many as the quorum needs, provided that this node is a primary and has the record in memory.
+    /// Further primaries are queried if one is slow or fails. Skipped primaries are
+    /// [compared](crate::background::checks) afterwards.
     Enough,
-    /// All at once.
+    /// All primaries in parallel.
     All,
 }
 
-/// How many calls' time a get goes on after its reply: the slowest answer, and the repairs.
+/// How long a get may continue after its reply, in peer call timeouts: one for the slowest response, and one
+/// for read repair.
 const FOLLOW_UP_CALLS: u32 = 2;
 
-/// Reads a key from its primaries, and fallbacks for those that fail, until the quorum is met or cannot be met any more.
-/// Late answers and repairs go on by themselves after the reply.
+/// Reads a key from its primaries, and from fallback nodes for primaries that fail, until the quorum is met
+/// or can no longer be met. Late responses and read repair are handled in the background after the reply.
 ///
 /// # Errors
 /// UNAVAILABLE while this node must not coordinate reads.
@@ -93,25 +95,26 @@ pub(crate) async fn coordinate(
     Ok((outcome, served))
 }
 
-/// One get while it runs.
+/// The state of a get in progress.
 struct RunningGet {
     node: Arc<Node>,
     me: MemberId,
     in_use: Arc<RingsInUse>,
     key: DataKey,
     primaries: Vec<MemberId>,
-    /// The primary that answered first with a state.
+    /// The first primary that responded with a record.
     fastest: Option<MemberId>,
-    /// Those that hold no record at all.
+    /// The members that reported no record for the key.
     absent: BTreeSet<MemberId>,
     machine: GetCoordinator,
-    /// What this node holds, until the machine takes it.
+    /// The result of the local read, until the state machine consumes it.
     own: Option<ReplicaRead>,
-    /// The same, for those that need not send it.
+    /// The local record and its digest, so that replicas with an identical record need not send it.
     known: Option<Arc<KnownRecord>>,
-    /// Reads and repairs under way.
+    /// In-flight reads and read repairs.
     running: SmallTaskSet<GetEvent>,
-    /// While primaries are held back: when those that are asked should have answered.
+    /// The hedging deadline: if the queried primaries have not responded by then, the skipped primaries are
+    /// queried too.
     late_at: Instant,
     deadline: Deadline,
 }
@@ -158,7 +161,7 @@ impl RunningGet {
         }
     }
 
-    /// After the reply: who lacks something of what was found gets it.
+    /// Collects late responses after the reply, and runs read repair on stale replicas.
     async fn follow_up(mut self) {
         let deadline = Deadline::after(self.node.peers.call_timeout() * FOLLOW_UP_CALLS);
         let mut late = pin!(deadline.reached());
@@ -180,7 +183,8 @@ impl RunningGet {
         }
     }
 
-    /// Carries out all effects, which may cause new ones; gives the outcome if one of them is the reply.
+    /// Executes the pending effects, which may queue new effects. Returns the outcome if one of the effects
+    /// is the reply.
     fn perform(&mut self, effects: &mut Vec<GetEffect>) -> Option<GetOutcome> {
         let mut outcome = None;
         for effect in std::mem::take(effects) {
@@ -188,7 +192,8 @@ impl RunningGet {
                 GetEffect::Read { member, .. } if member == self.me => self.read_here(effects),
                 GetEffect::Read { member, fallback } => self.read_from(member, fallback),
                 GetEffect::Recheck { member } => self.recheck(member),
-                // No record reads like a tombstone. It may be that the tombstone is being removed: not to be brought back.
+                // A missing record reads the same as a tombstone. The tombstone may be undergoing garbage
+                // collection, so do not restore it.
                 GetEffect::Repair { member, state }
                     if self.absent.contains(&member) && state.is_reapable(clock::wall_ms()) =>
                 {
@@ -204,7 +209,8 @@ impl RunningGet {
         outcome
     }
 
-    /// Takes the own copy if it is in memory: before the others are asked, so that they need not send the same.
+    /// Reads the local record if it is in memory. Runs before the other replicas are queried, so that they
+    /// need not send an identical record.
     fn look_here(&mut self) {
         if !self.primaries.contains(&self.me) {
             return;
@@ -219,7 +225,9 @@ impl RunningGet {
         self.own = Some(read);
     }
 
-    /// Asks no more primaries than are needed if all goes well, where everything is plain.
+    /// Limits the initial reads to as many primaries as the quorum needs. Applies only if the local record is
+    /// in memory and trusted, the ring is not in transition, and the queue of background comparisons is not
+    /// full.
     fn hold_back(&mut self) {
         let may = self.known.is_some()
             && !self.in_use.layouts().in_transition()
@@ -255,7 +263,7 @@ impl RunningGet {
 
     fn read_from(&mut self, member: MemberId, fallback: bool) {
         let (node, key, known) = (Arc::clone(&self.node), self.key.clone(), self.known.clone());
-        // The rings that the get began with, or newer ones that read from the same members.
+        // Start with the get's rings, and retry with newer rings only if they read from the same members.
         let mut rings = Arc::clone(&self.in_use);
         self.running.push(Box::pin(async move {
             loop {

@@ -1,4 +1,5 @@
-//! What a node keeps in mind of the conditional writes that it coordinates: whose turn it is, and what has succeeded.
+//! In-memory state of the conditional writes that this node coordinates: per-key locks, and recent successful
+//! results.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,21 +15,23 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::{clock, limit::Limit, messages::write::WriteReply, storage::DataKey};
 
-/// Writes that are remembered, so that a retry is told of its success also when somebody else has replaced the value since.
+/// Maximum number of cached results. The cache lets a retry report success even if another client has
+/// replaced the value since.
 const REMEMBERED_MAX: usize = 4096;
 
-/// The conditional writes of one node.
+/// The per-key locks and cached results of a node's conditional writes.
 pub(crate) struct ConditionalWrites {
     keys: Mutex<HashMap<DataKey, Arc<tokio::sync::Mutex<()>>>>,
     remembered: Mutex<RecentWrites>,
-    /// Names updates of data types, which are worked out before the writer gets them.
+    /// Assigns dots to conditional CRDT updates, which are computed before they reach the storage writer.
     pub(super) minter: Mutex<Minter>,
-    /// The last of these names for each key. The next one counts on from it: records keep every actor that they have seen.
-    /// Noted before anybody hears the name, so none is given twice; a key that is forgotten here gets another actor.
+    /// The last dot that `minter` assigned for each key. The next update continues its counter, because a
+    /// record keeps every actor that it has seen. An entry is stored before its dot is published, so no dot
+    /// is assigned twice. A key that is evicted from this map gets a new actor.
     named: Mutex<HashMap<DataKey, EpochEntry>>,
 }
 
-/// A client's name for a write, and the digest of what it writes.
+/// Identifies a write by its key, the client's op ID and the digest of its value.
 pub(super) type WriteId = (DataKey, OpId, u64);
 
 #[derive(Default)]
@@ -38,7 +41,7 @@ struct RecentWrites {
     order: VecDeque<WriteId>,
 }
 
-/// Nobody else decides about the key while this lives.
+/// A guard that excludes other conditional writes to the key on this node.
 pub(super) struct KeyLock {
     turns: Arc<ConditionalWrites>,
     key: DataKey,
@@ -58,10 +61,11 @@ impl Default for ConditionalWrites {
 }
 
 impl ConditionalWrites {
-    /// Waits until nobody else decides about the key; in the order of asking.
+    /// Acquires the key's lock. Waiters are served in FIFO order.
     pub(super) async fn take(self: &Arc<Self>, key: &DataKey) -> KeyLock {
         let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
-        // Also if it is given up while it waits: then the last waiter forgets the key.
+        // Create the guard before waiting, so that the last waiter removes the map entry even if it is
+        // cancelled.
         let mut turn = KeyLock {
             turns: Arc::clone(self),
             key: key.clone(),
@@ -84,7 +88,7 @@ impl ConditionalWrites {
     }
 
     pub(super) fn remember(&self, name: WriteId, written: &WriteReply) {
-        // Values may be large, and a retry is better told what is there by then.
+        // Do not cache the value: it may be large, and a retry should return the current value.
         let written = WriteReply {
             typed: None,
             ..written.clone()
@@ -111,7 +115,7 @@ impl Drop for KeyLock {
     fn drop(&mut self) {
         let mut keys = self.turns.keys.lock();
         drop(self.held.take());
-        // The map's own.
+        // Remove the entry if the map holds the only reference.
         if keys
             .get(&self.key)
             .is_some_and(|lock| Arc::strong_count(lock) == 1)

@@ -1,4 +1,4 @@
-//! Listings: partition after partition, merging pages of enough replicas that no acknowledged key is missed.
+//! Lists keys one partition at a time, merging pages from enough replicas that no acknowledged key is missed.
 //!
 //! A task fills a channel that holds one page, so a slow client slows down the listing and memory stays
 //! bounded. A listing whose client stops reading ends after [`UNREAD_MAX`].
@@ -34,28 +34,29 @@ use crate::{
     telemetry::metrics::ClientOperation,
 };
 
-/// Pages that wait for the client.
+/// Number of pages that are buffered for the client.
 const PAGES_BUFFERED: usize = 1;
-/// A client that takes no page for this long does not get the others.
+/// The listing is aborted if the client reads no page for this long.
 const UNREAD_MAX: Duration = Duration::from_millis(REQUEST_TIMEOUT_MS_MAX);
-/// A page of keys that are this long together is sent, however few they are: clients take 4 MiB by default.
+/// A page is sent once it reaches this size, regardless of its number of keys. Clients accept 4 MiB by
+/// default.
 const PAGE_BYTES: usize = 1 << 20;
-/// A client that has had no page for this long gets what there is, if only the word that it goes on: clients
-/// wait no longer than some seconds.
+/// After this long without a page, a partial or empty page is sent as a keepalive, because clients time out
+/// after a few seconds.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 /// The replicas of this many partitions receive their first request in parallel, when the listing starts.
 const PREFETCH_PARTITIONS: usize = 32;
 /// Estimated memory of a listing that waits for its client: pages of replicas, and pages for the client.
 pub(crate) const BLOCKED_LISTING_BYTES: usize = 2 << 20;
 
-/// A listing, checked.
+/// A validated listing request.
 pub(crate) struct Listing {
     pub(crate) bucket: String,
     pub(crate) prefixes: PrefixSet,
     pub(crate) page_token: Bytes,
     pub(crate) page_size: u32,
     pub(crate) limit: u64,
-    /// Each key comes with a context.
+    /// Return a context with each key.
     pub(crate) with_contexts: bool,
     /// The client's connection. `None` for a listing that the node itself consumes.
     pub(crate) connection: Option<ConnectionInfo>,
@@ -63,10 +64,10 @@ pub(crate) struct Listing {
 
 type PageSender = mpsc::Sender<Result<v1::ListKeysResponse, Status>>;
 
-/// Starts a listing, which holds its place among the requests in flight until it ends, or nobody reads it.
+/// Starts a listing. It holds its concurrency `permit` until it ends or the client stops reading.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a page token that is not one.
+/// INVALID_ARGUMENT if the page token is malformed.
 pub(crate) fn stream(
     node: Arc<Node>,
     in_use: Arc<RingsInUse>,
@@ -118,23 +119,23 @@ pub(crate) fn stream(
 /// Collects keys into pages.
 struct Pager {
     node: Arc<Node>,
-    /// The client took no page for too long.
+    /// The client has read no page for [`UNREAD_MAX`].
     unread: bool,
     pages: PageSender,
     page: v1::ListKeysResponse,
     cluster: ClusterId,
-    /// Of its keys and contexts.
+    /// The total size of the keys and contexts in `page`.
     bytes: usize,
-    /// When the last page was.
+    /// When the last page was sent.
     sent: Instant,
-    /// Everything up to here is in this page or in an earlier one.
+    /// The resume position: all keys up to it are in this page or an earlier page.
     last: Option<Position>,
     left: u64,
     listing: Listing,
 }
 
 impl Pager {
-    /// Returns false if the client is gone or does not read.
+    /// Sends a page. Returns false if the client has disconnected or stopped reading.
     async fn send(&mut self, page: Result<v1::ListKeysResponse, Status>) -> bool {
         // While the client is behind, the listing's buffers count against the budget for responses.
         let connection = self.listing.connection.as_ref();
@@ -149,7 +150,8 @@ impl Pager {
         matches!(sent, Ok(Ok(())))
     }
 
-    /// Takes a key; false once the client has all it asked for, or is gone.
+    /// Adds a key to the page. Returns false if the listing's limit was already reached or the client has
+    /// disconnected.
     async fn add(&mut self, found: ScannedKey) -> bool {
         if self.left == 0 {
             return false;
@@ -172,7 +174,8 @@ impl Pager {
         self.send_page().await
     }
 
-    /// Notes that all keys up to a position have been given; false if the client is gone.
+    /// Records that all keys up to `position` have been added, and sends a keepalive page if one is due.
+    /// Returns false if the client has disconnected.
     async fn looked(&mut self, position: Option<&Position>) -> bool {
         if position > self.last.as_ref() {
             self.last = position.cloned();
@@ -198,9 +201,9 @@ impl Pager {
             .unwrap_or_default()
     }
 
-    /// Sends the last page, whose token is empty only if the listing is complete: a listing that fails before
-    /// its first key has no such page, only the failure. Gives back why it ends early if nobody reads that
-    /// either.
+    /// Sends the last page, and then the failure, if any. The page's token is empty only if the listing is
+    /// complete, so a listing that fails before its first key sends only the failure. If the client has
+    /// stopped reading, returns the failure that ends the stream.
     async fn finish(mut self, result: Result<(), Failure>) -> Option<Failure> {
         if self.unread {
             return result.err();
@@ -211,7 +214,7 @@ impl Pager {
             ..std::mem::take(&mut self.page)
         };
         let tells = result.is_ok() || !page.next_page_token.is_empty();
-        // A client that is gone needs neither.
+        // A disconnected client needs neither the page nor the failure.
         if (!tells || self.send(Ok(page)).await)
             && let Err(failure) = result
         {
@@ -221,7 +224,7 @@ impl Pager {
     }
 }
 
-/// The task that lists is gone without a word: what was sent is not all.
+/// Returns the failure for a listing whose task exited without a result, leaving the listing incomplete.
 fn broken_off() -> Failure {
     let message = "the listing broke off at this node; go on from the last page's token, at another node";
     Failure::new(Reason::NotReady, message)
@@ -233,7 +236,7 @@ fn unread() -> Failure {
     Failure::new(Reason::ReadTimedOut, message)
 }
 
-/// Lists the keys behind the pager's position. If reads move to another ring, the former primaries may erase
+/// Lists the keys after the pager's position. If reads move to another ring, the former primaries may erase
 /// their copies, so the listing resumes with the new ring.
 async fn list(node: &Arc<Node>, mut in_use: Arc<RingsInUse>, pager: &mut Pager) -> Result<(), Failure> {
     while let Some(newer) = list_on_ring(node, &in_use, pager).await? {

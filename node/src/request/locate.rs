@@ -1,8 +1,9 @@
-//! `locate`: asks member after member for copies of a key, and returns the answers on the same way, as
-//! unstructured peer-to-peer networks do (§3.1). It is a diagnostic. No client request is served like this.
+//! `locate`: floods a query for the copies of a key through the cluster and returns the results along the
+//! reverse path, as unstructured peer-to-peer networks do (§3.1). It is only a diagnostic; client requests
+//! are never served this way.
 //!
-//! Each question has an id and a time to live. A node answers an id once. It asks other nodes while the time
-//! to live lasts, and adds their answers to its own.
+//! Each query has an ID and a time to live (TTL) in hops. A node processes each ID once. While the TTL is
+//! positive, the node forwards the query and adds the results to its own.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,16 +24,16 @@ use crate::{
     storage::DataKey,
 };
 
-/// Hops at most.
+/// Maximum TTL in hops.
 pub(crate) const TTL_MAX: u32 = 16;
-/// Members that each node asks.
+/// Number of members to which each node forwards a query.
 const FAN_OUT: usize = 3;
 /// How long a search may take, in milliseconds.
 const TIMEOUT_MS: u32 = 2000;
-/// Time that a node keeps of what its requester still waits, for its answer's way back.
+/// Milliseconds that each hop subtracts from the timeout, to leave time for its response.
 const MARGIN_MS: u32 = 50;
 
-/// A new question. `ttl`: over how many hops.
+/// Creates a query with a random ID and a limit of `ttl` hops.
 pub(crate) fn question(bucket: String, key: Bytes, ttl: u32) -> LocateRequest {
     let id = [clock::random_u64(), clock::random_u64()].map(u64::to_be_bytes);
     LocateRequest {
@@ -45,7 +46,7 @@ pub(crate) fn question(bucket: String, key: Bytes, ttl: u32) -> LocateRequest {
     }
 }
 
-/// What each of these members holds of a key, by its own word; nothing of those that do not answer.
+/// Queries each of `members` directly for its copies of a key. Members that do not respond are skipped.
 pub(crate) async fn at(node: &Arc<Node>, members: Vec<MemberId>, key: &DataKey) -> Vec<LocatedCopy> {
     let question = question(key.bucket().to_owned(), key.key(), 0);
     let me = node.membership.me().map(|me| me.member);
@@ -65,10 +66,10 @@ pub(crate) async fn at(node: &Arc<Node>, members: Vec<MemberId>, key: &DataKey) 
     join_all(asks).await.concat()
 }
 
-/// Answers a question and asks it on.
+/// Returns the local copies of the key, plus the copies found by forwarding the query.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for what no node asks; INTERNAL if this node's stores cannot be read.
+/// INVALID_ARGUMENT if the query is malformed; INTERNAL if this node's stores cannot be read.
 pub(crate) async fn flood(
     node: &Arc<Node>,
     request: LocateRequest,
@@ -120,7 +121,7 @@ async fn ask(node: &Arc<Node>, target: MemberId, mut request: LocateRequest) -> 
     node.peers.locate(&to, request, timeout).await.ok()
 }
 
-/// A few random members that answer, except the one that asked.
+/// Returns up to [`FAN_OUT`] random reachable members, excluding this node and the sender.
 fn targets(node: &Node, sender: Option<&str>) -> Vec<MemberId> {
     let me = node.membership.me().map(|me| me.member);
     let mut others: Vec<MemberId> = node
@@ -139,7 +140,7 @@ fn targets(node: &Node, sender: Option<&str>) -> Vec<MemberId> {
     targets
 }
 
-/// What this node holds of a key.
+/// Returns this node's copies of a key: its record and any hints.
 async fn copies(node: &Arc<Node>, key: &DataKey) -> Result<Vec<LocatedCopy>, crate::storage::StoreError> {
     let me = node.membership.me().map(|me| me.member.to_string());
     let copy = |role: Role, hint_for: String, state: &KeyState| LocatedCopy {

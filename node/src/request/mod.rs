@@ -1,5 +1,5 @@
-//! Runs the core's state machines for requests. It carries out their effects and passes them what arrives. It
-//! decides nothing.
+//! Drives the core's state machines for requests: executes their effects and feeds the results back as
+//! events. The protocol decisions are made in the core.
 
 pub(crate) mod count;
 
@@ -43,22 +43,24 @@ use crate::{
     node::{RingsInUse, ServedBy},
 };
 
-/// A member whose address is not known cannot be asked.
+/// The failure that is reported for a member whose address is unknown.
 const UNKNOWN_ADDRESS: ReplicaFailure = ReplicaFailure {
     sent: false,
     kind: FailureKind::Unreachable,
 };
 
-/// When a request must be answered.
+/// The time by which a request must be answered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline(Instant);
 
-/// What is kept of the time that a caller waits for the way of the answer, at most; never more than a tenth of it.
+/// The part of the caller's timeout that is reserved for delivering the response. Capped at a tenth of the
+/// timeout.
 const ANSWER_MARGIN: Duration = Duration::from_millis(50);
 
 impl Deadline {
-    /// A little before a caller stops waiting, so that the truth about a write reaches it in time: `asked` from now, or
-    /// the default where a client names none; never more than the longest that is allowed.
+    /// Returns a deadline shortly before the caller's timeout, so that the outcome of a write reaches the
+    /// caller in time. The timeout is `asked`, or `default_ms` if the client set none, and is capped at
+    /// [`REQUEST_TIMEOUT_MS_MAX`].
     pub(crate) fn within(asked: Option<Duration>, default_ms: u64) -> Self {
         let longest = Duration::from_millis(REQUEST_TIMEOUT_MS_MAX);
         if asked.is_some_and(|asked| asked > longest) {
@@ -68,7 +70,7 @@ impl Deadline {
         Self(Instant::now() + waits.saturating_sub((waits / 10).min(ANSWER_MARGIN)))
     }
 
-    /// The deadline after the given time from now.
+    /// Returns the deadline that is `time` from now.
     pub(crate) fn after(time: Duration) -> Self {
         Self(Instant::now() + time)
     }
@@ -96,7 +98,7 @@ pub(crate) async fn yield_for_cancellation() {
     .await;
 }
 
-/// The replicas that did not count and why, for a message.
+/// Formats the failed replicas and their failure kinds as a suffix for an error message.
 pub(crate) fn who_failed(failed: &[FailedReplica]) -> String {
     if failed.is_empty() {
         return String::new();
@@ -113,7 +115,7 @@ fn absent_context(in_use: &RingsInUse, hash: KeyHash, seen: Seen) -> Bytes {
     Context { seen }.encode_absent(in_use.cluster_id(), hash)
 }
 
-/// Which node coordinated a request and how, for its client.
+/// Builds the response metadata that identifies the coordinator and describes the quorum.
 fn info(served: &ServedBy, bucket_version: u64) -> v1::ResponseInfo {
     v1::ResponseInfo {
         ring_epoch: served.ring_epoch,

@@ -1,5 +1,5 @@
-//! Puts and deletes. One of the key's first N reachable nodes coordinates them; any other node forwards them
-//! to one of these. Paper: §4.5, §4.6, §5, §6.4.
+//! Coordinates puts and deletes. The coordinator is one of the first N reachable nodes in the key's
+//! preference list; any other node forwards the write to one of them. Paper: §4.5, §4.6, §5, §6.4.
 
 use std::{pin::pin, sync::Arc};
 
@@ -37,35 +37,36 @@ use crate::{
 /// A write that met its quorum.
 #[derive(Debug)]
 pub(crate) struct QuorumWrite {
-    /// What the client has seen now.
+    /// The causal context to return to the client.
     pub(crate) context: Seen,
     pub(crate) outcome: v1::WriteOutcome,
     pub(crate) served: ServedBy,
-    /// The value of a data type that the write has led to, if it is wanted and this node has all of it.
+    /// The resulting CRDT value, if the client requested it and this node has the complete value.
     pub(crate) value: Option<ValueView>,
 }
 
-/// How many calls' time a write goes on after its reply: a failing primary, its stand-in, and the next one.
+/// How long a write may continue after its reply, in peer call timeouts: one each for a failing primary, its
+/// fallback, and the next fallback.
 const FOLLOW_UP_CALLS: u32 = 3;
 
-/// What happens while a write runs.
+/// An event that a running write waits for.
 enum Arrival {
-    /// The local writer has minted the dot; what others must merge may leave.
+    /// The local writer has assigned the dot, so the delta can be sent to the other replicas.
     Prepared {
         context: Seen,
         delta: Bytes,
         value: Option<ValueView>,
         committed: PendingArrival,
     },
-    /// The local writer refuses the write, for a reason of the client's.
+    /// The local writer rejected the write with an error that is returned to the client.
     Refused(Failure),
-    /// A peer's write has ended.
+    /// A write to a peer has finished.
     Peer {
         member: MemberId,
         result: Result<Ack, ReplicaFailure>,
-        /// The newest ring that it was sent by.
+        /// The version of the newest ring under which the write was sent.
         by: RingVersion,
-        /// The peer has refused it, and this node has heard of these rings since.
+        /// The newer rings that this node has learned of, if the peer rejected the write.
         newer: Option<Arc<RingsInUse>>,
     },
     Event(PutEvent),
@@ -73,11 +74,12 @@ enum Arrival {
 
 type PendingArrival = BoxFuture<'static, Arrival>;
 
-/// Coordinates a write as one of the key's first N reachable nodes. What is still under way after the reply goes on by
-/// itself: slow primaries may yet need a stand-in that keeps a hint for them. One that is `named` is spread as it is.
+/// Coordinates a write as one of the key's first N reachable nodes. Replica writes that are still in flight
+/// continue in the background after the reply, because a slow primary may still need a hint on a fallback
+/// node. A `named` write already has its dot and is replicated unchanged.
 ///
 /// # Errors
-/// With the truth about what may have been applied.
+/// The failure's outcome reports whether the write may have been applied.
 pub(crate) async fn coordinate(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
@@ -127,21 +129,21 @@ impl Drop for FinishOnDrop {
     }
 }
 
-/// One write while it runs.
+/// The state of a write in progress.
 struct RunningPut {
     node: Arc<Node>,
     command: Command,
-    /// Until it is carried out here.
+    /// A write that already has its dot. Taken when the local write starts.
     named: Option<Box<NamedWrite>>,
     machine: PutCoordinator,
-    /// A change of the ring waits for its end.
+    /// Ring transitions wait until this guard is dropped.
     operation: Arc<OperationGuard>,
     in_use: Arc<RingsInUse>,
-    /// The reply's context and the encoded delta, once the local replica has given the dot.
+    /// The reply's context and the encoded delta, once the local replica has assigned the dot.
     prepared: Option<(Seen, Bytes)>,
     /// See [`QuorumWrite::value`].
     value: Option<ValueView>,
-    /// The local write, and those under way to peers.
+    /// The local write and the in-flight writes to peers.
     running: SmallTaskSet<Arrival>,
     deadline: Deadline,
 }
@@ -167,14 +169,14 @@ impl RunningPut {
         }
     }
 
-    /// After the reply, or without one if the request is gone: what is under way comes to its end, and finds stand-ins for
-    /// primaries that fail now. Bounded by the time of a few calls.
+    /// Completes the in-flight replica writes after the reply or a cancellation, and uses fallback nodes for
+    /// primaries that fail during that time. Runs for at most [`FOLLOW_UP_CALLS`] peer call timeouts.
     async fn follow_up(mut self) {
         let deadline = Deadline::after(self.node.peers.call_timeout() * FOLLOW_UP_CALLS);
         let mut late = pin!(deadline.reached());
         let mut effects = Vec::new();
         loop {
-            // The last answer may have been a failure, whose stand-in is still to be asked.
+            // The last response may have been a failure, whose fallback write has not been sent yet.
             while !effects.is_empty() {
                 self.perform(&mut effects);
             }
@@ -183,14 +185,14 @@ impl RunningPut {
                 () = &mut late => None,
             };
             let Some(arrival) = arrival else { return };
-            // The local writer refused the write, so there is nothing to follow up.
+            // The local writer rejected the write, so there is nothing to follow up.
             if self.arrived(arrival, &mut effects).is_err() {
                 return;
             }
         }
     }
 
-    /// Tells the machine; gives the reason, if that ends the write.
+    /// Feeds an event to the state machine. Fails if the local writer rejected the write.
     fn arrived(&mut self, arrival: Arrival, effects: &mut Vec<PutEffect>) -> Result<(), Failure> {
         let event = match arrival {
             Arrival::Prepared {
@@ -222,7 +224,7 @@ impl RunningPut {
         Ok(())
     }
 
-    /// Goes on by newer rings, with the same dot. False if the write cannot.
+    /// Resends the write under newer rings, with the same dot. Returns false if that is not possible.
     fn send_again(&mut self, newer: &Arc<RingsInUse>, effects: &mut Vec<PutEffect>) -> bool {
         let (operation, newer) = self.node.rings.begin(newer);
         let candidates = self.node.put_candidates(&newer, &self.command.key);
@@ -233,7 +235,8 @@ impl RunningPut {
         goes_on
     }
 
-    /// Carries out all effects, which may cause new ones; gives the outcome if one of them is the reply.
+    /// Executes the pending effects, which may queue new effects. Returns the outcome if one of the effects
+    /// is the reply.
     fn perform(&mut self, effects: &mut Vec<PutEffect>) -> Option<WriteOutcome> {
         let mut outcome = None;
         for effect in std::mem::take(effects) {
@@ -250,8 +253,8 @@ impl RunningPut {
     fn send(&mut self, member: MemberId, hint_for: Option<MemberId>, effects: &mut Vec<PutEffect>) {
         if let (Some(to), Some((_, delta))) = (self.node.membership.to(&member), &self.prepared) {
             let delta = delta.clone();
-            // By the rings that the write goes by: a member that pulls by a newer one has to know that it
-            // is not written to.
+            // Stamp the request with the rings that this write uses: a member that pulls data for a newer
+            // ring must be able to tell that the write does not include it.
             self.write_to(self.in_use.stamped(to), delta, hint_for);
             return;
         }
@@ -278,8 +281,8 @@ impl RunningPut {
         }));
     }
 
-    /// The local half: the writer mints the dot, which may leave at once (a node that loses it to a crash comes back as
-    /// another incarnation), then commits.
+    /// Starts the local write: the writer assigns the dot, then commits. The dot may be replicated before the
+    /// commit, because a node that loses the dot in a crash restarts with a new incarnation.
     fn write_local(&mut self, hint_for: Option<MemberId>) {
         if let Some(named) = self.named.take() {
             self.take_in(*named);
@@ -289,7 +292,7 @@ impl RunningPut {
         let intent = self.command.intent(&self.node);
         let typed = matches!(self.command.change, WriteEffect::Typed(..));
         let has_op_id = self.command.op_id.is_some();
-        // A node that keeps a hint, or has lost something, does not have all of the value.
+        // A fallback node or a node with a suspect store may not have the complete value.
         let is_whole = |_: &DataType| hint_for.is_none() && !self.node.trust.is_suspect_anywhere();
         let shown = self.command.shown().filter(is_whole);
         let covered = self.command.context.clone().unwrap_or_default();
@@ -343,7 +346,8 @@ impl RunningPut {
         }));
     }
 
-    /// The local half of a write that has its name. Nobody else hears that name before it is here for good.
+    /// Starts the local write of a delta that already has its dot. The dot is sent to other replicas only
+    /// after the local commit.
     fn take_in(&mut self, NamedWrite { delta, context }: NamedWrite) {
         let (key, node) = (self.command.key.clone(), Arc::clone(&self.node));
         let shown = self.command.shown();
@@ -395,7 +399,8 @@ async fn peer_done(
     }
 }
 
-/// Returns the value that a typed write has produced, if the reply shows one. The delta holds the whole value.
+/// Returns the value that a CRDT update has produced, if the reply includes it. The delta holds the whole
+/// value.
 async fn value_in(
     node: &Node,
     key: &DataKey,
@@ -408,7 +413,7 @@ async fn value_in(
 }
 
 impl Command {
-    /// Of which type the value is that the reply shows; none: it shows no value.
+    /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
     fn shown(&self) -> Option<DataType> {
         match &self.change {
             WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
@@ -416,7 +421,7 @@ impl Command {
         }
     }
 
-    /// What the writer is to do, stamped with this node's clock.
+    /// Builds the operation for the storage writer, timestamped with this node's clock.
     fn intent(&self, node: &Node) -> Intent {
         let stamp = node.records.stamp();
         let update = |content: &Content| Update {

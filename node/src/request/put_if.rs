@@ -1,5 +1,5 @@
-//! Writes that succeed only if nothing else is there. The first primary of the key that can be reached coordinates them, one
-//! after the other; any other node forwards them to it. `dynamo_core::conditional` has the rules.
+//! Conditional writes (compare-and-set). The key's first reachable primary coordinates them one at a time,
+//! and other nodes forward them to that primary. `dynamo_core::conditional` defines the rules.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -33,13 +33,13 @@ use crate::{
     telemetry::traces,
 };
 
-/// With less time left than this, a write is not begun.
+/// The minimum time before the deadline that is required to start a write.
 const WRITE_MIN: Duration = Duration::from_millis(5);
 
-/// One conditional write, counted.
+/// Serves a conditional write and records its metrics.
 ///
 /// # Errors
-/// With the truth about what may have been applied.
+/// The status's outcome reports whether the write may have been applied.
 pub(crate) async fn serve(
     node: &Arc<Node>,
     write: ClientWrite,
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
 /// Coordinates a conditional write that another node has forwarded.
 ///
 /// # Errors
-/// As [`serve`]; FAILED_PRECONDITION if another node is to coordinate it.
+/// As [`serve`]; FAILED_PRECONDITION if another node is the key's coordinator.
 pub(super) async fn coordinate_forwarded(
     node: &Arc<Node>,
     write: ClientWrite,
@@ -79,12 +79,13 @@ pub(super) async fn coordinate_forwarded(
     Ok(decided.await?.into_forwarded(is_update))
 }
 
-/// A client that gives up learns by its next attempt what became of this one: so each comes to its end.
+/// Runs the write in its own task, so that a client disconnect cannot cancel it halfway. A retry with the
+/// same op ID then sees a definite outcome.
 async fn to_its_end(
     permit: Permit,
     decides: impl Future<Output = Result<ConditionalReply, Status>> + Send + 'static,
 ) -> Result<ConditionalReply, Status> {
-    // Those that wait for their turn are not slow, and are no reason to take fewer requests.
+    // Waiting for the per-key lock is not a sign of overload, and must not lower the concurrency limit.
     let permit = permit.untimed();
     let task = tokio::spawn(traces::along(async move {
         let decided = decides.await;
@@ -98,7 +99,7 @@ async fn to_its_end(
     })
 }
 
-/// A conditional write, by what holds for its bucket.
+/// A conditional write that was validated against its bucket's policy.
 struct CheckedWrite {
     write: ClientWrite,
     policy: BucketPolicy,
@@ -137,7 +138,8 @@ async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Resu
     loop {
         let candidates = node.put_candidates(&in_use, &checked.command.key);
         let first = conditional::coordinator(&candidates).cloned();
-        // A primary that does not answer is out of reach by now, and the next one is the first.
+        // A primary that did not respond is now marked unreachable, so the next primary becomes the
+        // coordinator.
         let Some(first) = first.filter(|first| asked.as_ref() != Some(first)) else {
             break;
         };
@@ -171,12 +173,13 @@ async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Resu
     Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
 }
 
-/// Older releases find nothing in the request. Others say with every refusal what became of the write.
+/// Returns true if the status comes from an older release without conditional writes, which sees an empty
+/// request. Newer releases attach an outcome to every rejection.
 fn does_not_know(status: &Status) -> bool {
     status.code() == Code::InvalidArgument && failure::to_error(status).outcome.is_none()
 }
 
-/// Decides about a write as the first primary of its key.
+/// Evaluates and executes a conditional write under the per-key lock, as the key's first reachable primary.
 async fn coordinate(
     node: &Arc<Node>,
     checked: CheckedWrite,
@@ -202,7 +205,7 @@ async fn coordinate(
         }
         return Ok(ConditionalReply::Written(written));
     }
-    // Only now: the ring may have changed while others had their turn.
+    // Check only after taking the lock, because the ring may have changed during the wait.
     let in_use = first_here(node, &key).await.map_err(Failure::not_applied)?;
     let bucket = in_use.quorum_of(&policy).map_err(Failure::not_applied)?;
     let (look, write) = conditional::quorums(&bucket, &command.quorum);
@@ -230,7 +233,7 @@ async fn coordinate(
         ControlFlow::Continue(write) => write,
     };
     command.quorum = write;
-    // A process that stood still may have been replaced as the first primary, and what it has seen is long past.
+    // If this process was paused, another primary may have taken over the key and our read may be stale.
     if deadline.remaining() < WRITE_MIN {
         return Err(too_late(&key));
     }
@@ -242,7 +245,7 @@ async fn coordinate(
     Ok(ConditionalReply::Written(written))
 }
 
-/// Evaluates the condition. Breaks with the value that is in the way, or continues with the write to coordinate.
+/// Evaluates the condition. Breaks with the conflicting value, or continues with the write to coordinate.
 fn decide(
     node: &Node,
     in_use: &RingsInUse,
@@ -270,7 +273,7 @@ fn decide(
         ConditionVerdict::Refuse => {
             return read::there(in_use, &command.key, policy, found, served).map(ControlFlow::Break);
         }
-        // Some primary may still lack it.
+        // A retry of an applied write. Replicate it again, because some primaries may still lack it.
         ConditionVerdict::Repeats(dot) => {
             let delta = found.unwrap_or_default();
             let context = match asked.value {
@@ -295,7 +298,8 @@ fn too_late(key: &DataKey) -> Failure {
     Failure::new(Reason::WriteTimedOut, message).not_applied()
 }
 
-/// Of what is to be written, so that an id that is used for something else as well says nothing.
+/// Returns a digest of the value to write, so that an op ID that is reused for another value is not mistaken
+/// for a retry. Returns 0 if the write has no plain value.
 fn digest(change: &WriteEffect) -> u64 {
     match change {
         WriteEffect::Siblings(Content::Value(value)) | WriteEffect::Lww(Content::Value(value)) => {
@@ -305,7 +309,8 @@ fn digest(change: &WriteEffect) -> u64 {
     }
 }
 
-/// The rings by which this node is the first primary of the key that can be reached.
+/// Returns the current rings if this node is the key's first reachable primary, and fails with `StaleRing`
+/// otherwise.
 async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, Failure> {
     let in_use = node.coordinating()?;
     let first = || conditional::coordinator(&node.put_candidates(&in_use, key)).cloned();
@@ -313,7 +318,7 @@ async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, 
         let Some(first) = first().filter(|first| first != in_use.me()) else {
             return Ok(in_use);
         };
-        // The node that forwarded the write may know better that the first one is gone.
+        // Probe the first primary: the forwarding node may have detected its failure before this node did.
         if let (true, Some(to)) = (asks, node.membership.to(&first)) {
             let _ = node.peers.handshake(&to).await;
         }
@@ -325,7 +330,7 @@ async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, 
     Err(Failure::new(Reason::StaleRing, message))
 }
 
-/// What the primaries hold, this node's own copy included.
+/// Reads the key from a quorum of primaries, and merges the result with the local record.
 async fn look_up(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
@@ -334,7 +339,7 @@ async fn look_up(
     quorum: dynamo_core::quorum::Quorum,
     deadline: Deadline,
 ) -> Result<(Option<KeyState>, ServedBy), Failure> {
-    // A node that waits for a peer's word on its own disk answers no reads.
+    // A node rejects reads until a peer has confirmed that its store is not stale.
     node.reading()?;
     let query = Query {
         key: key.clone(),
@@ -350,7 +355,8 @@ async fn look_up(
             return Err(read::unavailable(key, outcome.result));
         }
     };
-    // Behind all that this node was writing: a conditional write whose time was over may have been among it.
+    // Read through the writer's queue, to see all earlier local writes. They may include a conditional write
+    // that timed out.
     let place = key.clone();
     let own = node.records.writer.look(move |store| {
         let stored = store.get(Space::Data, place.as_bytes())?;
@@ -372,8 +378,9 @@ async fn look_up(
     Ok((found, served))
 }
 
-/// Makes the command one that supersedes only what was looked at, whatever arrives before it is carried out. An operation on a
-/// value of a data type is applied to just that value; its result has a name then.
+/// Changes the command to supersede only the versions that were read, even if other writes arrive before it
+/// executes. A CRDT operation is applied to exactly the state that was read, and the result is returned with
+/// its dot already assigned.
 fn prepare(
     node: &Node,
     turns: &ConditionalWrites,
@@ -399,7 +406,7 @@ fn prepare(
         wall_ms: clock::wall_ms(),
         value_bytes_max: node.config.limits.value_bytes_max,
     };
-    // It is this write's turn, so nobody else names one of the key.
+    // This write holds the per-key lock, so no other conditional write assigns a dot for the key.
     let last = turns.last_name(&command.key);
     let done = crdt::coordinate(data_type, found, last.as_ref(), &mut turns.minter.lock(), update);
     let done = done.map_err(|why| Failure::new(Reason::from(&why), why.to_string()))?;

@@ -1,4 +1,4 @@
-//! Serves gets.
+//! Serves gets: validates requests, runs the quorum read in `get`, and builds the replies.
 
 use std::sync::Arc;
 
@@ -30,13 +30,14 @@ use crate::{
     telemetry::metrics::ClientOperation,
 };
 
-/// What gRPC's libraries take in one message.
+/// The default limit of gRPC libraries on the size of a received message.
 const REPLY_BYTES: u32 = 4 << 20;
 
-/// One get, counted.
+/// Serves a get and records its metrics.
 ///
 /// # Errors
-/// NOT_FOUND with the context of the tombstones; UNAVAILABLE or DEADLINE_EXCEEDED if too few replicas answer.
+/// NOT_FOUND with the context of the tombstones; UNAVAILABLE or DEADLINE_EXCEEDED if too few replicas
+/// respond.
 pub(crate) async fn serve(
     node: &Arc<Node>,
     request: v1::GetRequest,
@@ -62,10 +63,10 @@ pub(crate) async fn serve(
     if absent_ok { absent_is_ok(result) } else { result }
 }
 
-/// The copy that this node alone holds, for clients that count replicas themselves.
+/// Returns this node's replica of a key, for clients that coordinate quorum reads themselves.
 ///
 /// # Errors
-/// If the record cannot be read: never the same as none.
+/// If the record cannot be read. A read error is never reported as a missing record.
 pub(crate) async fn replica(
     node: &Arc<Node>,
     request: v1::ReplicaGetRequest,
@@ -102,7 +103,7 @@ pub(crate) async fn replica(
     })
 }
 
-/// What a client must know of a bucket to coordinate reads.
+/// Returns the bucket settings that a client needs to coordinate reads.
 fn rules(in_use: &RingsInUse, policy: &BucketPolicy) -> Result<v1::ReadRules, Failure> {
     let typed = policy.conflict.data_type().is_some();
     Ok(v1::ReadRules {
@@ -113,7 +114,7 @@ fn rules(in_use: &RingsInUse, policy: &BucketPolicy) -> Result<v1::ReadRules, Fa
     })
 }
 
-/// What a delete with `force` reads before it deletes.
+/// Reads the context for a delete with `force`. The context covers all versions that the read found.
 ///
 /// # Errors
 /// As [`serve`].
@@ -131,8 +132,8 @@ pub(super) async fn context(
     Ok(read(node, get, ContextScope::All, deadline).await?.context)
 }
 
-/// The value of a data type that a write has led to, where its coordinator does not have all of it. The write has succeeded, so
-/// whoever cannot read it in time leaves it out.
+/// Reads the CRDT value after a write whose coordinator does not have the complete value. The write has
+/// already succeeded, so a failed or timed-out read returns `None` instead of an error.
 pub(super) async fn value(
     node: &Arc<Node>,
     key: &DataKey,
@@ -148,12 +149,12 @@ pub(super) async fn value(
     read(node, get, ContextScope::Shown, deadline).await.ok()?.typed
 }
 
-/// What the context of a get covers.
+/// The versions that the context of a get covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ContextScope {
-    /// What the reply shows.
+    /// The versions that the reply includes.
     Shown,
-    /// Everything that there is, to be deleted.
+    /// All stored versions, for a forced delete.
     All,
 }
 
@@ -221,10 +222,11 @@ fn answer(
     }
 }
 
-/// What is shown of a record, as a reply with `room` bytes for values.
+/// Builds the reply from the visible part of a record, with at most `room` bytes of values. The reply's
+/// context excludes siblings that do not fit.
 ///
 /// # Errors
-/// If not even one value has room.
+/// If not even one value fits.
 pub(crate) fn found(
     cluster: ClusterId,
     hash: KeyHash,
@@ -256,7 +258,7 @@ pub(crate) fn found(
     })
 }
 
-/// Too few replicas answered.
+/// Returns the failure for a get that did not meet its quorum.
 pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
     let GetResult::Unavailable {
         needed,
@@ -280,10 +282,11 @@ pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
     Failure::new(reason, message)
 }
 
-/// What a conditional write has found in its way, as a get shows it; nothing, if that was deleted.
+/// Builds a get reply with the value that made a conditional write fail. The reply has no value if the key
+/// was deleted.
 ///
 /// # Errors
-/// If it has no room in a reply.
+/// If the value does not fit in a reply.
 pub(super) fn there(
     in_use: &RingsInUse,
     key: &DataKey,
@@ -306,7 +309,7 @@ pub(super) fn there(
     ))
 }
 
-/// As a reply without values, with the context of what was deleted.
+/// Converts NOT_FOUND to a reply without values that carries the context of the tombstones.
 fn absent_is_ok(result: Result<v1::GetResponse, Failure>) -> Result<v1::GetResponse, Failure> {
     match result {
         Err(Failure {

@@ -1,4 +1,4 @@
-//! Serves requests of peers to this replica, which come on connections of their own ([`dynamo_lane::link`]).
+//! Serves replica reads and writes from peers, which arrive on dedicated connections ([`dynamo_lane::link`]).
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
     telemetry::traces,
 };
 
-/// Carries out one peer's requests.
+/// The request handler of one peer connection.
 struct ReplicaService {
     node: Arc<Node>,
     requester: Requester,
@@ -73,7 +73,7 @@ impl Serves for ReplicaService {
     }
 }
 
-/// A write to one of the key's primaries.
+/// Returns true if the request is a write to a primary, as opposed to a read or a hint.
 fn merges(request: &ReplicaRequest) -> bool {
     matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty())
 }
@@ -117,7 +117,7 @@ async fn answer(
 async fn read(node: &Arc<Node>, request: &ReadRequest) -> Result<ReadResponse, Failure> {
     let key = convert::record_key(&request.bucket, &request.key)?;
     if !request.fallback && !node.serving()?.is_primary(&key) {
-        // It may have handed over what it held.
+        // This node may already have handed the record over to its new primaries.
         let message = format!(
             "this node is no primary of the key with hash {} any more",
             key.hash()
@@ -143,7 +143,8 @@ async fn read(node: &Arc<Node>, request: &ReadRequest) -> Result<ReadResponse, F
     })
 }
 
-/// Merges a write, or keeps it as a hint. A hint for this node, or for a key of which it is a primary, is its own.
+/// Merges a write into the local store, or stores it as a hint. A hinted write is merged normally if this
+/// node is a primary of the key.
 async fn write(node: &Arc<Node>, request: WriteRequest) -> Result<WriteResponse, Failure> {
     let key = convert::record_key(&request.bucket, &request.key)?;
     let state = KeyState::decode(request.state).map_err(|error| {

@@ -1,4 +1,4 @@
-//! The few futures that one request waits for.
+//! A small set of futures that one request waits for.
 
 use std::{
     future::poll_fn,
@@ -7,11 +7,11 @@ use std::{
 
 use futures::future::BoxFuture;
 
-/// Futures that are all looked at whenever one of them wakes the request.
+/// A set of futures that are all polled on every wakeup.
 ///
-/// Not `FuturesUnordered`: that one wakes its task once more after every look at all it has, which for a handful is every look. A task
-/// that runs many requests takes this for their wish to let others run, and ends its turn after the second; what they had to say to
-/// other nodes then left in messages of two.
+/// `FuturesUnordered` is unsuitable: it wakes its own task whenever it has polled all of its futures, which
+/// for a small set happens on every poll. A task that runs many requests treats these wakeups as requests to
+/// yield, and yields after the second. Messages to other nodes would then batch only two requests each.
 pub(super) struct SmallTaskSet<T>(Vec<BoxFuture<'static, T>>);
 
 impl<T> SmallTaskSet<T> {
@@ -27,7 +27,7 @@ impl<T> SmallTaskSet<T> {
         self.0.is_empty()
     }
 
-    /// What the next one comes to; none if there is none left. Dropped, nothing is lost.
+    /// Returns the output of the next future to complete, or `None` if the set is empty. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<T> {
         poll_fn(|context| self.poll_next(context)).await
     }

@@ -1,5 +1,5 @@
-//! Serves puts, deletes and updates of data types. This node coordinates them, or forwards them once to a
-//! node that may. Paper: §4.5, §5.
+//! Serves puts, deletes and CRDT updates. This node either coordinates a write or forwards it, at most one
+//! hop, to an eligible coordinator. Paper: §4.5, §5.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,10 +26,10 @@ use crate::{
     telemetry::{metrics::ClientOperation, traces},
 };
 
-/// One write, counted.
+/// Serves a write and records its metrics.
 ///
 /// # Errors
-/// With the truth about what may have been applied.
+/// The status's outcome reports whether the write may have been applied.
 pub(crate) async fn serve(
     node: &Arc<Node>,
     write: ClientWrite,
@@ -57,7 +57,8 @@ pub(crate) async fn serve(
     result
 }
 
-/// Serves a write that another node has forwarded: as its coordinator or not at all, so that it hops once at most.
+/// Coordinates a write that another node has forwarded. Never forwards the write again, so that it takes at
+/// most one hop.
 ///
 /// # Errors
 /// As [`serve`]; FAILED_PRECONDITION if this node is not in the key's preference list.
@@ -117,18 +118,19 @@ async fn route(node: &Arc<Node>, mut write: ClientWrite, deadline: Deadline) -> 
     let command = validate(node, &in_use, &write, deadline).await;
     let command = command.map_err(Failure::not_applied)?;
     let candidates = node.put_candidates(&in_use, &command.key);
-    // By the bucket's replicas, which may be fewer than the ring's.
+    // The primaries follow the bucket's replication factor, which may be lower than the ring's.
     let mut primaries = candidates.primaries.iter();
     if primaries.any(|primary| primary.member == *in_use.me()) {
         return Ok(coordinate(node, &in_use, command, None, deadline).await?);
     }
     let mut refused = None;
     for candidate in candidates.coordinators(|member| in_use.is_about_to_go(member)) {
-        // This node is a new holder of the key; or a fallback without a primary in reach, which keeps the write as a hint.
+        // This node is a new replica of the key, or a fallback that reaches no primary and stores the write
+        // as a hint.
         if candidate.member == *in_use.me() {
             return Ok(coordinate(node, &in_use, command, None, deadline).await?);
         }
-        // The coordinator goes by the same policy of the bucket, or a newer one.
+        // Make the coordinator use at least this version of the bucket's policy.
         let request = write.clone().into_forwarded(command.bucket_version);
         match forward(node, request, command.key.hash(), &candidate.member, deadline).await? {
             Forwarded::Done(answer) => return WriteReply::forwarded(*answer),
@@ -162,7 +164,7 @@ pub(super) fn operation(write: &ClientWrite) -> ClientOperation {
     }
 }
 
-/// Checks a write, by what holds for its bucket.
+/// Validates a write against its bucket's policy.
 async fn validate(
     node: &Arc<Node>,
     in_use: &RingsInUse,
@@ -179,7 +181,7 @@ async fn validate(
     })
 }
 
-/// Runs a write as its coordinator; the reply's context is the request's and the new dot.
+/// Runs a write as its coordinator. The reply's context is the request's context plus the new dot.
 pub(super) async fn coordinate(
     node: &Arc<Node>,
     in_use: &Arc<RingsInUse>,
@@ -227,15 +229,16 @@ async fn prepare_lww_delete(node: &Arc<Node>, command: &mut Command) -> Seen {
     overwritten
 }
 
-/// What became of a write that was passed on and may be passed on again.
+/// The result of forwarding a write. Unless it is `Done`, the write may be forwarded to another node.
 pub(super) enum Forwarded {
     Done(Box<peer::CoordinateResponse>),
-    /// That node has no room, of which others may have plenty.
+    /// The target's disk is full; other nodes may have free space.
     DiskFull(Status),
     NotSent,
 }
 
-/// Passes a write on. What may have been applied is never sent again.
+/// Forwards a write to `target`. Fails if the write may have been applied without a response, so that the
+/// caller never sends it twice.
 pub(super) async fn forward(
     node: &Arc<Node>,
     request: peer::coordinate_request::Request,
@@ -250,12 +253,13 @@ pub(super) async fn forward(
     let remaining = deadline.remaining();
     let request = peer::CoordinateRequest {
         header: Some(to.header()),
-        // The coordinator gives up a little before that, and its answer comes before its silence is held against it.
+        // The coordinator times out slightly earlier, so its response arrives before this node counts the
+        // call as failed.
         timeout_ms: remaining.as_millis() as u32,
         request: Some(request),
         traceparent: String::new(),
     };
-    // A task of its own: what a dead peer costs is learned even if the client does not wait for it.
+    // Use a separate task, so that a dead peer is detected even if the client cancels the request.
     let forwarding = Arc::clone(node);
     let call = async move { forwarding.peers.coordinate(&to, request, remaining).await };
     let call = tokio::spawn(traces::along(call));

@@ -1,6 +1,8 @@
-//! Copies of volumes that have begun a cluster of their own. They have forgotten what their members had announced, so none of
-//! them is found to be old, and all are merged. Where their moments lie further apart than the grace of tombstones, deleted
-//! keys can come back: the node warns, and names them.
+//! Compares cloned volumes after they have formed a new cluster (`dynamoctl new-cluster`).
+//!
+//! The new cluster discards the sync positions that the original members announced, so no volume is detected
+//! as rolled back and all are merged. If their snapshot timestamps differ by more than the tombstone grace
+//! period, deleted keys can reappear. The node then logs a warning and the affected keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,38 +21,41 @@ use crate::{
     node::Node,
 };
 
-/// Until a copy that has not answered is asked again.
+/// Delay before retrying a peer that did not respond or was not ready.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// Of an exchange, while trees are being made. Afterwards it is left to those that run all the time.
+/// Maximum attempts of an exchange while Merkle trees are still being built. After that, periodic
+/// anti-entropy covers the partition.
 const TRIES: u32 = 50;
-/// How long an administrator's request waits for the other members.
+/// How long an admin request waits for the other members' snapshot timestamps.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The other members, each with the moment of its data once it has told that. Empty unless this process has begun the cluster.
+/// The other members of the new cluster, each with its snapshot timestamp once reported. Empty unless the
+/// cluster was formed during the lifetime of this process.
 #[derive(Default)]
 pub(crate) struct CopiedVolumes(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
 
 impl CopiedVolumes {
-    /// This node has begun a cluster with these.
+    /// Records that this node has formed a new cluster with `others`.
     pub(crate) fn begin(&self, others: BTreeSet<MemberId>) {
         self.0
             .send_replace(others.into_iter().map(|member| (member, None)).collect());
     }
 
-    /// Whether it has.
+    /// Returns true if this process has formed a new cluster with other cloned volumes.
     pub(crate) fn have_begun(&self) -> bool {
         !self.0.borrow().is_empty()
     }
 }
 
-/// Completes when all other copies have told their moments, or after a short time.
+/// Waits until all other members have reported their snapshot timestamps, for at most `PATIENCE`.
 pub(crate) async fn heard(node: &Node) {
     let mut others = node.trust.copies.0.subscribe();
     let all = others.wait_for(|others| others.values().all(Option::is_some));
     let _ = timeout(PATIENCE, all).await;
 }
 
-/// What an administrator has to know if deleted keys can have come back.
+/// Returns a warning for the administrator if the snapshot timestamps are far enough apart for deleted keys
+/// to reappear.
 pub(crate) fn warning(node: &Node) -> Option<String> {
     let others = node.trust.copies.0.borrow();
     let moments = others.values().flatten().copied().chain([node.trust.as_of_ms()]);
@@ -66,7 +71,7 @@ pub(crate) fn warning(node: &Node) -> Option<String> {
     })
 }
 
-/// Waits until this node has begun a cluster, and then compares its copy with the others.
+/// Waits until this node has formed a new cluster, then compares the local data with each other member's.
 pub(crate) async fn compare(node: Arc<Node>) {
     let mut others = node.trust.copies.0.subscribe();
     let begun = others.wait_for(|others| !others.is_empty()).await;
@@ -92,7 +97,7 @@ async fn compare_with(node: &Arc<Node>, member: &MemberId) {
     if theirs_ms == 0 || !lie_apart(theirs_ms, mine_ms, node.config.background.reap_grace_ms) {
         return;
     }
-    // Only an exchange names what comes back, so it has to be quicker than the repairs of reads.
+    // Only anti-entropy reports resurrected keys, so run it before read repair spreads them.
     let shared: Vec<_> = node.upkeep.with_schedule(|schedule| {
         let pairs = schedule.pairs().filter(|(other, ..)| *other == member);
         pairs.map(|(_, partition, _)| partition).collect()
@@ -108,7 +113,7 @@ async fn compare_with(node: &Arc<Node>, member: &MemberId) {
     }
 }
 
-/// Any answer about hashes has it.
+/// Fetches a member's snapshot timestamp, which every `TreeHashes` response carries.
 async fn moment_of(node: &Node, member: &MemberId) -> Option<u64> {
     let to = node.membership.to(member)?;
     let root = TreeHashesRequest {

@@ -1,8 +1,8 @@
-//! What is kept on the disk of comparisons with peers, and of the moment of the data.
+//! Persistent metadata for rollback detection: peer confirmation and the store's snapshot timestamp.
 //!
 //! ```text
-//!   as-of   milliseconds since 1970, a varint: the store is no older. Written with the gossip view, and before
-//!           the node agrees that deleted keys are removed
+//!   as-of   Unix milliseconds as a varint; the data is at least this recent. Written with the gossip
+//!           view, and before the node agrees to tombstone garbage collection
 //! ```
 
 use bytes::Bytes;
@@ -11,29 +11,31 @@ use dynamo_core::wire::{Reader, put_varint};
 use crate::storage::{Batch, Space, Store, StoreError, format, keys::meta};
 
 const RECORD_FORMAT: u8 = 1;
-/// The moment of the data. Older releases leave it alone.
+/// Metadata key of the snapshot timestamp. Older releases ignore this key.
 const AS_OF: &[u8] = b"as-of";
 
-/// Stores that a peer has compared the store, while others may remember more: how much of the life before was found stays.
+/// Returns a batch that marks the store as confirmed by a peer. Keeps the recovered position of the previous
+/// incarnation, because the remaining peers still have to check it.
 pub(super) fn compared() -> Batch {
     meta_batch(meta::CONFIRMED, &[])
 }
 
-/// Forgets how much of the life before was found, once it is known what it lacks.
+/// Returns a batch that deletes the recovered position of the previous incarnation. Used once data loss has
+/// been established.
 pub(crate) fn no_past() -> Batch {
     let mut batch = Batch::new();
     batch.delete(Space::Meta, meta::PAST);
     batch
 }
 
-/// Stores that the data are no older than this.
+/// Returns a batch that sets the snapshot timestamp to `now_ms`.
 pub(crate) fn as_of(now_ms: u64) -> Batch {
     let mut bytes = Vec::new();
     put_varint(&mut bytes, now_ms);
     meta_batch(AS_OF, &bytes)
 }
 
-/// Of which moment the data in a store are, in milliseconds since 1970; 0: not known.
+/// Reads a store's snapshot timestamp in Unix milliseconds. Returns 0 if it is unknown.
 ///
 /// # Errors
 /// If the store cannot be read.
@@ -47,7 +49,7 @@ pub(crate) fn as_of_in(store: &dyn Store) -> Result<u64, StoreError> {
     Ok(Reader::new(opened?.payload).varint().unwrap_or_default())
 }
 
-/// For people.
+/// Formats Unix milliseconds as an RFC 3339 timestamp for messages. 0 means unknown.
 pub(crate) fn moment(ms: u64) -> String {
     if ms == 0 {
         return "not known".to_owned();

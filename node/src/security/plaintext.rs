@@ -1,4 +1,5 @@
-//! Clients that come without TLS. An administrator needs to know them before refusing plaintext.
+//! Tracks clients that connect without TLS, so that an administrator can find them before disabling
+//! plaintext.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -8,14 +9,14 @@ use parking_lot::Mutex;
 use super::now_s;
 use crate::clock;
 
-/// A client that has not connected for this long is forgotten.
+/// A client is forgotten this long after its last connection has closed.
 const GONE_AFTER: Duration = Duration::from_mins(1);
-/// Addresses that are remembered at a time.
+/// The maximum number of tracked addresses.
 const REMEMBERED_MAX: usize = 1000;
-/// Addresses that are told.
+/// The maximum number of reported addresses.
 const TOLD_MAX: usize = 100;
 
-/// By their addresses.
+/// The plaintext clients, by IP address.
 #[derive(Default)]
 pub(super) struct PlaintextClients(Mutex<BTreeMap<IpAddr, PlaintextUsage>>);
 
@@ -25,14 +26,14 @@ struct PlaintextUsage {
     last_ms: u64,
 }
 
-/// An open connection of one of them.
+/// A guard that counts one open plaintext connection.
 pub(super) struct PlaintextConnection {
     clients: Arc<PlaintextClients>,
     from: IpAddr,
 }
 
 impl PlaintextClients {
-    /// One has connected.
+    /// Records a new connection. Returns `None` if the address is new and the table is full.
     pub(super) fn visit(self: &Arc<Self>, from: IpAddr) -> Option<PlaintextConnection> {
         let mut clients = self.0.lock();
         forget(&mut clients);
@@ -51,7 +52,7 @@ impl PlaintextClients {
         })
     }
 
-    /// The clients that are connected, or were a moment ago.
+    /// Returns the clients that are connected or disconnected within `GONE_AFTER`.
     pub(super) fn list(&self) -> Vec<PlaintextClient> {
         let mut clients = self.0.lock();
         forget(&mut clients);

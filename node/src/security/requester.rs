@@ -1,4 +1,5 @@
-//! The sender of a request: what its connection and its call prove, by the current certificates and keys.
+//! Authenticates and authorizes the sender of a request, by verifying its certificate or bearer token against
+//! the current CAs and token signing keys.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -18,20 +19,20 @@ use crate::{
     net::ConnectionInfo,
 };
 
-/// The other end of a connection.
+/// The remote end of a connection.
 pub(crate) struct RemoteEnd {
     tls: bool,
-    /// The certificate that it has shown, and those between it and its signer.
+    /// The certificate that the remote end presented, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
-    /// The last caller, so that signatures are not checked for every request.
+    /// The most recently authenticated caller, cached to avoid verifying signatures on every request.
     last: ArcSwapOption<CachedPrincipal>,
-    /// Counts it while the connection lives.
+    /// The gauge of open connections, decremented on drop.
     open: IntGauge,
-    /// Says who comes without TLS.
+    /// Keeps a plaintext client listed in the security status while this connection is open.
     _visit: Option<PlaintextConnection>,
 }
 
-/// A caller's identity, until it expires or the security folder changes.
+/// A caller's identity, valid until it expires or the security directory changes.
 struct CachedPrincipal {
     revision: u64,
     authorization: Option<HeaderValue>,
@@ -46,10 +47,10 @@ enum Principal {
     Nobody,
 }
 
-/// The sender of a call, or of all that comes on a stream.
+/// The credentials of the sender of a request or of a whole stream.
 #[derive(Clone)]
 pub(crate) struct Requester {
-    /// None without a security folder.
+    /// `None` if security is disabled.
     other: Option<Arc<RemoteEnd>>,
     authorization: Option<HeaderValue>,
 }
@@ -87,12 +88,12 @@ impl Requester {
         Self::new(request.extensions(), request.metadata().as_ref())
     }
 
-    /// The same, before gRPC has looked at it.
+    /// Extracts the credentials from an HTTP request that tonic has not decoded yet.
     pub(crate) fn of_http<T>(request: &http::Request<T>) -> Self {
         Self::new(request.extensions(), request.headers())
     }
 
-    /// Of a connection that carries no calls.
+    /// Uses only the connection's credentials, for connections without per-request headers.
     pub(crate) fn on(other: Option<Arc<RemoteEnd>>) -> Self {
         Self {
             other,
@@ -108,10 +109,10 @@ impl Requester {
         Self { other, authorization }
     }
 
-    /// The sender's identity.
+    /// Returns the sender's identity, from the connection's cache if possible.
     ///
     /// # Errors
-    /// If what was shown does not hold, or plaintext is refused.
+    /// If the certificate or token is invalid, or the connection is plaintext and TLS is required.
     fn known(&self, revision: &Revision) -> Result<Arc<CachedPrincipal>, Failure> {
         let last = self.other.as_ref().and_then(|other| other.last.load_full());
         if let Some(last) = last
@@ -134,7 +135,7 @@ impl Requester {
         Ok(known)
     }
 
-    /// The sender's identity, and until when that holds.
+    /// Authenticates the sender. Returns its identity and the expiry of its credentials in Unix seconds.
     fn identify(&self, revision: &Revision) -> Result<(Principal, u64), Failure> {
         let (tls, chain) = match &self.other {
             Some(other) => (other.tls, other.chain.as_slice()),
@@ -180,27 +181,28 @@ impl Requester {
 }
 
 impl Security {
-    /// Records the other end of a connection with TLS, by the certificates that it has shown.
+    /// Creates the remote end of a TLS connection from the certificate chain that it presented.
     pub(crate) fn meets(&self, chain: Vec<CertificateDer<'static>>) -> Arc<RemoteEnd> {
         RemoteEnd::new(true, chain, &self.metrics.tls, None)
     }
 
-    /// The same of one without TLS. `client`: its address, unless it should be a node.
+    /// Creates the remote end of a plaintext connection. `client` is its address, or `None` on the peer port.
     pub(crate) fn meets_in_plaintext(&self, client: Option<IpAddr>) -> Arc<RemoteEnd> {
         let visit = client.and_then(|from| self.plaintext_clients.visit(from));
         RemoteEnd::new(false, Vec::new(), &self.metrics.plaintext, visit)
     }
 
-    /// Whether somebody may do something.
+    /// Authorizes an action, and counts a denial in the metrics.
     ///
     /// # Errors
-    /// Who may not do what, and how to allow it.
+    /// If authentication fails or the action is denied. A denial names the caller, the action and how to
+    /// grant it.
     pub(crate) fn check(&self, requester: &Requester, wish: Action<'_>) -> Result<(), Failure> {
         let judged = self.judge(requester, wish);
         judged.inspect_err(|failure| self.metrics.denied(failure.reason.name()))
     }
 
-    /// The same where a no refuses nothing.
+    /// Returns true if the action is allowed. Unlike [`Self::check`], does not count a denial.
     pub(crate) fn allows(&self, requester: &Requester, wish: Action<'_>) -> bool {
         self.judge(requester, wish).is_ok()
     }
@@ -229,10 +231,11 @@ impl Security {
         })
     }
 
-    /// Whether somebody is a node of this cluster, as far as the step that it has reached can tell.
+    /// Checks that the sender is a node of this cluster. Before the TLS step `guard`, any plaintext
+    /// connection passes.
     ///
     /// # Errors
-    /// If not.
+    /// If the sender is not authenticated as a node.
     pub(crate) fn check_peer(&self, requester: &Requester) -> Result<(), Failure> {
         let revision = self.in_use.load();
         let Some(revision) = revision.as_ref() else {

@@ -1,8 +1,10 @@
-//! Tokens of service accounts: JSON Web Tokens (RFC 7519), checked without asking anybody.
+//! Offline verification of service account tokens, which are JSON Web Tokens (RFC 7519).
 //!
-//! The key says how a token must be signed, so a token cannot choose how it is to be checked: RS256, ES256 or
-//! ES384. Kubernetes also signs with keys of P-521, which `ring` does not know (`signerFromECDSAPrivateKey` in
-//! <https://github.com/kubernetes/kubernetes/blob/master/pkg/serviceaccount/jwt.go>). The operator says so.
+//! The signing key determines the algorithm (RS256, ES256 or ES384), so a token cannot choose how it is
+//! verified. Kubernetes can also sign with P-521 keys, which `ring` does not support
+//! (`signerFromECDSAPrivateKey` in
+//! <https://github.com/kubernetes/kubernetes/blob/master/pkg/serviceaccount/jwt.go>). The operator reports
+//! that case.
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -14,13 +16,13 @@ use ring::signature::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 
-/// Clocks may differ by this much. Kubernetes allows the same: `DefaultLeeway` of go-jose, which
-/// <https://github.com/kubernetes/kubernetes/blob/master/pkg/serviceaccount/claims.go> goes by.
+/// The tolerated clock skew. Kubernetes tolerates the same: go-jose's `DefaultLeeway`, used by
+/// <https://github.com/kubernetes/kubernetes/blob/master/pkg/serviceaccount/claims.go>.
 const LEEWAY_S: u64 = 60;
-/// How the subject of a service account's token begins: `MakeUsername` in the same file.
+/// The prefix of the `sub` claim in a service account token: `MakeUsername` in Kubernetes' `claims.go`.
 const SUBJECT: &str = "system:serviceaccount:";
 
-/// Whose tokens are taken.
+/// A token verifier: the trusted signing keys, and the required issuer and audience.
 pub(super) struct Tokens {
     keys: Vec<SigningKey>,
     issuer: String,
@@ -29,7 +31,7 @@ pub(super) struct Tokens {
 
 struct SigningKey {
     id: Option<String>,
-    /// What a token that it has signed says of that.
+    /// The `alg` header value that tokens signed with this key must have.
     algorithm: &'static str,
     public: PublicKey,
 }
@@ -39,11 +41,11 @@ enum PublicKey {
         n: Vec<u8>,
         e: Vec<u8>,
     },
-    /// A point, uncompressed.
+    /// The curve's algorithm and the uncompressed public point.
     Ecdsa(&'static EcdsaVerificationAlgorithm, Vec<u8>),
 }
 
-/// RFC 7517. Keys of other kinds are passed over.
+/// A JSON Web Key Set (RFC 7517). Keys of unsupported types are ignored.
 #[derive(Deserialize)]
 struct KeySet {
     keys: Vec<Jwk>,
@@ -64,7 +66,7 @@ struct Jwk {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// What a reader must understand, which this one does not (RFC 7515, 4.1.11).
+    /// Critical extensions (RFC 7515, 4.1.11). None is supported, so a token with this field is rejected.
     crit: Option<serde_json::Value>,
 }
 
@@ -86,10 +88,10 @@ enum Audience {
 }
 
 impl Tokens {
-    /// As the policy says.
+    /// Creates the verifier from the security policy.
     ///
     /// # Errors
-    /// If its keys are no key set.
+    /// If `tokenKeys` is not a JSON Web Key Set.
     pub(super) fn of(policy: &Policy) -> anyhow::Result<Self> {
         let keys = if policy.token_keys.is_null() {
             Vec::new()
@@ -103,10 +105,11 @@ impl Tokens {
         })
     }
 
-    /// The caller that has sent this as `authorization`, and until when that holds.
+    /// Verifies the value of an `authorization` header. Returns the caller and the token's expiry in Unix
+    /// seconds, including the leeway.
     ///
     /// # Errors
-    /// Why it is refused. Nothing of it is told before its signature holds.
+    /// The reason for the rejection. It reveals nothing about the claims unless the signature is valid.
     pub(super) fn check(&self, authorization: &[u8], now_s: u64) -> Result<(Caller, u64), String> {
         let malformed = || "it is no token of a service account".to_owned();
         let text = str::from_utf8(authorization).map_err(|_| malformed())?;
@@ -175,7 +178,7 @@ impl SigningKey {
         })
     }
 
-    /// Whether a token may have been signed with it.
+    /// Returns true if the token header's algorithm and key id match this key.
     fn is(&self, header: &Header) -> bool {
         let same = self
             .id

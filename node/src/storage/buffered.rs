@@ -1,15 +1,15 @@
-//! A [`Store`] behind a buffer in memory: writes return before they are in the log. Paper: §6.1 (the object
-//! buffer).
+//! A [`Store`] with an in-memory write buffer: writes return before they reach the write-ahead log. Paper:
+//! §6.1 (the object buffer).
 //!
 //! ```text
 //!   write, unsynced ─▶ buffer ─────────── sync, a synced write, or BYTES_MAX reached ──────────▶ inner store
 //!   reads, pages ────▶ buffer, then inner store
 //! ```
 //!
-//! This store does not keep the second half of rule 4 of [`Store`]: a batch that was written without sync is
-//! lost when the *process* is killed, not only when the power fails. The lost writes are always the last
-//! ones, because the buffer goes into the inner store as one batch. The writer calls [`Store::sync`] on a
-//! timer, so at most one period of the timer is lost.
+//! This store breaks the second half of rule 4 of [`Store`]: an unsynced batch is lost when the *process* is
+//! killed, not only in a power failure. Only the most recent writes can be lost, because the buffer is
+//! flushed to the inner store as one batch. The writer calls [`Store::sync`] periodically, so at most one
+//! sync interval is lost.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,27 +24,27 @@ use super::{
     StoreError, inside, until_bytes,
 };
 
-/// A store whose unsynced writes wait in memory.
+/// A store that buffers unsynced writes in memory.
 #[derive(Debug)]
 pub struct BufferedStore<S> {
     inner: S,
-    /// Bytes of keys and values beyond which the buffer is written to the log.
+    /// The buffer is flushed to the log when its keys and values exceed this size.
     bytes_max: usize,
     buffer: RwLock<Buffer>,
-    /// Held during a write, so that the buffer need not be locked while the disk is busy: readers go on.
+    /// Serializes writes, so that `buffer` need not be locked during disk I/O and readers are not blocked.
     writing: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Buffer {
-    /// In the order in which they were written.
+    /// The buffered changes, in write order.
     batch: Batch,
-    /// What the batch comes to: the last value of each key, none if it was deleted.
+    /// The latest value of each key in `batch`, or `None` if the key was deleted.
     latest: BTreeMap<(Space, Bytes), Option<Bytes>>,
 }
 
 impl<S: Store> BufferedStore<S> {
-    /// Puts a buffer of the given size before a store.
+    /// Wraps `inner` with a buffer of `bytes_max` bytes.
     pub fn new(inner: S, bytes_max: usize) -> Self {
         Self {
             inner,
@@ -54,13 +54,14 @@ impl<S: Store> BufferedStore<S> {
         }
     }
 
-    /// Bytes of keys and values that a kill would lose now.
+    /// Returns the size of the buffered keys and values, which a process crash would lose.
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.read().batch.bytes()
     }
 
-    /// Writes the buffer as one batch. Meanwhile its content is in the buffer or in both places, never in none, and
-    /// nothing newer is in the inner store: a reader never sees half a batch. After an error the buffer stays.
+    /// Writes the buffer to the inner store as one batch, and clears it on success. During the flush, each
+    /// change is in the buffer or in both places, and the inner store has nothing newer, so readers never see
+    /// a partial batch.
     fn flush(&self, sync: bool) -> Result<(), StoreError> {
         let batch = self.buffer.read().batch.clone();
         self.inner.write(batch, sync)?;
@@ -70,7 +71,7 @@ impl<S: Store> BufferedStore<S> {
 }
 
 impl Buffer {
-    /// What it says of a key; `OnDisk` if nothing.
+    /// Returns the buffered value of a key, or `OnDisk` if the buffer has no change for it.
     fn get(&self, space: Space, key: &[u8]) -> Cached {
         if self.latest.is_empty() {
             return Cached::OnDisk;
@@ -95,7 +96,7 @@ impl<S: Store> Store for BufferedStore<S> {
         let buffered = self.buffer.read().get(space, key);
         match buffered {
             Cached::Known(value) => Ok(value),
-            // If the buffer is flushed now, the inner store has more than was asked for: what was written since.
+            // A concurrent flush can only make the inner store return a newer value.
             Cached::OnDisk => self.inner.get(space, key),
         }
     }
@@ -147,7 +148,8 @@ impl<S: Store> Store for BufferedStore<S> {
     }
 
     fn scan(&self, space: Space, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError> {
-        // Held over the whole page: a flush and a later batch in between could show one half of that batch.
+        // Hold the lock for the whole page. Otherwise a flush followed by a new batch could expose half of
+        // that batch.
         let buffer = self.buffer.read();
         if buffer.latest.is_empty() {
             return self.inner.scan(space, range, limit);
@@ -207,7 +209,7 @@ impl<S: Store> Store for BufferedStore<S> {
         keys: &[Bytes],
         bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
-        // Held over all of them, as for a page.
+        // Hold the lock for all keys, as in `scan`.
         let buffer = self.buffer.read();
         let values = self.inner.get_sorted(space, keys, bytes)?;
         let newest = keys
@@ -228,7 +230,7 @@ impl<S: Store> Store for BufferedStore<S> {
     }
 
     fn take_in(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
-        // The inner store must know what is to stay.
+        // Flush first, because the inner store must see all existing records to preserve them.
         self.sync()?;
         self.inner.take_in(run)
     }
@@ -250,7 +252,7 @@ impl<S: Store> Store for BufferedStore<S> {
         Ok(estimate)
     }
 
-    /// What is only in the buffer has not come to the store.
+    /// Excludes writes that are still buffered.
     fn counters(&self) -> StoreCounters {
         self.inner.counters()
     }
@@ -267,7 +269,7 @@ impl<S: Store> Store for BufferedStore<S> {
     }
 }
 
-/// The entries of a range of the inner store, read page by page as they are needed.
+/// A cursor over a range of the inner store, which reads pages on demand.
 struct Pages<'a, S> {
     store: &'a S,
     space: Space,
@@ -325,7 +327,7 @@ mod tests {
         store.get(Space::Data, key.as_bytes()).unwrap().is_some()
     }
 
-    /// D42: a get sees what is not yet in the log; a kill loses that and nothing else.
+    /// A get sees writes that are not yet in the log. A process crash loses only those writes.
     #[test]
     fn unsynced_writes_wait_in_memory_and_are_read_from_there() {
         let inner = MemoryStore::new();
@@ -347,7 +349,7 @@ mod tests {
         assert!(has(&store, "c") && !has(&inner, "c"));
     }
 
-    /// D34: what asks for a sync gets it, with everything before it.
+    /// A synced write also syncs all earlier buffered writes.
     #[test]
     fn a_synced_write_takes_the_buffer_along() {
         let inner = MemoryStore::new();

@@ -1,4 +1,4 @@
-//! One test suite for every [`Store`]. An implementation describes itself as a [`Subject`] and calls
+//! The conformance test suite for every [`Store`]. An implementation provides a [`Subject`] and invokes
 //! [`suite!`].
 
 use std::{collections::BTreeMap, ops::Bound, path::Path, sync::Arc};
@@ -13,24 +13,25 @@ use super::{
     rocks::{RocksOptions, RocksStore},
 };
 
-/// A store that can lose its process.
+/// A store under test, with a way to simulate a process crash.
 pub(crate) trait Subject {
     fn create() -> Self;
     fn store(&self) -> &dyn Store;
-    /// Ends the process at once, as `kill -9` does, and opens what it left.
+    /// Simulates `kill -9`, then reopens the store.
     fn kill(&mut self);
 }
 
-/// The twin: its unsynced writes are safe from the end of a process that it does not have.
+/// The in-memory store. A simulated process crash has no effect on it, so its unsynced writes survive.
 pub(crate) struct MemorySubject(pub(crate) MemoryStore);
 
-/// RocksDB in a directory of its own.
+/// A RocksDB store in a temporary directory.
 pub(crate) struct RocksSubject {
     pub(crate) store: Arc<RocksStore>,
     directory: tempfile::TempDir,
 }
 
-/// A buffer in front of each of them that is flushed now and then. It gives up what a kill takes, and nothing else.
+/// Either store behind a small write buffer. The only guarantee that it gives up is that unsynced writes
+/// survive a process crash.
 pub(crate) struct BufferedSubject<S> {
     store: BufferedStore<S>,
     _directory: Option<tempfile::TempDir>,
@@ -67,7 +68,7 @@ impl Subject for BufferedSubject<RocksStore> {
     fn kill(&mut self) {}
 }
 
-/// So small that some writes of every test are flushed, and some are not.
+/// Small enough that every test has both flushed and buffered writes.
 const BUFFER_BYTES: usize = 16;
 
 impl Subject for MemorySubject {
@@ -95,7 +96,7 @@ impl Subject for RocksSubject {
         &*self.store
     }
 
-    /// Copies the files as they are while the store is still open: that is what a killed process leaves.
+    /// Copies the files while the store is still open, which gives the state that a killed process leaves.
     fn kill(&mut self) {
         let directory = copy(self.directory.path());
         self.store = Arc::new(open(directory.path()));
@@ -317,7 +318,8 @@ fn a_page_ends_at_its_limits_and_its_range(subject: &impl Subject) {
         &["d"],
         true,
     );
-    // Each entry has 6 bytes; the one that reaches the limit is the last, and there is always a first.
+    // Each entry has 6 bytes. The entry that reaches the limit ends the page, and the first entry is always
+    // included.
     check(ALL, max, 7, &["a", "b"], false);
     check(ALL, max, 0, &["a"], false);
 }
@@ -426,7 +428,8 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
     ]
 }
 
-/// Random batches and pages against a map. The one store serves all cases: its content goes on with the model's.
+/// Compares random batches and scans with a map as the model. All cases share one store, so the model
+/// persists across cases too.
 fn it_behaves_like_a_map(subject: &impl Subject) {
     let store = subject.store();
     let model = std::cell::RefCell::new(Model::new());

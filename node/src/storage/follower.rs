@@ -58,7 +58,7 @@ impl GarbageTracker {
     }
 }
 
-/// Follows the store of a node's own data.
+/// Forwards changes in the node's data store to the Merkle trees, the garbage tracker and the watch journal.
 pub(crate) struct DataFollower {
     trees: Arc<PartitionTrees>,
     garbage: Arc<GarbageTracker>,

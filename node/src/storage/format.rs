@@ -1,36 +1,37 @@
-//! The envelope of the records in [`Space::Meta`], and the marker that names the format of the whole store.
+//! The checksummed envelope of records in [`Space::Meta`], and the marker with the store's format version.
 //!
 //! ```text
 //!   value   format version, 1 byte ‖ CRC-32C, 4 bytes big-endian ‖ payload
 //! ```
 //!
-//! The checksum covers key, format version and payload, so it finds a record in the place of another one as
-//! well as a flipped bit. Key states and epoch entries need no envelope: their own encoding has a format
-//! version and a checksum.
+//! The checksum covers the key, format version and payload, so it detects a value stored under the wrong key
+//! as well as a flipped bit. Key states and epoch entries need no envelope, because their own encoding has a
+//! format version and a checksum.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Batch, ScanLimit, Space, Store, StoreError, keys::meta};
 
-/// Version of the layout of the store as a whole: its spaces, keys and envelopes. Grows when an older release could no
-/// longer read it: 2 has the space `marks`, without which a store of format 1 is one of format 2.
+/// Version of the store's overall layout: key spaces, keys and envelopes. It is incremented when older
+/// releases can no longer read the store. Format 2 differs from format 1 only by adding the `marks` key
+/// space.
 pub const STORE_FORMAT: u8 = 2;
 
 const HEADER_BYTES: usize = 5;
 
-/// A value that has been checked.
+/// An unwrapped value whose checksum and version are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedValue {
-    /// Its format version, 1..=the newest one known.
+    /// The format version, from 1 to the newest supported version.
     pub version: u8,
-    /// Its content, sharing the value's memory.
+    /// The content. Shares its memory with the stored value.
     pub payload: Bytes,
 }
 
-/// Why a marker keeps a store shut.
+/// A reason why the format check rejects a store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// Another program's data, or a directory given by mistake.
+    /// The store has data but no marker: it belongs to another application, or the directory is wrong.
     #[error(
         "it holds data but no format marker, so it is not the store of a Dynamo node; give --data-dir the right \
          directory, or an empty one"
@@ -47,7 +48,7 @@ pub enum FormatError {
     Store(#[from] StoreError),
 }
 
-/// Wraps a payload in format version `version` for its place.
+/// Wraps `payload` in an envelope with format version `version`, to be stored under `key`.
 pub fn seal(version: u8, key: &[u8], payload: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(HEADER_BYTES + payload.len());
     bytes.put_u8(version);
@@ -56,11 +57,11 @@ pub fn seal(version: u8, key: &[u8], payload: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// Checks a value that was read from its place, and unwraps it. `known` is the newest version the caller understands;
-/// `attempted` describes what it was doing, for the error.
+/// Verifies and unwraps a value that was read from `key`. `known` is the newest version that the caller
+/// supports. `attempted` describes the operation, for the error message.
 ///
 /// # Errors
-/// `Damaged` if the checksum does not match, `NewerFormat` if the version is beyond `known`.
+/// Returns `Damaged` if the checksum does not match, and `NewerFormat` if the version exceeds `known`.
 pub fn open(
     known: u8,
     key: &[u8],
@@ -101,10 +102,11 @@ pub fn open(
     }
 }
 
-/// Checks that an open store is of a format this release knows; marks one that is empty or of an older format.
+/// Checks that this release supports the store's format. Writes the current format marker if the store is
+/// empty or has an older format.
 ///
 /// # Errors
-/// If it is newer, or holds data without a marker, or cannot be read or written.
+/// Fails if the format is newer, if the store has data but no marker, or if it cannot be read or written.
 pub fn claim(store: &dyn Store) -> Result<(), FormatError> {
     if let Some(value) = store.get(Space::Meta, meta::FORMAT)? {
         let opened = open(u8::MAX, meta::FORMAT, &value, || {
@@ -140,14 +142,14 @@ fn mark(store: &dyn Store) -> Result<(), FormatError> {
     Ok(store.write(batch, true)?)
 }
 
-/// The format version that a marker names, if it is one.
+/// Returns the format version of a marker, or `None` if the marker is invalid.
 pub(super) fn version_of(marker: &Bytes) -> Option<u8> {
     open(u8::MAX, meta::FORMAT, marker, String::new)
         .ok()
         .map(|opened| opened.version)
 }
 
-/// The marker of a format version.
+/// Encodes the marker for a format version.
 pub(super) fn marker(version: u8) -> Bytes {
     seal(version, meta::FORMAT, b"dynamo")
 }
@@ -167,7 +169,7 @@ mod tests {
         })
     }
 
-    /// The layout is on users' disks: this test may grow, never change.
+    /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
     fn the_layout_of_an_envelope_never_changes() {
         assert_eq!(

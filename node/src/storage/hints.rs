@@ -1,18 +1,19 @@
-//! Hints: writes that this node keeps for other nodes until they can take them. Paper: §4.6.
+//! Storage for hinted handoff: writes that this node holds for other nodes until they can accept them. Paper:
+//! §4.6.
 //!
-//! Hints have a second store with a writer of its own. So they neither fill a node's own data nor wait behind
-//! it. The hints of one owner are one range of keys. A hint is a record like any other: writes for the same
-//! owner and key are merged. A fallback that coordinates a write itself keeps the epoch of that record beside
-//! the hint.
+//! Hints live in a second store with its own writer, so they neither mix with the node's own data nor queue
+//! behind its writes. Each owner's hints form one key range. A hint is an ordinary record: writes for the
+//! same owner and key are merged. A fallback node that coordinates a write stores the record's epoch entry
+//! next to the hint.
 //!
 //! ```text
-//!   hint, coordinate ──▶ writer ──▶ store of hints ◀── read: all owners' hints for a key, merged
-//!                                                  ◀── scan: one owner's hints, to deliver
-//!                                                  ◀── remove_if: the hint is still the same
+//!   hint, coordinate ──▶ writer ──▶ hint store ◀── read: all owners' hints for a key, merged
+//!                                              ◀── scan: one owner's hints, for delivery
+//!                                              ◀── remove_if: delete a hint if it is unchanged
 //! ```
 //!
-//! The room for hints is bounded. Beyond it the node declines hints, and the coordinator asks another
-//! fallback. Anti-entropy repairs what no hint has brought.
+//! The total size of the hints is limited. At the limit the node declines new hints, and the coordinator
+//! tries another fallback node. Anti-entropy repairs the writes that no hint delivers.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +38,7 @@ use super::{
     },
 };
 
-/// The hints on this node; clones are the same store.
+/// A handle to this node's hints. Clones share the same store.
 #[derive(Clone)]
 pub struct HintStore {
     store: Arc<dyn Store>,
@@ -47,25 +48,25 @@ pub struct HintStore {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HintCount {
-    /// Keys.
+    /// Number of hints.
     pub records: u64,
-    /// Bytes of keys and states.
+    /// Total size of the keys and states.
     pub bytes: u64,
 }
 
-/// Why a hint was not kept, or one not found or removed.
+/// An error while storing or removing a hint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HintError {
-    /// The room for hints is spent: nothing was done, and another node may have room.
+    /// The hint size limit is reached. Nothing was written, and another node may accept the hint.
     #[error("{0}")]
     Declined(WriteError),
-    /// As for any other write.
+    /// Any other write error.
     #[error("keeping a hint: {0}")]
     Write(WriteError),
 }
 
 impl HintError {
-    /// The writer's own word.
+    /// Returns the underlying writer error.
     pub fn into_write(self) -> WriteError {
         match self {
             Self::Declined(error) | Self::Write(error) => error,
@@ -73,22 +74,22 @@ impl HintError {
     }
 }
 
-/// Why the hints cannot be used.
+/// An error while starting the hint store.
 #[derive(Debug, thiserror::Error)]
 pub enum HintStartError {
-    /// They cannot be counted.
+    /// The existing hints could not be counted.
     #[error("counting the hints on disk: {0}")]
     Count(#[from] StoreError),
-    /// The operating system gives no thread.
+    /// The writer thread could not be spawned.
     #[error("starting the writer of hints: {0}")]
     Thread(#[from] std::io::Error),
 }
 
-/// A hint that waits for its owner.
+/// A hint awaiting delivery to its owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hint {
     pub key: DataKey,
-    /// What the owner is to merge.
+    /// The state for the owner to merge.
     pub state: KeyState,
     /// [`KeyState::digest`] of the state, for [`HintStore::remove_if`].
     pub digest: u64,
@@ -97,20 +98,20 @@ pub struct Hint {
 /// A page of an owner's hints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HintPage {
-    /// Ascending.
+    /// The intact hints, in ascending key order.
     pub entries: Vec<Hint>,
-    /// Hints whose bytes are damaged: they can only be given up, by [`HintStore::remove_corrupt`].
+    /// Keys of corrupt hints. These can only be discarded, with [`HintStore::remove_corrupt`].
     pub damaged: Vec<DataKey>,
-    /// Where the next page begins: behind this key. None: there is none.
+    /// The next page starts after this key. `None` on the last page.
     pub next: Option<DataKey>,
 }
 
 impl HintStore {
-    /// Takes an open store of hints into use: counts what is there (reads all of it once, and so blocks), and starts its
-    /// writer, which shares the node's `mint`. At most `bytes_max` bytes of keys and states are kept.
+    /// Counts the hints in an open store with a blocking full scan, and starts the store's writer, which
+    /// shares the node's `mint`. `bytes_max` limits the total size of the keys and states.
     ///
     /// # Errors
-    /// If the store cannot be read, or holds something else than hints.
+    /// Fails if the store cannot be read or contains keys that are not hint keys.
     pub fn start(
         store: Arc<dyn Store>,
         mint: Mint,
@@ -132,15 +133,15 @@ impl HintStore {
         Ok((hints, failure))
     }
 
-    /// Tells one more follower of every hint that changes from now on. Only the first call counts.
+    /// Registers an observer of all later hint changes. Only the first call has an effect.
     pub fn tell(&self, follower: Arc<dyn Follower>) {
         self.ledger.next.get_or_init(|| follower);
     }
 
-    /// Keeps a write for its owner, merged with what is kept already.
+    /// Stores a write as a hint for `owner`, merging it with any existing hint for the key.
     ///
     /// # Errors
-    /// `Declined` if there is no room; else see [`WriteError`].
+    /// Returns `Declined` if the hint size limit is reached. For other errors see [`WriteError`].
     pub async fn hint(
         &self,
         owner: &MemberId,
@@ -154,11 +155,11 @@ impl HintStore {
             .await?)
     }
 
-    /// Coordinates a client's write as a fallback, and keeps it for its owner; see [`Writer::coordinate`]. The node's own
-    /// record of the key, if it has one, has no part in it.
+    /// Coordinates a client's write as a fallback node, and stores it as a hint for `owner`. See
+    /// [`Writer::coordinate`]. The node's own record of the key, if any, is neither read nor changed.
     ///
     /// # Errors
-    /// `Declined` if there is no room; else see [`WriteError`].
+    /// Returns `Declined` if the hint size limit is reached. For other errors see [`WriteError`].
     pub async fn coordinate(
         &self,
         owner: &MemberId,
@@ -170,10 +171,10 @@ impl HintStore {
         Ok(self.writer.coordinate(place, intent, sync).await?)
     }
 
-    /// What is kept for a key, for whichever owners, merged; none if nothing is.
+    /// Returns the merged hints of all owners for a key, or `None` if there are none.
     ///
     /// # Errors
-    /// If a hint cannot be read: that is never the same as none.
+    /// Fails if a hint cannot be read. Callers must not treat an error as a missing hint.
     pub async fn read(&self, key: &DataKey) -> Result<Option<KeyState>, StoreError> {
         let mut merged = None;
         for owner in self.owners().into_keys() {
@@ -184,10 +185,10 @@ impl HintStore {
         Ok(merged)
     }
 
-    /// What is kept for a key on behalf of one owner; none if nothing is.
+    /// Returns `owner`'s hint for a key, if any.
     ///
     /// # Errors
-    /// As [`HintStore::read`].
+    /// Same as [`HintStore::read`].
     pub async fn read_for(&self, owner: &MemberId, key: &DataKey) -> Result<Option<KeyState>, StoreError> {
         let place = RecordLocation::hint(owner, key);
         let value = match self.store.get_cached(Space::Data, place.as_bytes())? {
@@ -200,20 +201,20 @@ impl HintStore {
         value.map(|value| records::decode(&place, value)).transpose()
     }
 
-    /// True while none is kept for anybody.
+    /// Returns true if there are no hints for any owner.
     pub fn is_empty(&self) -> bool {
         self.ledger.counts.lock().is_empty()
     }
 
-    /// For whom hints are kept, and how many.
+    /// Returns the number and size of the hints for each owner.
     pub fn owners(&self) -> BTreeMap<MemberId, HintCount> {
         self.ledger.counts.lock().clone()
     }
 
-    /// One page of an owner's hints, those behind a key of an earlier page.
+    /// Returns one page of `owner`'s hints, starting after the key `after`.
     ///
     /// # Errors
-    /// If the store cannot read them.
+    /// Fails if the store cannot be read.
     pub async fn scan(
         &self,
         owner: &MemberId,
@@ -224,10 +225,10 @@ impl HintStore {
         look(&self.store, READING, move |store| page(store, &range, limit)).await
     }
 
-    /// Whether any hint is kept for a key in a range of hashes, such as a partition, for any owner.
+    /// Returns true if any owner has a hint in the hash range, for example in one partition.
     ///
     /// # Errors
-    /// If the store cannot be read.
+    /// Fails if the store cannot be read.
     pub async fn any_in(&self, hashes: &RangeInclusive<u64>) -> Result<bool, StoreError> {
         let owners: Vec<_> = self.owners().into_keys().collect();
         let hashes = hashes.clone();
@@ -243,9 +244,9 @@ impl HintStore {
         .await
     }
 
-    /// Removes a hint that its owner has acknowledged, if it is still the one that was delivered: one that grew since
-    /// stays, and false is returned. Durable when it returns, so that no loss of power brings back a hint after the node
-    /// said that it has none.
+    /// Deletes a hint that its owner has acknowledged, if it still has the delivered `digest`. Returns false
+    /// and keeps the hint if it has changed since. The deletion is durable on return, so a power failure
+    /// cannot resurrect a hint after the node has reported having none.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -256,7 +257,7 @@ impl HintStore {
         Ok(removed.is_some())
     }
 
-    /// Gives up a hint whose bytes are damaged; one that can be read stays.
+    /// Deletes a hint if it is corrupt. A readable hint is kept.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -267,29 +268,29 @@ impl HintStore {
         Ok(())
     }
 
-    /// The store behind it.
+    /// Returns the underlying store.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// Numbers of the writer; `budget_spent` counts the hints declined.
+    /// Returns the writer's counters. `budget_spent` is the number of declined hints.
     pub fn counters(&self) -> WriterCounters {
         self.writer.counters()
     }
 
-    /// What the store says of its condition.
+    /// Returns the health of the underlying store.
     ///
     /// # Errors
-    /// If it cannot say.
+    /// Fails if the store cannot report its health.
     pub async fn health(&self) -> Result<Health, StoreError> {
         look(&self.store, READING, Store::health).await
     }
 
-    /// Refuses further hints, writes and syncs those that wait, and leaves the mint to the node's other writer; see
-    /// [`Writer::close`].
+    /// Rejects new hints, then commits and syncs the queued ones. The mint remains usable by the node's data
+    /// writer. See [`Writer::close`].
     ///
     /// # Errors
-    /// If the store failed, now or earlier, or was stopped already.
+    /// Fails if the store has failed, now or earlier, or was already stopped.
     pub async fn stop(&self) -> Result<(), WriteError> {
         self.writer.close().await
     }
@@ -304,7 +305,7 @@ impl From<WriteError> for HintError {
     }
 }
 
-/// How many hints there are of each owner: right after every commit.
+/// The hint counts per owner, updated after every commit. Enforces the hint size limit.
 struct Ledger {
     bytes_max: u64,
     counts: Mutex<BTreeMap<MemberId, HintCount>>,
@@ -325,7 +326,7 @@ impl Follower for Ledger {
             };
             let before = match before {
                 PreviousRecord::Known(before) => before.as_ref(),
-                // Counted when it could be read; the next start counts again.
+                // The old size is unknown, so it stays in the totals until the next start recounts them.
                 PreviousRecord::Unreadable => None,
             };
             let count = counts.entry(owner.clone()).or_default();
@@ -366,13 +367,13 @@ impl std::fmt::Debug for HintStore {
     }
 }
 
-/// What was attempted, for messages.
+/// The operation name for error messages.
 const READING: &str = "reading hints";
 const ONE: ScanLimit = ScanLimit {
     entries: 1,
     bytes: usize::MAX,
 };
-/// Hints that are read at once to be counted.
+/// Page size for counting hints at startup.
 const COUNT_PAGE: ScanLimit = ScanLimit {
     entries: 1024,
     bytes: 4 << 20,

@@ -1,15 +1,15 @@
-//! The byte layouts of keys. No other file knows them.
+//! The byte layouts of storage keys. No other module may depend on them.
 //!
 //! ```text
-//!   data key   key hash, 8 bytes big-endian ‖ length of the bucket's name, 1 byte ‖ bucket ‖ key
-//!   hint key   length of the owner's id, 1 byte ‖ owner ‖ data key: one owner's hints are one range
-//!   meta key   an ASCII name
-//!   entry      0, 1 byte ‖ length of the bucket's name, 1 byte ‖ bucket ‖ key hash ‖ key: index of listings
+//!   data key     key hash, 8 bytes big-endian ‖ bucket name length, 1 byte ‖ bucket ‖ key
+//!   hint key     owner id length, 1 byte ‖ owner ‖ data key (each owner's hints are contiguous)
+//!   meta key     an ASCII name
+//!   index entry  0, 1 byte ‖ bucket name length, 1 byte ‖ bucket ‖ key hash ‖ key (for listings)
 //! ```
 //!
-//! The top bits of the hash are the number of the partition. So each partition is one contiguous range,
-//! however many partitions there are, and doubling their number moves no byte. Paper: §6.2, strategy 3
-//! (partitions that can be moved as a whole).
+//! The top bits of the hash are the partition number. Each partition is therefore one contiguous range for
+//! any partition count, and doubling the count moves no data. Paper: §6.2, strategy 3 (partitions can be
+//! transferred as a unit).
 
 use std::{
     cmp::Ordering,
@@ -28,49 +28,49 @@ pub const BUCKET_BYTES_MAX: usize = u8::MAX as usize;
 
 const HASH_BYTES: usize = 8;
 
-/// A record's place in [`Space::Data`](super::Space::Data) and [`Space::Epochs`](super::Space::Epochs); also a
-/// position in a listing. Ordered as the store orders: by hash, length of the bucket's name, bucket, key.
+/// A record's storage key in [`Space::Data`](super::Space::Data) and [`Space::Epochs`](super::Space::Epochs),
+/// also used as a listing position. Sorts in store order: by hash, bucket name length, bucket, then key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DataKey(Bytes);
 
-/// Why a data key cannot be built or read.
+/// An error while building or parsing a storage key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The bucket's name does not fit.
+    /// The bucket name is longer than [`BUCKET_BYTES_MAX`].
     #[error("a bucket's name has {0} bytes, at most {BUCKET_BYTES_MAX} can be stored")]
     BucketTooLong(usize),
-    /// The bytes are not a data key.
+    /// The input ends inside the hash or the bucket name.
     #[error("{0} bytes are not a data key: they end inside the hash or the bucket's name")]
     Truncated(usize),
-    /// The bucket's name is not text.
+    /// The bucket name is not valid UTF-8.
     #[error("a data key's bucket is not UTF-8")]
     BucketNotText,
-    /// A hint's key begins with something else than the id of a member.
+    /// A hint key does not start with a valid member id.
     #[error("a hint's owner is not the id of a member")]
     OwnerNotAMember,
-    /// The hash is not that of bucket and key.
+    /// The stored hash does not match the bucket and key.
     #[error("a data key's hash is {found}, that of its bucket and key is {expected}")]
     WrongHash {
-        /// As stored.
+        /// The stored hash.
         found: KeyHash,
-        /// As computed.
+        /// The hash computed from the bucket and key.
         expected: KeyHash,
     },
 }
 
 impl DataKey {
-    /// The place of a key of a bucket.
+    /// Builds the storage key for `key` in `bucket`.
     ///
     /// # Errors
-    /// If the bucket's name is too long.
+    /// Fails if the bucket name is too long.
     pub fn new(bucket: &str, key: &[u8]) -> Result<Self, KeyError> {
         Self::with_hash(KeyHash::of(bucket, key), bucket, key)
     }
 
-    /// Like [`DataKey::new`] for a caller that has computed the hash already.
+    /// Like [`DataKey::new`], with a precomputed hash.
     ///
     /// # Errors
-    /// If the bucket's name is too long.
+    /// Fails if the bucket name is too long.
     pub fn with_hash(hash: KeyHash, bucket: &str, key: &[u8]) -> Result<Self, KeyError> {
         let length = u8::try_from(bucket.len()).map_err(|_| KeyError::BucketTooLong(bucket.len()))?;
         let mut bytes = BytesMut::with_capacity(HASH_BYTES + 1 + bucket.len() + key.len());
@@ -81,11 +81,10 @@ impl DataKey {
         Ok(Self(bytes.freeze()))
     }
 
-    /// Takes bytes from a store or a position from a peer, and checks that they are what [`DataKey::new`] makes of
-    /// their bucket and key.
+    /// Parses and validates a key read from a store, or a listing position received from a peer.
     ///
     /// # Errors
-    /// If they are not.
+    /// Fails if the bytes differ from the encoding that [`DataKey::new`] produces for their bucket and key.
     pub fn parse(bytes: Bytes) -> Result<Self, KeyError> {
         let truncated = KeyError::Truncated(bytes.len());
         let length = usize::from(*bytes.get(HASH_BYTES).ok_or(truncated.clone())?);
@@ -114,12 +113,12 @@ impl DataKey {
         self.0.slice(self.key_start()..)
     }
 
-    /// Where the record stands among others.
+    /// Returns the record's position in listing order.
     pub fn position(&self) -> Position {
         Position::of_checked(self.0.clone())
     }
 
-    /// As stored, and as position in a listing.
+    /// Returns the encoding, which is the same in the store and in a listing position.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
@@ -130,13 +129,13 @@ impl DataKey {
 }
 
 impl fmt::Debug for DataKey {
-    /// The hash alone: clients' keys do not belong in logs.
+    /// Prints only the hash, because client keys must not appear in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.hash())
     }
 }
 
-/// The part of a hash range that follows a position.
+/// The data keys of a hash range, optionally starting after a given position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HashRange {
     lower: Bound<Bytes>,
@@ -144,7 +143,7 @@ pub struct HashRange {
 }
 
 impl HashRange {
-    /// All data keys whose hash is in the range, such as a partition's.
+    /// Returns the range of all data keys whose hash is in `hashes`, for example one partition.
     pub fn all(hashes: &RangeInclusive<u64>) -> Self {
         let edge = |hash: u64| Bytes::copy_from_slice(&hash.to_be_bytes());
         Self {
@@ -156,7 +155,8 @@ impl HashRange {
         }
     }
 
-    /// Those of them that follow a position of an earlier page. A position before the range leaves it whole.
+    /// Narrows the range to the keys after `position`, to resume a scan. A position before the range has no
+    /// effect.
     #[must_use]
     pub fn after(mut self, position: &DataKey) -> Self {
         let start = match &self.lower {
@@ -169,7 +169,7 @@ impl HashRange {
         self
     }
 
-    /// As [`Store::scan`](super::Store::scan) takes it.
+    /// Returns the bounds for [`Store::scan`](super::Store::scan).
     pub fn as_range(&self) -> KeyRange<'_> {
         (
             self.lower.as_ref().map(AsRef::as_ref),
@@ -178,10 +178,10 @@ impl HashRange {
     }
 }
 
-/// What the entries of the index of listings begin with; no name does.
+/// The first byte of every listing index entry. No metadata record's name starts with it.
 const ENTRY: u8 = 0;
 
-/// The entry of a record in the index of [listings](super::listed).
+/// Returns the [listing index](super::listed) entry for a data key.
 pub(super) fn entry_of(data_key: &[u8]) -> Bytes {
     let (hash, rest) = data_key.split_at(HASH_BYTES);
     let (bucket, key) = rest.split_at(1 + usize::from(rest[0]));
@@ -193,10 +193,10 @@ pub(super) fn key_of_entry(entry: &[u8]) -> Option<&[u8]> {
     entry.get(2 + usize::from(*entry.get(1)?) + HASH_BYTES..)
 }
 
-/// The data key that an entry names.
+/// Returns the data key that a listing index entry refers to.
 ///
 /// # Errors
-/// If the bytes are no entry.
+/// Fails if the entry is malformed.
 pub(super) fn named_by(entry: &[u8]) -> Result<DataKey, KeyError> {
     let truncated = || KeyError::Truncated(entry.len());
     let length = usize::from(*entry.get(1).ok_or_else(truncated)?);
@@ -207,7 +207,8 @@ pub(super) fn named_by(entry: &[u8]) -> Result<DataKey, KeyError> {
     DataKey::parse([hash, bucket, key].concat().into())
 }
 
-/// The entries of one bucket for a range of hashes, as [`Store::scan`](super::Store::scan) takes them.
+/// The key range of one bucket's listing index entries within a hash range, for
+/// [`Store::scan`](super::Store::scan).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EntryRange {
     lower: Bound<Bytes>,
@@ -215,10 +216,11 @@ pub(super) struct EntryRange {
 }
 
 impl EntryRange {
-    /// Those alone that follow a position of an earlier page, which may be that of another bucket's record.
+    /// Creates the range. If `after` is given, the range starts after that position, which may be a record of
+    /// a different bucket.
     ///
     /// # Errors
-    /// If the bucket's name is too long.
+    /// Fails if the bucket name is too long.
     pub(super) fn new(
         bucket: &str,
         hashes: &RangeInclusive<u64>,
@@ -230,7 +232,7 @@ impl EntryRange {
             let mut bytes = prefix.clone();
             match hash {
                 Some(hash) => bytes.extend(hash.to_be_bytes()),
-                // No text has a byte 0xff, and a length without a name is 0.
+                // Cannot overflow: UTF-8 has no 0xff byte, and for an empty name this is the length byte, 0.
                 None => bytes[1 + bucket.len()] += 1,
             }
             Bytes::from(bytes)
@@ -258,16 +260,16 @@ impl EntryRange {
     }
 }
 
-/// Where a writer keeps a record: at its data key; in the store of hints, below the owner's id.
+/// The storage key of a record: its data key, prefixed with the owner's member id in the hint store.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordLocation {
     bytes: Bytes,
-    /// Where the data key begins.
+    /// Offset of the data key in `bytes`.
     key_at: usize,
 }
 
 impl RecordLocation {
-    /// Of the hint that is kept for a member.
+    /// Returns the storage key of the hint for `key` that is held for `owner`.
     pub fn hint(owner: &MemberId, key: &DataKey) -> Self {
         let mut bytes = owner_prefix(owner);
         let key_at = bytes.len();
@@ -278,10 +280,10 @@ impl RecordLocation {
         }
     }
 
-    /// Takes the key of a stored hint apart.
+    /// Splits a hint's storage key into its owner and data key.
     ///
     /// # Errors
-    /// If it does not begin with a member's id, or no data key follows.
+    /// Fails unless the bytes are a valid member id followed by a valid data key.
     pub fn parse_hint(bytes: &Bytes) -> Result<(MemberId, DataKey), KeyError> {
         let truncated = || KeyError::Truncated(bytes.len());
         let length = usize::from(*bytes.first().ok_or_else(truncated)?);
@@ -291,22 +293,23 @@ impl RecordLocation {
         Ok((owner, DataKey::parse(bytes.slice(1 + length..))?))
     }
 
-    /// As stored.
+    /// Returns the encoded storage key.
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The hash of the record's key.
+    /// Returns the hash of the record's key.
     pub fn hash(&self) -> KeyHash {
         hash_of(&self.bytes[self.key_at..])
     }
 
-    /// The record's key, without the owner of a hint.
+    /// Returns the record's data key, without a hint's owner prefix.
     pub fn data_key(&self) -> DataKey {
         DataKey(self.bytes.slice(self.key_at..))
     }
 
-    /// Its entry in the index of [listings](super::listed); hints are not listed.
+    /// Returns the record's [listing index](super::listed) entry, or `None` for a hint, because hints are not
+    /// indexed.
     pub(super) fn entry(&self) -> Option<Bytes> {
         (self.key_at == 0).then(|| entry_of(&self.bytes))
     }
@@ -328,13 +331,14 @@ impl From<&DataKey> for RecordLocation {
 }
 
 impl fmt::Debug for RecordLocation {
-    /// The hash alone, as for a data key.
+    /// Prints only the hash, because client keys must not appear in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.hash())
     }
 }
 
-/// All hints of one owner, or those of a hash range, as [`Store::scan`](super::Store::scan) takes them.
+/// The key range of one owner's hints, optionally limited to a hash range, for
+/// [`Store::scan`](super::Store::scan).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRange {
     lower: Bound<Bytes>,
@@ -342,7 +346,7 @@ pub struct HintRange {
 }
 
 impl HintRange {
-    /// One owner's hints, those alone that follow a key of an earlier page if one is given.
+    /// Returns the range of `owner`'s hints, starting after the key `after` if it is given.
     pub fn of(owner: &MemberId, after: Option<&DataKey>) -> Self {
         let hashes = Self::hashes(owner, &(0..=u64::MAX));
         match after {
@@ -354,7 +358,7 @@ impl HintRange {
         }
     }
 
-    /// One owner's hints for keys in a range of hashes, such as a partition.
+    /// Returns the range of `owner`'s hints whose key hash is in `hashes`, for example one partition.
     pub fn hashes(owner: &MemberId, hashes: &RangeInclusive<u64>) -> Self {
         let edge = |hash: u64| {
             let mut bytes = owner_prefix(owner);
@@ -369,7 +373,7 @@ impl HintRange {
         }
     }
 
-    /// As [`Store::scan`](super::Store::scan) takes it.
+    /// Returns the bounds for [`Store::scan`](super::Store::scan).
     pub fn as_range(&self) -> KeyRange<'_> {
         (
             self.lower.as_ref().map(AsRef::as_ref),
@@ -378,7 +382,8 @@ impl HintRange {
     }
 }
 
-/// The first key that sorts behind all hints of an owner. The last byte of an id is no 0xff, so it exists.
+/// Returns the exclusive upper bound of `owner`'s hint keys. It exists because a member id never ends in
+/// 0xff.
 fn successor(owner: &MemberId) -> Bytes {
     let mut bytes = owner_prefix(owner);
     if let Some(last) = bytes.last_mut() {
@@ -399,38 +404,39 @@ fn owner_prefix(owner: &MemberId) -> BytesMut {
 
 /// Keys of [`Space::Meta`](super::Space::Meta).
 pub mod meta {
-    /// Version of everything else's layout.
+    /// The format version of the store.
     pub const FORMAT: &[u8] = b"format";
     /// Cluster, member id, zone, weight.
     pub const IDENTITY: &[u8] = b"identity";
-    /// The life of this data.
+    /// The current incarnation.
     pub const INCARNATION: &[u8] = b"incarnation";
-    /// How often a process was started on this data.
+    /// The number of process starts on this store.
     pub const STARTS: &[u8] = b"starts";
-    /// There only between a clean stop and the next start.
+    /// The clean-stop marker. Present only between a clean stop and the next start.
     pub const CLEAN_STOP: &[u8] = b"clean-stop";
     pub const VIEW: &[u8] = b"view";
     /// The bucket policies that do not fit into the encoded view. Older releases ignore this record.
     pub const EXCESS_POLICIES: &[u8] = b"excess-policies";
-    /// Seeds that an administrator named, joined by commas.
+    /// Comma-separated seed addresses that an administrator supplied.
     pub const SEEDS: &[u8] = b"seeds";
-    /// There while the store may lack what it once acknowledged.
+    /// Present while the store may lack acknowledged writes.
     pub const SUSPECT: &[u8] = b"suspect";
-    /// A peer has had the chance to say that it remembers more of this member than this store does.
+    /// Present once a peer has checked this store for a rollback.
     pub const CONFIRMED: &[u8] = b"confirmed";
-    /// The life before, and how much of it was found, until a peer has compared that.
+    /// The previous incarnation and its recovered sequence number. Present until a peer has checked them.
     pub const PAST: &[u8] = b"past";
-    /// There while this store is a copy, and its node waits for a word: where its member lives.
+    /// The original node's address. Present while this store is a copy and its node awaits an administrator's
+    /// decision.
     pub const COPY: &[u8] = b"copy";
-    /// Where the member lived before it moved here.
+    /// The member's address before it moved.
     pub const MOVED: &[u8] = b"moved";
-    /// How far the index of listings has been made, and in which start.
+    /// The listing index's build progress, and the start count when it was written.
     pub const LISTED: &[u8] = b"listed";
-    /// The restore from a backup that this store began with.
+    /// The backup restore that initialized this store.
     pub const RESTORED: &[u8] = b"restored";
 }
 
-/// The hash that a data key, or what claims to be one, begins with.
+/// Returns the hash prefix of a data key, without validating the key.
 pub(crate) fn hash_of(key: &[u8]) -> KeyHash {
     KeyHash(
         key.iter()
@@ -445,7 +451,7 @@ mod tests {
 
     use super::*;
 
-    /// The layout is on users' disks: this test may grow, never change.
+    /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
     fn the_layout_of_a_data_key_never_changes() {
         let key = DataKey::new("cart", b"user-7").unwrap();
@@ -456,7 +462,7 @@ mod tests {
         assert_eq!((key.bucket(), key.key().as_ref()), ("cart", b"user-7".as_ref()));
     }
 
-    /// The layout is on users' disks: this test may grow, never change.
+    /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
     fn the_layout_of_an_entry_never_changes() {
         let key = DataKey::new("cart", b"user-7").unwrap();
@@ -517,7 +523,7 @@ mod tests {
         );
     }
 
-    /// The layout is on users' disks: this test may grow, never change.
+    /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
     fn the_layout_of_a_hint_key_never_changes() {
         let (owner, key) = (
@@ -537,7 +543,7 @@ mod tests {
         assert_eq!(RecordLocation::from(&key).as_bytes(), key.as_bytes());
     }
 
-    /// Owners whose ids begin alike, or have every length, keep their hints apart.
+    /// Hint ranges do not overlap, even if owner ids share a prefix or differ in length.
     #[test]
     fn one_owners_hints_are_one_range_and_nobody_elses() {
         use std::ops::RangeBounds as _;
@@ -592,7 +598,7 @@ mod tests {
             prop_assert_eq!(parsed.hash(), KeyHash::of(&bucket, &key));
         }
 
-        /// A range of entries has just the keys of its bucket that a walk over all records finds, in the same order.
+        /// An index range yields the same keys of a bucket as a full scan of the records, in the same order.
         #[test]
         fn entries_are_in_the_order_of_their_records(
             keys in prop::collection::btree_set(("[ab]{0,2}", prop::collection::vec(any::<u8>(), 0..3)), 0..40),
@@ -619,7 +625,8 @@ mod tests {
             }
         }
 
-        /// A partition is the contiguous range of its top bits, at every Q.
+        /// For every partition count Q, a partition is the contiguous range of keys that share its top hash
+        /// bits.
         #[test]
         fn a_partition_is_one_range(key in prop::collection::vec(any::<u8>(), 1..8), bits in 0u32..=16) {
             let built = DataKey::new("b", &key).unwrap();

@@ -1,16 +1,17 @@
-//! The index of listings: the keys of each bucket. With it a listing costs as much as the keys that it lists,
-//! not as much as the whole store.
+//! The listing index: the keys of each bucket. It makes the cost of a listing proportional to the listed keys
+//! instead of the whole store.
 //!
 //! ```text
-//!   writer ── a record that is new, or goes ──▶ its entry, in the same batch
-//!   runs   ── before their records are taken in ──▶ their entries
-//!   background task ── build_next ──▶ entries of records that are older than the index
+//!   writer ── record created or deleted ──▶ its entry, in the same batch
+//!   sorted runs ── before their records are ingested ──▶ their entries
+//!   background task ── build_next ──▶ entries for records that predate the index
 //! ```
 //!
-//! An entry has no value; the record has it. The index may name records that are gone. Once it is whole, it
-//! lacks no record; until then listings read all records. The index is kept among the named records. The
-//! first release does not know it and leaves it unchanged there. The count of starts shows that this release
-//! has run, and then the index is built again.
+//! An entry is a key without a value. The index may refer to deleted records, but a complete index never
+//! lacks a record. Until the index is complete, listings scan all records.
+//!
+//! The index is stored in the metadata key space. The first release does not maintain it and leaves it
+//! unchanged. The start count reveals that such a release has run, and the index is then rebuilt.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -32,27 +33,27 @@ const ENTRIES_MAX: usize = 20_000;
 /// Index entries that are read from the store at a time.
 const ENTRIES_PER_READ: usize = 1000;
 
-/// How much of the store the index covers.
+/// The records that the listing index covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IndexCoverage {
-    /// The records up to this data key, and those that are new since the index was begun.
+    /// The records up to this data key, and all records created since the build started.
     UpTo(Bytes),
-    /// All.
+    /// All records.
     Whole,
 }
 
-/// The state of the index while its node runs.
+/// The in-memory build state of the listing index.
 #[derive(Debug)]
 pub struct Index {
-    /// Of the process on this store, this one included.
+    /// Number of process starts on this store, including this one.
     starts: u64,
     listed: Mutex<IndexCoverage>,
 }
 
-/// Why a part of the index could not be made.
+/// An error in one step of building the listing index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The writer does not take it now.
+    /// The writer rejected the batch.
     #[error(transparent)]
     Writer(#[from] WriteError),
     /// The records cannot be read.
@@ -61,7 +62,7 @@ pub enum BuildError {
 }
 
 impl Index {
-    /// As the start found it.
+    /// Creates the state from the start count and coverage that were loaded at startup.
     pub fn new(starts: u64, listed: IndexCoverage) -> Self {
         Self {
             starts,
@@ -69,15 +70,15 @@ impl Index {
         }
     }
 
-    /// Whether listings may go by it.
+    /// Returns true if the index is complete, so that listings may use it.
     pub fn is_whole(&self) -> bool {
         *self.listed.lock() == IndexCoverage::Whole
     }
 
-    /// Adds the next page of records, and gives their number. None: the index is whole.
+    /// Indexes the next page of records and returns their number, or `None` if the index is already complete.
     ///
     /// # Errors
-    /// If they cannot be read, or the writer is busy or has ended.
+    /// Fails if the records cannot be read, or the writer is overloaded or has stopped.
     pub async fn build_next(
         &self,
         store: &Arc<dyn Store>,
@@ -99,7 +100,7 @@ impl Index {
         for (key, _) in &page.entries {
             batch.put(Space::Meta, entry_of(key), Bytes::new());
         }
-        // In one batch with the entries, so that it never says more than there is.
+        // Commit the progress atomically with the entries, so that it never overstates the coverage.
         batch.append(durable::listed(self.starts, &listed));
         writer.meta(batch, false).await?;
         *self.listed.lock() = listed;
@@ -107,34 +108,35 @@ impl Index {
     }
 }
 
-/// Which records are wanted.
+/// The filter and start position of a listing.
 #[derive(Debug, Clone)]
 pub struct IndexQuery {
-    /// None: of all buckets.
+    /// `None` matches all buckets.
     pub bucket: Option<String>,
     /// The key must start with one of these prefixes.
     pub prefixes: PrefixSet,
-    /// Of these hashes.
+    /// The key's hash must be in this range.
     pub hashes: std::ops::RangeInclusive<u64>,
-    /// Behind this position.
+    /// The page starts after this position.
     pub after: Option<DataKey>,
 }
 
-/// Records that were wanted.
+/// One page of the records that match an [`IndexQuery`].
 #[derive(Debug, Clone, Default)]
 pub struct IndexPage {
-    /// As they are stored, ascending.
+    /// Keys and encoded states, in ascending key order.
     pub records: Vec<(DataKey, Bytes)>,
-    /// The last position that was looked at; the next page begins behind it.
+    /// The last position examined. The next page starts after it.
     pub looked: Option<DataKey>,
-    /// There are no more.
+    /// True if this is the last page.
     pub done: bool,
 }
 
-/// The next records that are wanted, marked ones too; by the index, if it may be trusted. Blocks on the disk.
+/// Returns the next page of matching records, including those marked for garbage collection. Uses the index
+/// if `index` is true and the query has a bucket, and scans the records otherwise. Blocks on disk I/O.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub fn find(
     store: &dyn Store,
     wanted: &IndexQuery,

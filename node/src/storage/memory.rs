@@ -1,4 +1,5 @@
-//! A [`Store`] in memory with the same rules as the one on RocksDB. Tests can make it lose its power.
+//! An in-memory [`Store`] with the same guarantees as the RocksDB store. Tests can simulate power failures on
+//! it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,16 +16,16 @@ use super::{
     keys::RecordLocation, until_bytes, writer::Intent,
 };
 
-/// What the writer asks of a store of the simulator, and tells it.
+/// The hooks through which the writer interacts with a simulated store.
 pub trait Simulation {
-    /// How long the batch takes that is about to be written.
+    /// Returns the simulated duration of the next batch write.
     fn write_time(&self) -> Duration;
 
-    /// A write has got its dot. Nothing of it is stored or sent yet.
+    /// Called when a write has been assigned its dot, before it is stored or sent.
     fn named(&self, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite);
 }
 
-/// A [`Store`] in memory. A clone is another handle to the same store.
+/// An in-memory [`Store`]. Clones share the same contents.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     state: std::sync::Arc<Mutex<MemoryState>>,
@@ -36,19 +37,19 @@ struct MemoryState {
     written: MemoryContents,
     durable: MemoryContents,
     unsynced: VecDeque<Batch>,
-    /// Changes of all that is written.
+    /// Number of changes written, whether synced or not.
     sequence: u64,
 }
 
 type MemoryContents = BTreeMap<(Space, Bytes), Bytes>;
 
 impl MemoryStore {
-    /// An empty one.
+    /// Creates an empty store.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty one that says that it never waits: see [`Store::blocks`].
+    /// Creates an empty store that reports itself as non-blocking. See [`Store::blocks`].
     pub fn immediate() -> Self {
         Self {
             immediate: true,
@@ -56,13 +57,13 @@ impl MemoryStore {
         }
     }
 
-    /// Loses all that was not synced, as the loss of power may.
+    /// Simulates a power failure that loses all unsynced batches.
     pub fn crash(&self) {
         self.crash_keeping(0);
     }
 
-    /// Loses all that was not synced but its first `kept` batches, and returns how many there were: the loss of power
-    /// leaves a prefix of the log.
+    /// Simulates a power failure that only the first `kept` unsynced batches survive, as a prefix of the log.
+    /// Returns the number of unsynced batches before the failure.
     pub fn crash_keeping(&self, kept: usize) -> usize {
         let mut state = self.state.lock();
         let count = state.unsynced.len();
@@ -75,7 +76,7 @@ impl MemoryStore {
         count
     }
 
-    /// Another store that holds what is synced in this one.
+    /// Returns an independent store with a copy of this store's synced contents.
     #[must_use]
     pub fn snapshot(&self) -> Self {
         let snapshot = Self {
@@ -86,7 +87,7 @@ impl MemoryStore {
         snapshot
     }
 
-    /// Damages a value, as a disk may.
+    /// Simulates disk corruption by flipping one bit of a value.
     pub fn flip_a_bit(&self, space: Space, key: &Bytes) {
         let state = &mut *self.state.lock();
         for contents in [&mut state.written, &mut state.durable] {
@@ -100,7 +101,7 @@ impl MemoryStore {
         }
     }
 
-    /// Batches that a crash would lose now.
+    /// Returns the number of batches that a power failure would lose now.
     pub fn unsynced(&self) -> usize {
         self.state.lock().unsynced.len()
     }

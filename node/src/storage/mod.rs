@@ -1,18 +1,25 @@
-//! What one node keeps on disk: a small ordered key-value [`Store`], and the one writer that changes it.
+//! Local storage: an ordered key-value [`Store`], and the single writer that modifies it.
 //!
 //! ```text
-//!   request ──▶ writer (queue, one at a time, group commit) ──▶ Store ◀── reads, scans (any thread)
-//!                 reads, coordinates or merges, seals         rocks: RocksDB, one write-ahead log
-//!                                                             memory: the same in memory, for tests
-//!                                                             buffered: either, behind a buffer in memory
+//!   request ──▶ writer (queue, serial, group commit) ──▶ Store ◀── reads, scans (any thread)
+//!                 reads, coordinates or merges, encodes    rocks: RocksDB, one write-ahead log
+//!                                                          memory: in-memory equivalent, for tests
+//!                                                          buffered: either, behind a write buffer
 //! ```
 //!
-//! A node has two of each: one for its own data, and one for [`hints`] that it keeps for others.
+//! A node has two stores, each with its own writer: one for its own data, and one for the [`hints`] that it
+//! holds for other nodes.
 //!
-//! Modules in reading order: [`keys`] and [`format`](mod@format), the only files that know byte layouts;
-//! [`records`], reading key states; [`rocks`], [`memory`] and [`buffered`]; [`run`], many records at once;
-//! [`writer`]; [`hints`]; [`trees`], hash trees of the records; [`set_aside`], for stores that can no longer
-//! be used, and [`salvage`], which reads them again; [`listed`], the keys of each bucket.
+//! Modules in reading order:
+//!
+//! - [`keys`] and [`format`](mod@format): the only modules that define byte layouts.
+//! - [`records`]: reading key states.
+//! - [`rocks`], [`memory`] and [`buffered`]: the store implementations.
+//! - [`run`]: bulk ingestion.
+//! - [`writer`] and [`hints`]: the write path.
+//! - [`trees`]: Merkle trees of the records.
+//! - [`set_aside`] and [`salvage`]: quarantining unusable stores, and reading them afterwards.
+//! - [`listed`]: the per-bucket index for listings.
 
 use std::{
     ops::{Bound, RangeBounds},
@@ -60,47 +67,47 @@ pub use writer::Writer;
 
 /// An ordered key-value store with one write-ahead log. Paper: §5 (the pluggable persistence component).
 ///
-/// Methods block for as long as the disk does. Rules that every implementation keeps, and `conformance` tests:
+/// Methods block on disk I/O. Every implementation must follow these rules, which `conformance` tests:
 ///
-/// 1. A batch is atomic over all its spaces: readers and a restart see all of it or nothing.
-/// 2. Batches take effect in the order in which `write` was called; a read that begins after a `write` returned sees it.
-/// 3. What a crash leaves is a *prefix* of that order: never a later batch without an earlier one.
-/// 4. When `write(.., sync: true)` or `sync()` returns, every batch written before it, and itself, survives the loss of
-///    power. A batch written without sync survives the death of the process, not the loss of power.
-/// 5. What a store holds when it has been opened is durable, so that nothing read is ever less durable than its reader
-///    was told.
-/// 6. After an error of `write` or `sync` nothing is known about that batch or about unsynced ones before it. The caller
-///    never tries again: it acknowledges nothing, and the process ends and opens the store again.
-/// 7. An error of a read is never "not there".
+/// 1. A batch is atomic across all its key spaces: readers and crash recovery see all of it or none of it.
+/// 2. Batches take effect in the order of the `write` calls. A read that starts after `write` returns sees
+///    the batch.
+/// 3. A crash leaves a *prefix* of that order: a batch never survives without all earlier batches.
+/// 4. Once `write(.., sync: true)` or `sync()` returns, all batches up to that point survive a power failure.
+///    An unsynced batch survives a process crash, but not a power failure.
+/// 5. Everything in a newly opened store is durable, so the caller may report recovered data as synced.
+/// 6. After `write` or `sync` fails, the state of that batch and of earlier unsynced batches is unknown. The
+///    caller must not retry or acknowledge them: the process exits and reopens the store.
+/// 7. A read error is never reported as a missing key.
 pub trait Store: Send + Sync + 'static {
-    /// The value of a key, or none.
+    /// Returns the value of a key, or `None` if the key does not exist.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Like [`Store::get`] without waiting for the disk, so that it may be called from an async task.
+    /// Like [`Store::get`], but never blocks on disk I/O, so an async task may call it.
     fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError>;
 
-    /// The [digest](records::digest) of a record of [`Space::Data`], if the store knows it without reading the record.
+    /// Returns the [digest](records::digest) of a record in [`Space::Data`], if the digest is cached.
     fn digest(&self, _key: &[u8]) -> Option<u64> {
         None
     }
 
-    /// Writes a batch; with `sync`, makes it and everything before it durable.
+    /// Writes a batch. With `sync`, also makes this batch and all earlier batches durable.
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError>;
 
-    /// Like an unsynced [`Store::write`] that does not wait until flushes or compactions have caught up, so that it may be
-    /// called from an async task. False: it would have to, and nothing was done.
+    /// Like an unsynced [`Store::write`], but never stalls on flushes or compactions, so an async task may
+    /// call it. Returns false, without writing, if the write would stall.
     fn write_at_once(&self, _batch: &Batch) -> Result<bool, StoreError> {
         Ok(false)
     }
 
-    /// Makes everything written so far durable. Others may write meanwhile.
+    /// Makes all earlier writes durable. Concurrent writes are allowed.
     fn sync(&self) -> Result<(), StoreError>;
 
-    /// One page of a range, in ascending order of keys, as of one moment.
+    /// Returns one page of a range in ascending key order, from a consistent snapshot.
     fn scan(&self, space: Space, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError>;
 
-    /// The values of ascending keys, as of one moment: of the first one, and no further ones once they have
-    /// the given number of bytes. Leaves what is in memory for others there.
+    /// Returns the values of ascending `keys` from a consistent snapshot. Always reads the first key, and
+    /// stops once the values total `bytes`. Large requests do not evict cached data.
     fn get_sorted(
         &self,
         space: Space,
@@ -108,8 +115,8 @@ pub trait Store: Send + Sync + 'static {
         bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, StoreError>;
 
-    /// Writes records of [`Space::Data`], with keys in strictly ascending order, to a synced file beside the store. None:
-    /// there are no records, or this kind of store has no files.
+    /// Writes records of [`Space::Data`] to a synced file outside the database. Keys must be strictly
+    /// ascending. Returns `None` if there are no records or the store is not file-based.
     fn write_run(
         &self,
         _records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
@@ -117,51 +124,52 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Adds a run's records, all of them or none, durably. Records that the store has between the run's ends stay as they are:
-    /// gives their keys. None, and nothing is done, if that is more than [`run::KEPT_MAX`]. Nobody may write meanwhile.
+    /// Ingests a sorted run atomically and durably. Existing records within the run's key range keep their
+    /// values, and their keys are returned. Returns `None` and changes nothing if those records exceed
+    /// [`run::KEPT_MAX`]. The caller must prevent concurrent writes.
     fn take_in(&self, _run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         Ok(None)
     }
 
-    /// Frees what deleted and replaced values take on the disk, step by step, for as long as `goes_on` says so. False: it was ended,
-    /// and there may be more. Others may write meanwhile.
+    /// Reclaims the disk space of deleted and overwritten values in steps, while `goes_on` returns true.
+    /// Returns false if it was stopped early. Concurrent writes are allowed.
     fn make_room(&self, _goes_on: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         Ok(true)
     }
 
-    /// Rough sizes of [`Space::Data`].
+    /// Returns the approximate size of [`Space::Data`].
     fn estimate(&self) -> Result<Estimate, StoreError>;
 
-    /// What the store itself has counted since it was opened; zeros from one that does not count.
+    /// Returns the store's statistics since it was opened, or zeros if it collects none.
     fn counters(&self) -> StoreCounters {
         StoreCounters::default()
     }
 
-    /// What the store says about its own condition; cheap enough to ask some times a second.
+    /// Returns the store's health. Cheap enough to call several times per second.
     fn health(&self) -> Result<Health, StoreError>;
 
-    /// How many changes have been written in the life of this store, over all its openings. Two openings of one store
-    /// compare: one that finds less than an earlier one knew to be synced has lost some of it. A change counts once, and
-    /// a batch's changes are counted when its `write` has returned.
+    /// Returns the sequence number: the total number of key changes ever written to this store. It persists
+    /// across restarts, so a reopened store whose number is below an earlier synced number has lost writes.
+    /// Each change counts once, by the time its batch's `write` returns.
     fn sequence(&self) -> u64;
 
-    /// Whether a call may wait for a disk, so that an async task must leave it to a thread. A store that never does is used
-    /// where it is asked, by its writer, too, so that nothing depends on how threads take turns; what it holds is synced at
-    /// once.
+    /// Returns true if calls may block on disk I/O, so that async tasks must run them on another thread. A
+    /// non-blocking store is called inline, also by its writer, so that results do not depend on thread
+    /// scheduling. Its writes are synced immediately.
     fn blocks(&self) -> bool {
         true
     }
 
-    /// Only the simulator's stores have one. They do not block.
+    /// Returns the simulator's hooks, or `None` outside the simulator. Simulated stores do not block.
     fn simulation(&self) -> Option<&dyn memory::Simulation> {
         None
     }
 }
 
-/// Works with a store on behalf of an async task: on a thread for such work if the store may wait for a disk.
+/// Runs `work` for an async task: on the blocking thread pool if `blocks` is true, otherwise inline.
 ///
 /// # Errors
-/// If that thread ended early.
+/// Fails if the blocking task panicked or was cancelled.
 pub(crate) async fn aside<T: Send + 'static>(
     blocks: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -173,10 +181,10 @@ pub(crate) async fn aside<T: Send + 'static>(
     }
 }
 
-/// Looks at a store on behalf of an async task; see [`aside`].
+/// Runs a read on a store for an async task, without blocking the runtime. See [`aside`].
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub(crate) async fn look<T: Send + 'static>(
     store: &Arc<dyn Store>,
     attempted: &str,
@@ -193,23 +201,24 @@ pub(crate) async fn look<T: Send + 'static>(
         })
 }
 
-/// A key space of its own, in the same log.
+/// A separate key space within a store. All key spaces share one write-ahead log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
     /// Key states, by data key.
     Data,
-    /// The epoch entry of a record, by the same data key; never leaves this node.
+    /// Each record's epoch entry, by data key. Never sent to other nodes.
     Epochs,
-    /// A few named records: format, identity, incarnation, gossip view; and the index of [listings](listed).
+    /// Metadata records (format, identity, incarnation, gossip view and others), and the [listing
+    /// index](listed).
     Meta,
-    /// Marks of records that are about to be reaped, by the same data key.
+    /// Marks on records that are about to be garbage collected, by data key.
     Marks,
 }
 
 impl Space {
     pub const ALL: [Self; 4] = [Self::Data, Self::Epochs, Self::Meta, Self::Marks];
 
-    /// A word for messages and labels.
+    /// Returns the name used in messages and labels.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Data => "data",
@@ -220,16 +229,16 @@ impl Space {
     }
 }
 
-/// What a look without the disk found.
+/// The result of a lookup that does no disk I/O.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cached {
-    /// The value, or for certain none.
+    /// The value, or `None` if the key definitely does not exist.
     Known(Option<Bytes>),
-    /// Only [`Store::get`] can tell.
+    /// A cache miss. The caller must use [`Store::get`].
     OnDisk,
 }
 
-/// Puts and deletes that take effect together, in their order.
+/// A sequence of puts and deletes that is applied atomically and in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     changes: Vec<KeyChange>,
@@ -241,7 +250,7 @@ pub struct Batch {
 pub struct KeyChange {
     pub space: Space,
     pub key: Bytes,
-    /// The new value; none deletes.
+    /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
 }
 
@@ -258,7 +267,7 @@ impl Batch {
         });
     }
 
-    /// Removes a key; one that is not there is fine.
+    /// Deletes a key. Deleting a missing key is not an error.
     pub fn delete(&mut self, space: Space, key: impl Into<Bytes>) {
         self.push(KeyChange {
             space,
@@ -267,23 +276,23 @@ impl Batch {
         });
     }
 
-    /// Adds all changes of another batch after its own.
+    /// Appends all changes of `other` to this batch.
     pub fn append(&mut self, other: Self) {
         self.bytes += other.bytes;
         self.changes.extend(other.changes);
     }
 
-    /// The changes in order.
+    /// Returns the changes in order.
     pub fn changes(&self) -> &[KeyChange] {
         &self.changes
     }
 
-    /// Whether nothing is to be written.
+    /// Returns true if the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of the keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -294,10 +303,10 @@ impl Batch {
     }
 }
 
-/// Ends of a range of keys.
+/// The lower and upper bound of a key range.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// As many values as [`Store::get_sorted`] gives: none after the given number of bytes is reached.
+/// Collects values until they total `bytes`, as [`Store::get_sorted`] requires.
 fn until_bytes(
     values: impl Iterator<Item = Result<Option<Bytes>, StoreError>>,
     bytes: usize,
@@ -318,34 +327,34 @@ fn inside(range: &KeyRange<'_>, key: &[u8]) -> bool {
     RangeBounds::<[u8]>::contains(range, key)
 }
 
-/// Where a page ends: at whichever comes first, but never before its first entry.
+/// The size limits of a page. A page ends at the first limit reached, but always includes its first entry.
 #[derive(Debug, Clone, Copy)]
 pub struct ScanLimit {
-    /// Entries at most, at least 1.
+    /// Maximum number of entries. Must be at least 1.
     pub entries: usize,
-    /// No further entry once keys and values have this many bytes.
+    /// The page ends once its keys and values total this many bytes.
     pub bytes: usize,
 }
 
-/// Entries of a range.
+/// One page of a range scan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Keys and values, ascending.
+    /// Keys and values, in ascending key order.
     pub entries: Vec<(Bytes, Bytes)>,
-    /// The range holds nothing after the last entry.
+    /// True if the range has no more entries.
     pub done: bool,
 }
 
-/// Rough sizes, of what is on disk and in memory.
+/// The approximate size of a store's data, on disk and in memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Bytes of keys and values, compressed as they are stored.
+    /// Size of the keys and values as stored, after compression.
     pub bytes: u64,
 }
 
-/// What a store has counted since it was opened.
+/// A store's statistics since it was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoreCounters {
     /// Keys looked up, found or not.
@@ -362,57 +371,57 @@ pub struct StoreCounters {
     pub log_syncs: u64,
 }
 
-/// What a store says about itself.
+/// A store's self-reported health.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Failed flushes and compactions since it was opened. Any is a reason to end the process and open it
-    /// again.
+    /// Number of failed flushes and compactions since the store was opened. After any such failure the
+    /// process must exit and reopen the store.
     pub background_errors: u64,
-    /// Writes wait because flushes or compactions lag too far behind.
+    /// True if writes are stalled because flushes or compactions are too far behind.
     pub writes_stopped: bool,
-    /// Writes are slowed to this many bytes per second; 0: not slowed.
+    /// The rate to which writes are throttled, or 0 if they are not throttled.
     pub delayed_write_bytes_per_s: u64,
-    /// Bytes that the store's caches and write buffers hold in memory.
+    /// Memory used by the store's caches and write buffers.
     pub memory_bytes: u64,
-    /// The disk below it; none where there is none, as in memory.
+    /// The space on the underlying disk, or `None` for an in-memory store.
     pub disk: Option<Disk>,
 }
 
-/// Room on a disk.
+/// The free and total space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// Bytes that this process may still write.
+    /// Bytes available to this process.
     pub free_bytes: u64,
-    /// Bytes of the whole file system.
+    /// Total size of the file system.
     pub total_bytes: u64,
 }
 
 impl Health {
-    /// Whether the store has failed for good, as after an error of a write.
+    /// Returns true if the store has failed permanently. Treat this like a write error.
     pub fn failed(&self) -> bool {
         self.background_errors > 0
     }
 }
 
-/// Why an operation on an open store failed.
+/// An error from an operation on an open store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The operating system or the store refused.
+    /// An I/O error from the operating system or the storage engine.
     #[error("{attempted}: {reason}")]
     Io {
-        /// What was to be done, on which space and record.
+        /// The failed operation, with its key space and record.
         attempted: String,
-        /// In the words of the store.
+        /// The underlying error message.
         reason: String,
     },
-    /// Bytes were read and are not those that were written.
+    /// The stored bytes are corrupt.
     #[error(
         "{attempted}: the stored bytes are damaged ({reason}); the record must come from another replica"
     )]
     Damaged {
-        /// What was to be done, on which space and record.
+        /// The failed operation, with its key space and record.
         attempted: String,
-        /// Which check failed.
+        /// The integrity check that failed.
         reason: String,
     },
     /// The record was written by a newer release.
@@ -420,17 +429,17 @@ pub enum StoreError {
         "{attempted}: it has format version {found}, this release knows up to {known}; start the release that wrote it"
     )]
     NewerFormat {
-        /// What was to be done, on which space and record.
+        /// The failed operation, with its key space and record.
         attempted: String,
-        /// The version found.
+        /// The record's format version.
         found: u8,
-        /// The newest version known.
+        /// The newest format version that this release supports.
         known: u8,
     },
 }
 
 impl StoreError {
-    /// A static word for a metric's label.
+    /// Returns the value for a metric label.
     pub const fn label(&self) -> &'static str {
         match self {
             Self::Io { .. } => "io",

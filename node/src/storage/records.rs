@@ -1,6 +1,6 @@
-//! Reads key states, for gets on this node and for the pages of listings.
+//! Reads key states from a store, for local gets and for listing pages.
 //!
-//! A record is stored as it is sent, in the frame of [`KeyState::encode`], which has a format version and a
+//! Records are stored in their wire encoding, [`KeyState::encode`], which has a format version and a
 //! checksum.
 
 use std::{collections::BTreeSet, ops::Bound};
@@ -13,21 +13,21 @@ use super::{
     keys::{DataKey, HashRange, KeyError, RecordLocation},
 };
 
-/// Marks are counted this many at a time.
+/// Page size for counting garbage collection marks.
 const MARKS_PER_PAGE: usize = 1024;
 
 #[derive(Debug, Clone)]
 pub struct RecordPage {
-    /// Keys and states, ascending.
+    /// Keys and states, in ascending key order.
     pub entries: Vec<(DataKey, KeyState)>,
-    /// The range holds nothing after the last entry.
+    /// True if the range has no more records.
     pub done: bool,
 }
 
-/// The state of a key, or none if this node holds nothing for it. May block on the disk.
+/// Returns a key's state, or `None` if this node has no record for the key. May block on disk I/O.
 ///
 /// # Errors
-/// If the record cannot be read or is damaged: that is never the same as none.
+/// Fails if the record is unreadable or corrupt. Callers must not treat an error as a missing record.
 pub fn read(store: &dyn Store, key: &DataKey) -> Result<Option<KeyState>, StoreError> {
     store
         .get(Space::Data, key.as_bytes())?
@@ -35,57 +35,58 @@ pub fn read(store: &dyn Store, key: &DataKey) -> Result<Option<KeyState>, StoreE
         .transpose()
 }
 
-/// Whether there is a record in a range. May block on the disk.
+/// Returns true if the range contains a record. May block on disk I/O.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub fn any(store: &dyn Store, range: &HashRange) -> Result<bool, StoreError> {
     let one = ScanLimit { entries: 1, bytes: 1 };
     Ok(!scan(store, range, one)?.entries.is_empty())
 }
 
-/// Equal for equal records, since a record has one encoding.
+/// Returns the digest of an encoded record. Equal records have equal digests, because the encoding is
+/// canonical.
 pub fn digest(stored: &[u8]) -> u64 {
     record_hash(&[], stored)
 }
 
-/// A key state out of its stored bytes.
+/// Decodes a stored key state.
 ///
 /// # Errors
-/// `Damaged` if they are not what was written.
+/// Returns `Damaged` if the bytes are corrupt.
 pub fn decode(place: &RecordLocation, value: Bytes) -> Result<KeyState, StoreError> {
     KeyState::decode(value).map_err(|error| damaged("record", place, &error))
 }
 
-/// The epoch entry of a record, if this node ever coordinated it.
+/// Returns a record's epoch entry, or `None` if this node has never coordinated a write to the record.
 ///
 /// # Errors
-/// As [`read`].
+/// Same as [`read`].
 pub fn read_epoch(store: &dyn Store, place: &RecordLocation) -> Result<Option<EpochEntry>, StoreError> {
     let stored = store.get(Space::Epochs, place.as_bytes())?;
     stored.map(|value| decode_epoch(place, value)).transpose()
 }
 
-/// An epoch entry out of its stored bytes.
+/// Decodes a stored epoch entry.
 ///
 /// # Errors
-/// `Damaged` if they are not what was written.
+/// Returns `Damaged` if the bytes are corrupt.
 pub(crate) fn decode_epoch(place: &RecordLocation, value: Bytes) -> Result<EpochEntry, StoreError> {
     EpochEntry::decode(value).map_err(|error| damaged("epoch", place, &error))
 }
 
-/// The mark of a record that is about to be reaped.
+/// Returns a record's garbage collection mark, if the record is marked for removal.
 ///
 /// # Errors
-/// As [`read`].
+/// Same as [`read`].
 pub fn read_mark(store: &dyn Store, place: &RecordLocation) -> Result<Option<Bytes>, StoreError> {
     store.get(Space::Marks, place.as_bytes())
 }
 
-/// The next marks of a range, ascending, up to the given number.
+/// Returns the first `entries` garbage collection marks in a range, in ascending key order.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub fn marks(
     store: &dyn Store,
     range: &HashRange,
@@ -103,10 +104,10 @@ pub fn marks(
     page.entries.into_iter().map(mark).collect()
 }
 
-/// How many records are marked.
+/// Returns the number of records that are marked for garbage collection.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub fn count_marks(store: &dyn Store) -> Result<u64, StoreError> {
     let limit = ScanLimit {
         entries: MARKS_PER_PAGE,
@@ -127,19 +128,19 @@ pub fn count_marks(store: &dyn Store) -> Result<u64, StoreError> {
     }
 }
 
-/// A page of records as they are stored.
+/// A page of encoded records.
 #[derive(Debug, Clone, Default)]
 pub struct StoredPage {
-    /// Data keys and encoded states, ascending, without those that are marked for reaping.
+    /// Data keys and encoded states in ascending key order, excluding records marked for garbage collection.
     pub records: Vec<(Bytes, Bytes)>,
-    /// Where the next page begins: behind this data key. None: there is none.
+    /// The next page starts after this data key. `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// One page of a range, of which nothing is decoded. May block on the disk.
+/// Returns one page of a range without decoding the records. May block on disk I/O.
 ///
 /// # Errors
-/// If the store cannot be read.
+/// Fails if the store cannot be read.
 pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<StoredPage, StoreError> {
     let page = store.scan(Space::Data, range.as_range(), limit)?;
     let next = page
@@ -150,7 +151,7 @@ pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<
     let mut records = page.entries;
     if let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) {
         let same = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
-        // No more than there are records.
+        // No limit is needed: each record of the page has at most one mark.
         let all = ScanLimit {
             entries: usize::MAX,
             bytes: usize::MAX,
@@ -162,10 +163,10 @@ pub fn stored(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<
     Ok(StoredPage { records, next })
 }
 
-/// One page of a range. May block on the disk.
+/// Returns one page of decoded records. May block on disk I/O.
 ///
 /// # Errors
-/// If any of its records cannot be read or is damaged.
+/// Fails if any record of the page is unreadable or corrupt.
 pub fn scan(store: &dyn Store, range: &HashRange, limit: ScanLimit) -> Result<RecordPage, StoreError> {
     let page = store.scan(Space::Data, range.as_range(), limit)?;
     let record = |(key, value): (Bytes, Bytes)| {

@@ -1,7 +1,7 @@
-//! The [`Store`] on RocksDB. Each node has one database, and so one write-ahead log. Each space is a column
-//! family.
+//! The RocksDB implementation of [`Store`]. A store is one database with one write-ahead log, and each key
+//! space is a column family.
 //!
-//! `options` has the settings. `open` says which directories are refused, and why.
+//! `options` has the tuning. `open` validates the directory and explains why one is rejected.
 
 use std::{
     fmt::{self, Debug},
@@ -43,13 +43,13 @@ use options::{Sizes, database_options, family_name, family_options, without_wait
 use recent::RecordCache;
 use runs::RunFiles;
 
-/// So many keys, looked for in one go, may stay in memory with the blocks around them.
+/// Multi-key reads of at most this many keys fill the block cache.
 const FEW_KEYS: usize = 64;
 
 /// A RocksDB store. Only one process at a time can have a directory open.
 pub struct RocksStore {
     db: DB,
-    /// RocksDB's statistics belong to them.
+    /// Retained because RocksDB's statistics are read through the options.
     options: Options,
     blocks: Cache,
     recent: RecordCache,
@@ -58,25 +58,25 @@ pub struct RocksStore {
     unsynced: WriteOptions,
     at_once: WriteOptions,
     runs: RunFiles,
-    /// What all buffers together hold at most, and what a new log takes at once.
+    /// Maximum total size of the memtables, which is also the space that a new write-ahead log preallocates.
     buffers_bytes: u64,
     sizes: Sizes,
 }
 
 impl RocksStore {
-    /// Opens the store in a directory, or makes an empty one there. Replays the log after an unclean end: everything
-    /// readable afterwards has been synced.
+    /// Opens the store in a directory, creating it if needed. Replays the write-ahead log after a crash. All
+    /// data that is readable afterwards is durable.
     ///
     /// # Errors
-    /// If the directory cannot be used; see [`OpenError`].
+    /// Fails if the directory cannot be used. See [`OpenError`].
     pub fn open(path: &Path, options: RocksOptions) -> Result<Self, OpenError> {
         Self::open_database(None, path, options)
     }
 
-    /// Like [`RocksStore::open`] on another file system than the usual one, such as one that fails on demand.
+    /// Like [`RocksStore::open`], with a custom RocksDB environment such as a fault-injecting file system.
     ///
     /// # Errors
-    /// As [`RocksStore::open`].
+    /// Same as [`RocksStore::open`].
     pub fn open_on(env: &Env, path: &Path, options: RocksOptions) -> Result<Self, OpenError> {
         Self::open_database(Some(env), path, options)
     }
@@ -85,7 +85,7 @@ impl RocksStore {
         prepare_directory(path)?;
         damage::refuse(path)?;
         let reserve = disk(path).map_or(0, |disk| free_bytes_min(disk.total_bytes));
-        // Some file systems do not say how large they are.
+        // Some file systems do not report their size.
         let reserve = if reserve == 0 { u64::MAX } else { reserve };
         let options = options.within(reserve);
         let mut database = database_options(options, reserve);
@@ -166,7 +166,7 @@ impl Store for RocksStore {
     fn get_cached(&self, space: Space, key: &[u8]) -> Result<Cached, StoreError> {
         let family = self.family(space)?;
         let found = self.recent.get(space, key, || {
-            // No error: it is on the disk.
+            // `Err(None)` means a cache miss, not a failure.
             let found = get_without_disk(&self.db, family, key, &self.reads).ok_or(None)?;
             copied(space, key, found).map_err(Some)
         });
@@ -208,7 +208,7 @@ impl Store for RocksStore {
 
     fn scan(&self, space: Space, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError> {
         let mut options = ReadOptions::default();
-        // What goes through all records reads each block once; it must not push out what gets use.
+        // A full scan reads each block once, and must not evict the blocks that point reads use.
         options.fill_cache(space == Space::Meta);
         if let Bound::Excluded(end) = range.1 {
             options.set_iterate_upper_bound(end);
@@ -248,11 +248,11 @@ impl Store for RocksStore {
         bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, StoreError> {
         let mut options = ReadOptions::default();
-        // Few are like gets. Many would push out what gets use.
+        // Cache small requests like point reads. Large requests would evict the blocks that point reads use.
         options.fill_cache(keys.len() <= FEW_KEYS);
         let mut at = self.db.raw_iterator_cf_opt(self.family(space)?, options);
         let values = keys.iter().map(|key| {
-            // Often the next one is wanted: that costs less than to look for it.
+            // The requested key is often the next one, and `next` is cheaper than `seek`.
             if at.key().is_some_and(|at| at < key) {
                 at.next();
             }
@@ -308,9 +308,10 @@ impl Store for RocksStore {
             disk: Some(disk(self.db.path())?),
             ..Health::default()
         };
-        // RocksDB counts the errors of all families on its default one (`DBImpl::BackgroundCallFlush` of 11.8).
+        // RocksDB counts the errors of all column families on the default family
+        // (`DBImpl::BackgroundCallFlush` in 11.8).
         health.background_errors = self.number(Space::Meta, properties::BACKGROUND_ERRORS)?;
-        // Stops are those of the database, whichever family is asked.
+        // Write stalls are database-wide, so any column family reports them.
         health.writes_stopped = self.number(Space::Data, properties::IS_WRITE_STOPPED)? > 0;
         health.delayed_write_bytes_per_s = self.number(Space::Data, properties::ACTUAL_DELAYED_WRITE_RATE)?;
         for space in Space::ALL {
@@ -324,14 +325,14 @@ impl Store for RocksStore {
     }
 }
 
-/// Room on the disk that holds a path.
+/// Returns the free and total space of the file system that contains `path`.
 fn disk(path: &Path) -> Result<Disk, StoreError> {
     let found = rustix::fs::statvfs(path).map_err(|error| StoreError::Io {
         attempted: format!("asking for the room on the disk of {}", path.display()),
         reason: error.to_string(),
     })?;
     Ok(Disk {
-        // `f_bavail` leaves out what is reserved for root.
+        // `f_bavail` excludes the blocks reserved for root.
         free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
         total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
     })
@@ -356,7 +357,7 @@ fn copied(
 
 fn reading(space: Space, key: &[u8]) -> String {
     match space {
-        // Clients' keys do not belong in logs; the hash is enough to find the record.
+        // Client keys must not appear in logs. The hash is enough to find the record.
         Space::Data | Space::Epochs | Space::Marks => {
             format!("reading space {} at hash {}", space.name(), keys::hash_of(key))
         }

@@ -1,5 +1,5 @@
-//! A sorted run: a file of many records that a store takes in as a whole. Paper: §6.2 (strategy 3: partitions
-//! move as files).
+//! Sorted runs: files of records that a store ingests atomically. Paper: §6.2 (strategy 3: partitions are
+//! transferred as files).
 
 use std::{
     fs, io,
@@ -10,26 +10,27 @@ use bytes::Bytes;
 
 use super::ScanLimit;
 
-/// What a store may have between a run's ends when it takes it in: it copies it, while all writes wait.
+/// Limit on the existing records within a run's key range at ingestion. The store copies them while all
+/// writes are blocked.
 pub const KEPT_MAX: ScanLimit = ScanLimit {
     entries: 1000,
     bytes: 16 << 20,
 };
 
-/// A synced file beside a store, which is no part of it until [`Store::take_in`](super::Store::take_in). Removed with this
-/// value; what a crash leaves, with the next opening of the store.
+/// A synced file of sorted records, staged for [`Store::take_in`](super::Store::take_in). The file is deleted
+/// on drop, or after a crash when the store is next opened.
 #[derive(Debug)]
 pub struct SortedRun {
     path: PathBuf,
     /// The first and the last key.
     ends: (Bytes, Bytes),
     bytes: u64,
-    /// The entries of its records in the index of [listings](super::listed), in a file of their own.
+    /// A separate file with the records' [listing index](super::listed) entries.
     entries: Option<Box<SortedRun>>,
 }
 
 impl SortedRun {
-    /// Of a file that has one record.
+    /// Creates the handle for a file whose first record is `first` with `value`.
     pub(super) fn new(path: PathBuf, first: Bytes, value: &[u8]) -> Self {
         Self {
             path,
@@ -48,7 +49,7 @@ impl SortedRun {
         self.entries.as_deref()
     }
 
-    /// The file has one more, behind the others.
+    /// Accounts for a record that was appended to the file.
     pub(super) fn extend(&mut self, last: Bytes, value: &[u8]) {
         self.bytes += (last.len() + value.len()) as u64;
         self.ends.1 = last;
@@ -62,7 +63,7 @@ impl SortedRun {
         (&self.ends.0, &self.ends.1)
     }
 
-    /// Bytes of its keys and values.
+    /// Returns the total size of the keys and values, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

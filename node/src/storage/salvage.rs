@@ -1,4 +1,4 @@
-//! Reads a store that was set aside, record by record, and skips what is damaged.
+//! Reads the records of a quarantined store, skipping corrupt records and unreadable blocks.
 
 use std::path::Path;
 
@@ -13,41 +13,41 @@ use super::{
 };
 use crate::durable;
 
-/// Records of one portion.
+/// Maximum number of records in a [`Portion`].
 const RECORDS_MAX: usize = 256;
-/// Bytes of one portion's states, but for its last record.
+/// Maximum size of a [`Portion`]'s states in bytes, not counting its last record.
 const BYTES_MAX: usize = 4 << 20;
-/// Key hashes that are passed over where a block cannot be read; twice as many each time until something is found. At 100
-/// million keys, 180 of them lie within the first step.
+/// Width of the hash range that is skipped after an unreadable block. It doubles until a read succeeds. With
+/// 100 million keys, the first step skips about 180 keys.
 const STEP: u64 = 1 << 45;
 
-/// What a store held that is no longer used.
+/// A read-only cursor over a quarantined store.
 #[derive(Debug)]
 pub struct Salvage {
     remains: Remains,
-    /// The next key to read, or its beginning; none once everything was read.
+    /// The next key to read, or a prefix of it. `None` at the end of the store.
     next: Option<Bytes>,
     step: u64,
 }
 
-/// Some records, in ascending order of their keys.
+/// A page of salvaged records, in ascending key order.
 #[derive(Debug, Default)]
 pub struct Portion {
-    /// Those that are whole.
+    /// The intact records.
     pub records: Vec<(DataKey, KeyState)>,
-    /// How many are not.
+    /// Number of corrupt records that were skipped.
     pub damaged: u64,
-    /// The store could not be read at a place in it where it could be read before.
+    /// True if this page ends at the start of a new unreadable region.
     pub gap: bool,
-    /// How much of the key space has been read, 0..=100; 100 once there is no more.
+    /// Percentage of the key space read so far, 0..=100. It is 100 on the last page.
     pub percent: u32,
 }
 
 impl Salvage {
-    /// Opens a store to read it. Changes nothing.
+    /// Opens a store read-only.
     ///
     /// # Errors
-    /// If nothing of it can be read.
+    /// Fails if the store is completely unreadable.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         Ok(Self {
             remains: Remains::open(path, &[Space::Meta, Space::Data])?,
@@ -56,13 +56,13 @@ impl Salvage {
         })
     }
 
-    /// Whose data they are, if that can still be read.
+    /// Returns the cluster that the store belonged to, if its identity record is readable.
     pub fn cluster(&self) -> Option<ClusterId> {
         let record = self.remains.named(meta::IDENTITY)?;
         Some(durable::identity_in(&record).ok()?.cluster)
     }
 
-    /// The next records; none once everything was read. May block on the disk.
+    /// Returns the next page of records, or `None` at the end. May block on disk I/O.
     pub fn portion(&mut self) -> Option<Portion> {
         let mut last = self.next.take()?;
         let mut portion = Portion::default();
@@ -102,7 +102,7 @@ fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
-/// The position a given number of hashes after that of a key.
+/// Returns the position `step` hashes after `key`, or `None` beyond the end of the hash space.
 fn beyond(key: &[u8], step: u64) -> Option<Bytes> {
     let hash = keys::hash_of(&padded(key)).0.checked_add(step)?;
     Some(Bytes::copy_from_slice(&hash.to_be_bytes()))

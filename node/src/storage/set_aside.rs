@@ -1,17 +1,17 @@
-//! Replaces stores that can no longer be used; the node goes on with an empty one.
+//! Replaces an unusable store with an empty one.
 //!
-//! A store is *set aside* when the node finds it damaged as it opens it, and when a file named [`REQUEST`] asks
-//! for it. An administrator writes that file, or a node that finds unreadable blocks on its disk. It is read
-//! again only when an administrator asks for it, and [`kept`] says how long it stays. What a member held that
-//! has left the ring was handed over: it is *erased*.
+//! A store is quarantined ("set aside") if it is found corrupt when opened, or if the [`REQUEST`] file
+//! exists. An administrator writes that file, or the node does when it finds unreadable blocks on its disk. A
+//! quarantined store is read again only at an administrator's request, and [`kept`] defines its retention.
+//! The store of a member that has left the ring is *erased* instead, because its data was already handed off.
 //!
 //! ```text
 //!   data ──▶ set-aside-1, or data.erased, which is then deleted
-//!   data.new ──▶ data    with identity, life, view and seeds of the old store, if they can be read,
-//!                        and with the suspect record: the node knows that it lacks acknowledged data
+//!   data.new ──▶ data    with the old store's identity, incarnation, view and seeds, if readable,
+//!                        and marked suspect, because it lacks acknowledged data
 //! ```
 //!
-//! The new store is complete before the first rename. An interrupted change is continued at the next start.
+//! The new store is complete before the first rename. The next start resumes an interrupted replacement.
 
 use std::{
     fs::{self, File},
@@ -28,67 +28,70 @@ use crate::durable;
 
 pub mod kept;
 
-/// Name of the file in the data directory that asks for the next start to set the store aside. Its text is the reason; a last
-/// line [`ERASE`] asks for more. Releases that do not know that line set the store aside.
+/// Name of the file in the data directory that makes the next start quarantine the store. Its content is the
+/// reason. If the last line is [`ERASE`], the store is deleted instead. Older releases do not know that line
+/// and quarantine the store.
 pub const REQUEST: &str = "set-aside.request";
-/// Nothing in the store is needed any more: it is to be deleted.
+/// The last line of a request file that asks for deletion instead of quarantine.
 const ERASE: &str = "erase";
 
-/// What of a node's directory is opened.
+/// One of the two stores in a node's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreKind {
-    /// Its own data, in `data`.
+    /// The node's own records, in `data`.
     Data,
-    /// Hints, in `hints`. They carry nothing over, and their loss makes no store suspect.
+    /// Hints, in `hints`. No metadata is carried over on replacement, and losing hints does not make a store
+    /// suspect.
     Hints,
 }
 
-/// A store that was set aside at this start.
+/// A store that was quarantined during this start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetAside {
-    /// Where it is now.
+    /// The store's new location.
     pub path: PathBuf,
-    /// For the log.
+    /// The reason, for the log.
     pub because: String,
-    /// Names of the records that the new store has from it.
+    /// Names of the metadata records that were copied to the new store.
     pub carried: Vec<&'static str>,
 }
 
-/// Why the store is neither open nor set aside.
+/// A failure to open a store or to replace it.
 #[derive(Debug, thiserror::Error)]
 pub enum SetAsideError {
-    /// It cannot be opened, for a reason that an empty store would not heal.
+    /// The store cannot be opened, and replacing it with an empty store would not help.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A file or directory could not be moved or read.
     #[error("setting aside the store in {path}: {source}; see to the directory, then start again")]
     Move {
-        /// What was to be moved or read.
+        /// The file or directory that could not be moved or read.
         path: PathBuf,
         source: io::Error,
     },
     /// The new store could not be written.
     #[error("setting aside the store in {path}: writing the new one: {source}")]
     Write {
-        /// The new store.
+        /// The new store's directory.
         path: PathBuf,
         source: super::StoreError,
     },
 }
 
-/// What becomes of a store that is replaced.
+/// The treatment of the old store when it is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disposal {
-    /// Only here may be what it holds, or people may want to look at it.
+    /// Quarantine it: it may hold the only copy of some data, or an administrator may want to inspect it.
     SetAside,
-    /// Others hold everything.
+    /// Delete it: other nodes have all of its data.
     Erased,
 }
 
-/// Asks the next start to begin with an empty store. Durable when it returns; the process then ends.
+/// Requests that the next start replaces the store with an empty one. The request is durable on return, and
+/// the caller then exits the process.
 ///
 /// # Errors
-/// If the file cannot be written.
+/// Fails if the request file cannot be written.
 pub fn request(data_dir: &Path, reason: &str, fate: Disposal) -> io::Result<()> {
     let reason = match fate {
         Disposal::SetAside => reason.to_owned(),
@@ -100,10 +103,12 @@ pub fn request(data_dir: &Path, reason: &str, fate: Disposal) -> io::Result<()> 
     sync_directory(data_dir)
 }
 
-/// Opens a part of a node's directory; sets aside or erases what is there if it is damaged or a request says so.
+/// Opens one of the node's stores. If the store is corrupt or a request file exists, first quarantines or
+/// erases it and creates an empty store.
 ///
 /// # Errors
-/// If it cannot be opened for another reason (locked, forbidden, foreign, newer, incomplete), or not be moved.
+/// Fails if the store cannot be moved, or cannot be opened for another reason: it is locked, inaccessible,
+/// not a Dynamo store, from a newer release, or incomplete.
 pub fn open(
     data_dir: &Path,
     part: StoreKind,
@@ -141,11 +146,11 @@ pub fn open(
     Ok((store, Some(aside)))
 }
 
-/// For a host whose stores are no directories: grants the [request] in `data_dir`, if there is one. Gives what is to become
-/// of `old`, and what the empty store begins with.
+/// Consumes the pending [request] in `data_dir`, if any, for a host whose stores are not directories. Returns
+/// the disposal of `old` and the initial records of the replacement store.
 ///
 /// # Errors
-/// If the request cannot be read or renamed.
+/// Fails if the request file cannot be read or renamed.
 pub fn grant(data_dir: &Path, old: &dyn Store) -> Result<Option<(Disposal, Batch)>, SetAsideError> {
     let paths = Paths::new(data_dir, StoreKind::Data);
     let Some((_, disposal)) = paths.requested()? else {
@@ -157,10 +162,10 @@ pub fn grant(data_dir: &Path, old: &dyn Store) -> Result<Option<(Disposal, Batch
     Ok(Some((disposal, batch)))
 }
 
-/// Names of the stores of data that were set aside in a node's directory, oldest first.
+/// Returns the names of the quarantined data stores in `data_dir`, oldest first.
 ///
 /// # Errors
-/// If the directory cannot be read.
+/// Fails if the directory cannot be read.
 pub fn names(data_dir: &Path) -> io::Result<Vec<String>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(data_dir)? {
@@ -175,15 +180,16 @@ pub fn names(data_dir: &Path) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The records that a new store takes over, as they are stored.
+/// The encoded metadata records that are copied to the replacement store.
 #[derive(Default)]
 struct CarriedRecords {
     batch: Batch,
     names: Vec<&'static str>,
 }
 
-/// Reads what can be read of the store that is to be set aside. Incarnation and starts go together or not at all: alone
-/// they contradict each other. The mark of a clean stop stays behind: the next life is another one.
+/// Reads the metadata that is still readable from the store being replaced. The incarnation and the start
+/// count are copied both or not at all, because one without the other is inconsistent. The clean-stop marker
+/// is not copied, so the new store starts a new incarnation.
 fn carry(path: &Path, options: RocksOptions) -> Result<CarriedRecords, SetAsideError> {
     let readable = match RocksStore::open(path, options) {
         Ok(store) => ReadableStore::Whole(Box::new(store)),
@@ -198,7 +204,7 @@ fn carry(path: &Path, options: RocksOptions) -> Result<CarriedRecords, SetAsideE
     Ok(carried_by(|key| readable.get(key)))
 }
 
-/// `get` reads a named record of the old store.
+/// Collects the records to carry over. `get` reads a metadata record of the old store.
 fn carried_by(get: impl Fn(&[u8]) -> Option<bytes::Bytes>) -> CarriedRecords {
     let mut carried = CarriedRecords::default();
     for group in [
@@ -225,7 +231,7 @@ enum ReadableStore {
 }
 
 impl ReadableStore {
-    /// The value of a named record, if it is there and whole.
+    /// Returns a metadata record if it exists and its checksum is valid.
     fn get(&self, key: &[u8]) -> Option<bytes::Bytes> {
         let value = match self {
             Self::Whole(store) => store.get(Space::Meta, key).ok()?,
@@ -241,7 +247,7 @@ struct Paths {
     data_dir: PathBuf,
     store: PathBuf,
     new: PathBuf,
-    /// What the names of stores that were set aside begin with.
+    /// Name prefix of quarantined stores.
     aside: &'static str,
     request: Option<PathBuf>,
 }
@@ -261,8 +267,9 @@ impl Paths {
         }
     }
 
-    /// The end of the process between the two renames leaves the new store complete and no other: then it is the store.
-    /// Any other rest of an earlier attempt is incomplete, and holds nothing but copies.
+    /// Completes or discards an interrupted replacement. A crash between the two renames leaves only the new
+    /// store, which is complete and is moved into place. If the old store still exists, the new store may be
+    /// incomplete and holds only copies, so it is deleted.
     fn finish_interrupted(&self) -> Result<(), SetAsideError> {
         let deleting = |source| moving(&self.data_dir, source);
         if exists(&self.new)? {
@@ -310,7 +317,7 @@ impl Paths {
         })
     }
 
-    /// Gives where the old store is now, if it is to stay.
+    /// Moves the new store into place. Returns the old store's new location, or `None` if it was erased.
     fn swap(&self, fate: Disposal, because: &str) -> Result<Option<PathBuf>, SetAsideError> {
         let mut aside = Some(PathBuf::new());
         if exists(&self.store)? {
@@ -324,7 +331,7 @@ impl Paths {
         }
         self.rename(&self.new, &self.store)?;
         self.answer_request()?;
-        // Only now: without the new store, the old one would be the only one that says who the node is.
+        // Delete last: until the new store is in place, only the old store has the node's identity.
         kept::finish_erasing(&self.data_dir).map_err(|source| moving(&self.data_dir, source))?;
         Ok(aside)
     }
@@ -333,7 +340,7 @@ impl Paths {
         for number in 1u32.. {
             let name = format!("{}-{number}", self.aside);
             let to = self.data_dir.join(&name);
-            // A note may be about a store that is there no more.
+            // Skip a number that is still used by the note of a deleted store.
             if !exists(&to)? && !exists(&to.with_extension("txt"))? {
                 self.rename(&self.store, &to)?;
                 if let Err(error) = kept::note(&self.data_dir, &name, because) {
@@ -345,7 +352,7 @@ impl Paths {
         Err(moving(&self.store, io::ErrorKind::AlreadyExists.into()))
     }
 
-    /// The request has been granted; its text stays, under a name that asks for nothing.
+    /// Marks the request as handled by renaming its file, which preserves the reason.
     fn answer_request(&self) -> Result<(), SetAsideError> {
         match &self.request {
             Some(path) if exists(path)? => self.rename(path, &path.with_extension("granted")),

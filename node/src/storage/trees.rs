@@ -1,13 +1,13 @@
-//! The hash trees of this node's partitions. The writer keeps them up to date. Paper: §4.7.
+//! The Merkle trees of this node's partitions, which the writer keeps up to date. Paper: §4.7.
 //!
 //! ```text
-//!   writer ── every committed change ──▶ PartitionTrees ◀── hashes, snapshots: exchanges, on any thread
-//!   background task ── fold_next ──▶ writer's thread: one page of a partition's records into its tree
+//!   writer ── every committed change ──▶ PartitionTrees ◀── hashes, snapshots: anti-entropy, any thread
+//!   background task ── fold_next ──▶ writer thread: adds one page of a partition's records to its tree
 //! ```
 //!
-//! The trees are only in memory. After a start, and for a partition that is new here, they are built from the
-//! records, in pages between the writes. The caller sets the pace. `dynamo_core::entropy::trees` has the
-//! rules.
+//! The trees exist only in memory. After a start, and for a newly assigned partition, they are built
+//! ("folded") from the records, page by page between writes. The caller sets the pace.
+//! `dynamo_core::entropy::trees` has the rules.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,27 +26,27 @@ use super::{
     writer::{Follower, PreviousRecord, RecordChange, WriteError},
 };
 
-/// The trees; shared by the writer, which updates them, and by everything that reads them.
+/// The Merkle trees of all local partitions, shared between the writer and readers.
 #[derive(Debug, Default)]
 pub struct PartitionTrees {
     /// None until the number of partitions is known.
     trees: RwLock<Option<Trees>>,
 }
 
-/// What one step of a fold did.
+/// The result of one step of building a Merkle tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Folded {
     pub partition: PartitionId,
     /// Records read.
     pub records: usize,
-    /// Whether the tree is now ready.
+    /// True if the tree is now complete.
     pub ready: bool,
 }
 
-/// Why a step of a fold failed. The partition has no tree until a later step succeeds.
+/// An error in one step of building a Merkle tree. The partition has no tree until a later step succeeds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FoldError {
-    /// The writer does not take the step now.
+    /// The writer rejected the step.
     #[error(transparent)]
     Writer(#[from] WriteError),
     /// The records cannot be read.
@@ -54,23 +54,23 @@ pub enum FoldError {
     Read(PartitionId, StoreError),
 }
 
-/// A page of what a leaf consists of.
+/// One page of the records in a Merkle tree leaf.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeafPage {
-    /// Data keys and [`record_hash`]es, ascending.
+    /// Data keys and their [`record_hash`]es, in ascending key order.
     pub keys: Vec<(DataKey, u64)>,
-    /// Where the next page begins: behind this key. None: there is none.
+    /// The next page starts after this key. `None` on the last page.
     pub next: Option<DataKey>,
 }
 
 impl PartitionTrees {
-    /// None yet; see [`PartitionTrees::keep`].
+    /// Creates an empty set of trees. [`PartitionTrees::keep`] selects the partitions.
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Keeps the trees of these of `q` partitions and of no others. Those that are not known yet are to be folded;
-    /// after a change of `q` all are.
+    /// Sets the partitions, out of `q`, whose trees are maintained, and drops all other trees. Schedules a
+    /// build for each new partition, or for all partitions if `q` has changed.
     pub fn keep(&self, q: u32, partitions: &BTreeSet<PartitionId>) {
         let mut guard = self.trees.write();
         let shape = TreeShape::for_partitions(q);
@@ -89,7 +89,8 @@ impl PartitionTrees {
         }
     }
 
-    /// Folds a partition again, as when its tree cannot be trusted; meanwhile it has none.
+    /// Schedules a rebuild of a partition's tree, for example because it may be wrong. The tree is
+    /// unavailable until the rebuild finishes.
     pub fn fold_again(&self, partition: PartitionId) {
         if let Some(trees) = &mut *self.trees.write()
             && trees.state(partition) != TreeState::Unknown
@@ -98,38 +99,40 @@ impl PartitionTrees {
         }
     }
 
-    /// Follows [records](record_hash) that the store has got otherwise than from the writer, on the writer's thread.
+    /// Adds the [hashes](record_hash) of records that bypassed the normal write path. Must be called on the
+    /// writer thread.
     pub fn add(&self, partition: PartitionId, records: impl IntoIterator<Item = (KeyHash, u64)>) {
         if let Some(trees) = &mut *self.trees.write() {
             trees.add(partition, records);
         }
     }
 
-    /// How the trees look; none before the first [`PartitionTrees::keep`].
+    /// Returns the shape of the trees, or `None` before the first [`PartitionTrees::keep`].
     pub fn shape(&self) -> Option<TreeShape> {
         self.trees.read().as_ref().map(Trees::shape)
     }
 
-    /// Partitions whose trees are ready, and those whose trees are being folded.
+    /// Returns the number of trees that are ready, and the number that are being built.
     pub fn counts(&self) -> (usize, usize) {
         self.trees.read().as_ref().map_or((0, 0), Trees::counts)
     }
 
-    /// A partition's tree as it is now; none while it is being folded, or if it is not kept. 32 KiB at most.
+    /// Returns a copy of a partition's tree (at most 32 KiB), or `None` if the tree is being built or is not
+    /// maintained.
     pub fn snapshot(&self, partition: PartitionId) -> Option<Tree> {
         self.with(partition, Tree::clone)
     }
 
-    /// Asks a partition's tree, of which no copy is made.
+    /// Calls `ask` with a partition's tree, without copying it. Returns `None` if the tree is not ready.
     pub fn with<T>(&self, partition: PartitionId, ask: impl FnOnce(&Tree) -> T) -> Option<T> {
         self.trees.read().as_ref()?.ready(partition).map(ask)
     }
 
-    /// Folds the next page of the next partition that needs it, on the writer's thread, where writes wait for it: keep
-    /// the limit small. None: all trees are ready.
+    /// Adds the next page of records to the next tree that is being built. Runs on the writer thread and
+    /// blocks all writes, so keep `limit` small. Returns `None` if all trees are ready.
     ///
     /// # Errors
-    /// If a record cannot be read or the writer is busy or has ended.
+    /// Fails if a record cannot be read, or the writer is overloaded or has stopped.
     pub async fn fold_next(
         self: &Arc<Self>,
         writer: &Writer,
@@ -161,7 +164,7 @@ impl PartitionTrees {
         let failed = |error| FoldError::Read(partition, error);
         let read = step.read(store, limit).map_err(failed)?;
         let mut guard = self.trees.write();
-        // Another ring may have restarted the fold while the page was read.
+        // A ring change may have restarted the build while the page was being read.
         let trees = match guard.as_mut() {
             Some(trees) if step.is_next(trees) => trees,
             _ => {
@@ -201,18 +204,18 @@ impl Follower for PartitionTrees {
     }
 }
 
-/// Where the fold goes on.
+/// The position at which a tree build resumes.
 struct FoldPosition {
     shape: TreeShape,
     partition: PartitionId,
     after: Option<Position>,
 }
 
-/// What a step read.
+/// The page of records that one build step read.
 struct FoldPage {
     hashes: Vec<(Position, u64)>,
     records: usize,
-    /// The last record, marked or not; none at the partition's end.
+    /// The last record read, even if it is marked for garbage collection. `None` at the end of the partition.
     looked: Option<Position>,
 }
 
@@ -250,11 +253,12 @@ impl FoldPosition {
     }
 }
 
-/// A page of the records of one leaf, those without that are marked for reaping. Blocks on the disk.
+/// Returns one page of a leaf's keys and record hashes, excluding records marked for garbage collection.
+/// Blocks on disk I/O.
 ///
 /// # Errors
-/// If the store cannot read them. A record whose own checksum fails is listed like any other: its hash is no other
-/// node's, so that it is found.
+/// Fails if the store cannot be read. A record with a bad checksum is not an error: its hash matches no other
+/// replica's, so anti-entropy finds it.
 pub fn leaf_keys(
     store: &dyn Store,
     leaf: &std::ops::RangeInclusive<u64>,

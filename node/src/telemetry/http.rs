@@ -1,4 +1,5 @@
-//! Plain HTTP: `/livez`, `/readyz` and `/metrics`, for everybody; and the page ([`ui`](crate::ui)).
+//! The plaintext HTTP port: the unauthenticated `/livez`, `/readyz` and `/metrics` endpoints, and the web UI
+//! ([`ui`](crate::ui)).
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -35,9 +36,11 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// 200 if the node serves its ranges; never a matter of peers or of disk space, for then those who can still take writes would
-/// get none. Kubernetes asks every two seconds and waits for one, so the text has only what this node knows. With `?verbose`
-/// it asks all members, and has the sentence of `dynamoctl status`.
+/// Returns 200 if this node serves its partitions. Readiness never depends on peers or free disk space,
+/// because nodes that can still accept writes would then stop receiving traffic.
+///
+/// Kubernetes probes every two seconds with a one-second timeout, so the body uses only local state. With
+/// `?verbose`, the node queries all members and adds the summary that `dynamoctl status` prints.
 async fn readyz(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let (code, mut lines) = match node.not_ready_reason() {
         None => (StatusCode::OK, vec!["ok".to_owned()]),

@@ -1,4 +1,4 @@
-//! What an engineer needs when something is wrong: logs, metrics, probes.
+//! Observability: logs, metrics, traces and health probes.
 
 pub(crate) mod http;
 pub(crate) mod metrics;
@@ -44,7 +44,8 @@ pub fn init_logging(log: &LogConfig) -> anyhow::Result<()> {
     started.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
 }
 
-/// Only people at a terminal see colours, unless they want none: <https://no-color.org>.
+/// Returns true if logs should be coloured: the output is a terminal and `NO_COLOR` is unset or empty
+/// (<https://no-color.org>).
 fn has_colours(terminal: bool, no_color: Option<&OsStr>) -> bool {
     terminal && no_color.is_none_or(OsStr::is_empty)
 }

@@ -1,5 +1,5 @@
-//! Metrics that are known elsewhere and read when Prometheus asks: streams of requests, statistics of the
-//! stores and their disk, which peers are reached, and how long a change of the ring has been at its last step.
+//! Observable metrics, which are read from other components at scrape time: multiplexed stream traffic, store
+//! and disk statistics, peer reachability, and the idle time of a ring transition.
 
 use std::sync::Arc;
 
@@ -12,11 +12,12 @@ use crate::{
     storage::{Disk, Store, StoreCounters},
 };
 
-/// The other members, and whether this node reaches them.
+/// The other members, each with whether it is reachable from this node.
 pub(super) type PeerReachability = Arc<Mutex<Vec<(String, bool)>>>;
 
-/// The metric of [`PeerReachability`], which forgets those that are in it no more: what is observed is shown once, while
-/// what is recorded stays (`aggregate_fn` in `metrics/pipeline.rs` of `opentelemetry_sdk`).
+/// Registers the gauge for [`PeerReachability`]. The gauge is observable so that the series of a removed peer
+/// disappears: the SDK exports an observed value once, but keeps a recorded value forever (`aggregate_fn` in
+/// `metrics/pipeline.rs` of `opentelemetry_sdk`).
 pub(super) fn peers(meter: &Meter) -> PeerReachability {
     let peers = PeerReachability::default();
     let known = Arc::clone(&peers);
@@ -33,7 +34,8 @@ pub(super) fn peers(meter: &Meter) -> PeerReachability {
     peers
 }
 
-/// Since when a change of the ring has come no further, as far as this node had heard each time it was asked.
+/// Tracks how long the current ring transition has made no progress, based on this node's view at each
+/// update.
 #[derive(Debug)]
 pub(super) struct ChangeProgress(Arc<Mutex<Option<LastProgress>>>);
 
@@ -46,7 +48,7 @@ struct LastProgress {
 }
 
 impl ChangeProgress {
-    /// Its metric is there only while the ring changes.
+    /// Registers the gauge, which has a value only during a ring transition.
     pub(super) fn new(meter: &Meter) -> Self {
         let standing = Arc::new(Mutex::new(None::<LastProgress>));
         let known = Arc::clone(&standing);
@@ -64,11 +66,12 @@ impl ChangeProgress {
         Self(standing)
     }
 
-    /// `change`: the epoch of the ring that is to follow, and how many steps its members have taken.
+    /// Updates the idle time. `change` is the epoch of the next ring and the total number of steps that
+    /// members have completed, or `None` outside a transition.
     pub(super) fn see(&self, change: Option<(u64, usize)>, now_ms: u64) {
         let mut standing = self.0.lock();
         *standing = change.map(|(epoch, steps)| match *standing {
-            // A member that lost its disk takes its steps again, which brings nobody further.
+            // A member that lost its disk repeats its steps, which does not count as progress.
             Some(before) if before.epoch == epoch && steps <= before.steps => LastProgress {
                 idle_ms: now_ms.saturating_sub(before.since_ms),
                 ..before
@@ -83,7 +86,7 @@ impl ChangeProgress {
     }
 }
 
-/// Metrics of streams of requests, by the kind of sender.
+/// Registers the counters of multiplexed request streams, labelled by the kind of requester.
 pub(super) fn traffic(meter: &Meter, streams: &[(&'static str, Arc<Traffic>); 2]) {
     let counter = |name: &'static str, text: &'static str, read: fn(&Flow) -> u64, sent_only: bool| {
         let streams = streams.clone();
@@ -136,7 +139,7 @@ fn flows(traffic: &Traffic) -> [(&'static str, &'static str, &Flow); 4] {
     ]
 }
 
-/// Metrics of what stores count themselves, by the name of the store.
+/// Registers the stores' internal counters, labelled by store name.
 pub(super) fn stores(meter: &Meter, stores: &[(&'static str, Arc<dyn Store>); 2]) {
     let counter = |name: &'static str, text: &'static str, read: fn(&StoreCounters) -> u64| {
         let stores = stores.clone();
@@ -194,7 +197,7 @@ pub(super) fn limits(meter: &Meter) {
         .build();
 }
 
-/// Metrics of the disk below a store, if there is one.
+/// Registers gauges for the disk that holds `store`. They have no value if the store has no disk.
 pub(super) fn disk(meter: &Meter, store: &Arc<dyn Store>) {
     let gauge = |name: &'static str, text: &'static str, read: fn(&Disk) -> u64| {
         let store = Arc::clone(store);

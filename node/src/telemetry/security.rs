@@ -1,4 +1,4 @@
-//! Metrics of authentication and access. They are shown only by nodes that have a security folder.
+//! Authentication and authorization metrics. Only nodes with a security directory export them.
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 
@@ -6,10 +6,10 @@ pub(crate) struct SecurityMetrics {
     registry: Registry,
     handshakes: IntCounterVec,
     denied: IntCounterVec,
-    /// Requests that only a grant to everybody allows.
+    /// Requests that were allowed only by a grant to `everyone`.
     pub(crate) to_everyone: IntCounter,
     pub(crate) plaintext: IntGauge,
-    /// The same, with TLS.
+    /// Open TLS connections.
     pub(crate) tls: IntGauge,
     not_after: IntGauge,
     keys_age: IntGauge,
@@ -17,7 +17,7 @@ pub(crate) struct SecurityMetrics {
 
 impl SecurityMetrics {
     /// # Errors
-    /// If a name is taken.
+    /// If a metric name is already registered.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let open = |kind: &str| {
             let text = "Open connections of clients, nodes and administrators";
@@ -61,7 +61,8 @@ impl SecurityMetrics {
         Ok(metrics)
     }
 
-    /// `outcome`: done, refused, broken, late, or crowded (others that came later took its place).
+    /// Counts a handshake. `outcome` is `done`, `refused` (TLS error), `broken` (I/O error), `late` (timed
+    /// out) or `crowded` (aborted in favor of newer handshakes).
     pub(crate) fn handshake(&self, port: &str, outcome: &str) {
         self.handshakes.with_label_values(&[port, outcome]).inc();
     }
@@ -70,10 +71,10 @@ impl SecurityMetrics {
         self.denied.with_label_values(&[reason]).inc();
     }
 
-    /// All of them in Prometheus' text format.
+    /// Returns the metrics in Prometheus' text format.
     ///
     /// # Errors
-    /// If they cannot be encoded.
+    /// If the metrics cannot be encoded.
     pub(crate) fn encode(&self, not_after_s: u64, keys_age_s: Option<u64>) -> anyhow::Result<String> {
         self.not_after.set(not_after_s.cast_signed());
         self.keys_age.set(keys_age_s.unwrap_or_default().cast_signed());

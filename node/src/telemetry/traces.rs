@@ -1,7 +1,8 @@
-//! Traces of requests, by OpenTelemetry. They are off unless the environment names a collector.
+//! Request tracing with OpenTelemetry. Tracing is disabled unless a collector is configured in the
+//! environment.
 //!
-//! Callers name their span in `traceparent`, as W3C spells it: <https://www.w3.org/TR/trace-context/>. The spans of
-//! nodes hang below it. Keys and values are in none.
+//! Callers pass their span in the W3C `traceparent` header (<https://www.w3.org/TR/trace-context/>), and the
+//! nodes' spans become its descendants. Spans never contain keys or values.
 
 use std::{borrow::Cow, env, sync::OnceLock};
 
@@ -21,25 +22,26 @@ use opentelemetry_sdk::{
 
 use crate::config::Config;
 
-/// Any of these names a collector: <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
+/// The environment variables that configure a collector:
+/// <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
 const COLLECTOR: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_EXPORTER_OTLP_ENDPOINT",
 ];
-/// Says which requests are traced that come without a trace.
+/// The environment variable that selects the sampler for requests without a trace context.
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
-/// The SDK does not look at these two.
+/// The SDK ignores this variable and the next, so this module checks them.
 const DISABLED: &str = "OTEL_SDK_DISABLED";
 const EXPORTER: &str = "OTEL_TRACES_EXPORTER";
 const SERVICE: Key = Key::from_static_str("service.name");
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
-/// What is still to be sent when the process ends.
+/// A handle for flushing buffered spans before the process exits.
 #[derive(Debug)]
 pub struct Traces(Option<SdkTracerProvider>);
 
-/// Begins to trace, if the environment names a collector. Needs a running tokio runtime.
+/// Starts tracing if a collector is configured in the environment. Requires a running tokio runtime.
 pub fn init_traces(config: &Config) -> Traces {
     if !is_wanted(|name| env::var(name).ok()) {
         return Traces(None);
@@ -55,7 +57,8 @@ pub fn init_traces(config: &Config) -> Traces {
         .with_batch_exporter(exporter)
         .with_resource(resource(config));
     if told(SAMPLER, |name| env::var(name).ok()).is_none() {
-        // A store gets too many requests to trace them all.
+        // The request rate is too high to trace everything, so by default trace only requests that the caller
+        // has sampled.
         provider = provider.with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOff)));
     }
     let provider = provider.build();
@@ -64,26 +67,26 @@ pub fn init_traces(config: &Config) -> Traces {
     Traces(Some(provider))
 }
 
-/// Whether the environment asks for traces, and nothing in it forbids them.
+/// Returns true if the environment configures a collector and does not disable tracing.
 fn is_wanted(variable: impl Fn(&str) -> Option<String>) -> bool {
     let says = |name, word| told(name, &variable).is_some_and(|told| told.eq_ignore_ascii_case(word));
     let collector = COLLECTOR.iter().any(|name| told(name, &variable).is_some());
     collector && !says(DISABLED, "true") && !says(EXPORTER, "none")
 }
 
-/// An empty variable says nothing:
+/// Reads an environment variable, treating an empty value as unset:
 /// <https://opentelemetry.io/docs/specs/otel/configuration/sdk-environment-variables/#parsing-empty-value>.
 fn told(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let value = variable(name)?.trim().to_owned();
     Some(value).filter(|value| !value.is_empty())
 }
 
-/// This node's identity, as far as the environment does not say it.
+/// Builds the resource that identifies this node. The service name defaults to `dynamo-node`.
 fn resource(config: &Config) -> Resource {
     let instance = format!("{}:{}", config.advertise_host, config.listen.client.port());
     let resource = Resource::builder().with_attribute(KeyValue::new("service.instance.id", instance));
     let known = Resource::builder().build().get(&SERVICE);
-    // The SDK's own word for a service without a name.
+    // The SDK's default service name starts with `unknown_service`.
     let nameless = known.is_none_or(|name| name.as_str().starts_with("unknown_service"));
     if nameless {
         resource.with_service_name("dynamo-node").build()
@@ -93,10 +96,10 @@ fn resource(config: &Config) -> Resource {
 }
 
 impl Traces {
-    /// Sends what is left.
+    /// Flushes the remaining spans and shuts down the exporter.
     pub async fn end(self) {
         let Some(provider) = self.0 else { return };
-        // It waits for the exporter, whose connection lives on the runtime's threads.
+        // `shutdown` blocks on the exporter, whose connection runs on the runtime's worker threads.
         let ended = tokio::task::spawn_blocking(move || provider.shutdown()).await;
         if let Ok(Err(error)) = ended {
             tracing::warn!(%error, "not all traces were sent");
@@ -104,15 +107,16 @@ impl Traces {
     }
 }
 
-/// Whether any request is traced.
+/// Returns true if tracing is enabled.
 pub(crate) fn on() -> bool {
     TRACER.get().is_some()
 }
 
-/// A part of a request. Only a traced one is put into a box: the others cost nothing.
+/// A future that is boxed only if it is traced, so that untraced requests incur no overhead.
 pub(crate) type MaybeTraced<'a, F> = Either<F, BoxFuture<'a, <F as Future>::Output>>;
 
-/// Serves a request in a span of its own, below the caller's span. `why` says how it failed.
+/// Runs a request in a server span that is a child of `traceparent`. `why` extracts the error description, if
+/// any, from the output.
 pub(crate) fn served<'a, F: Future + Send + 'a>(
     name: impl Into<Cow<'static, str>>,
     traceparent: String,
@@ -128,8 +132,8 @@ pub(crate) fn served<'a, F: Future + Send + 'a>(
     Either::Right(within(span, request, why))
 }
 
-/// Asks another member in a span of its own, if the request that this belongs to is traced. `ask` gets the
-/// `traceparent` to send along, which is empty otherwise.
+/// Runs a call to another member in a client span, if the current request is sampled. `ask` receives the
+/// `traceparent` to propagate, which is empty if the request is not sampled.
 pub(crate) fn asked<'a, F: Future + Send + 'a>(
     name: &'static str,
     member: &MemberId,
@@ -170,12 +174,12 @@ fn within<'a, F: Future + Send + 'a>(
     })
 }
 
-/// For what goes on in a task of its own: it stays a part of this request.
+/// Attaches the current trace context to a future that will run in a separate task.
 pub(crate) fn along<F: Future>(part: F) -> impl Future<Output = F::Output> {
     part.with_current_context()
 }
 
-/// One header, as OpenTelemetry reads them.
+/// Adapts a `traceparent` value to OpenTelemetry's `Extractor`.
 struct Parent(String);
 
 impl Extractor for Parent {

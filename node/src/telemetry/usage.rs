@@ -19,7 +19,7 @@ pub(crate) enum WatchLimit {
 }
 
 impl WatchLimit {
-    /// In the order of the variants.
+    /// The metric labels, in the order of the variants.
     const LABELS: [&str; 7] = [
         "watches", "buckets", "memory", "growth", "lag", "journal", "backlog",
     ];

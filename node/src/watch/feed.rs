@@ -1,6 +1,7 @@
-//! Follows the journals of all members for one bucket, and passes each change to the topics that it concerns.
+//! Long-polls the journals of all members for one bucket, and dispatches each change to the matching topics.
 //!
-//! It follows all members and not only primaries, because in a split a write may reach fallbacks alone.
+//! A feed polls all members, not only primaries, because during a network partition a write may reach only
+//! fallback nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,22 +22,23 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{TICK, WatchTarget, scan::ScanQueue, topic::Topic};
 use crate::{clock, failure::Failure, node::Node, telemetry::usage::WatchLimit};
 
-/// How long a member may keep its answer while nothing changes.
+/// How long a member may hold a long poll open while nothing changes.
 const WAIT_MS: u32 = 2000;
-/// After an answer with changes, so that those of a busy bucket come many at a time.
+/// The pause between long polls, which batches the changes of a busy bucket.
 const ANSWER_PAUSE: Duration = Duration::from_millis(10);
-/// Before a member is asked again that did not answer.
+/// The delay before retrying a failed poll.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a new watch waits for a member that is neither heard nor known to be silent.
+/// How long a new watch waits for a member whose poll has neither succeeded nor failed.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
-/// With more topics, members are asked for what all of them begin with.
+/// With more topics than this, the feed polls for their longest common prefix instead.
 const PREFIXES_MAX: usize = 64;
 
 pub(super) struct Feed {
     pub(super) bucket: String,
     pub(super) topics: Mutex<Topics>,
     pub(super) scans: ScanQueue,
-    /// Grows with each new watch. Members are then asked at once, for the topics that there are now.
+    /// Incremented for each new watch, which triggers an immediate poll of all members for the current
+    /// topics.
     round: watch::Sender<u64>,
     members: watch::Sender<BTreeMap<MemberId, JournalProgress>>,
 }
@@ -52,17 +54,17 @@ pub(super) struct Topics {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JournalProgress {
-    /// It has told all changes from before this round.
+    /// The member has reported all changes made before this round.
     Round(u64),
     Not,
 }
 
-/// How many replicas of a topic are followed.
+/// The number of a topic's replicas whose journals the feed is receiving.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ReplicaCoverage {
     pub(super) followed: u32,
     pub(super) replicas: u32,
-    /// One of them has every acknowledged write.
+    /// True if every acknowledged write is on at least one of the followed replicas.
     pub(super) enough: bool,
 }
 
@@ -86,7 +88,8 @@ impl Feed {
         (feed, AbortOnDropHandle::new(task))
     }
 
-    /// Waits until the topics know of all changes so far, as far as members answer.
+    /// Waits until all changes so far have been dispatched to the topics. Skips members that do not respond
+    /// within `CATCH_UP_MAX`.
     pub(super) async fn catch_up(&self) {
         let mut round = 0;
         self.round.send_modify(|last| {
@@ -104,8 +107,10 @@ impl Feed {
         }
     }
 
+    /// Returns the replica coverage of a key, or the lowest coverage across all partitions for a prefix.
+    ///
     /// # Errors
-    /// While this node must not read.
+    /// If this node cannot serve reads.
     pub(super) fn hearing(&self, node: &Node, what: &WatchTarget) -> Result<ReplicaCoverage, Failure> {
         let in_use = node.reading()?;
         let quorum = in_use.quorum_of(&node.bucket(&self.bucket))?;
@@ -166,7 +171,8 @@ impl Feed {
                 cursor: cursor.clone(),
                 wait_ms: if waits { WAIT_MS } else { 0 },
             };
-            // A task of its own, which ends by itself if the answer is no longer wanted.
+            // Poll in a separate task, so that an abandoned call runs to completion instead of being
+            // cancelled.
             let asked = tokio::spawn(ask(Arc::clone(&node), member.clone(), request));
             let answer = tokio::select! {
                 answer = asked => answer.ok().flatten(),
@@ -215,7 +221,7 @@ impl Feed {
 }
 
 impl Topics {
-    /// The topics of this kind, and the name of this one among them.
+    /// Returns the map for the target's kind (key or prefix), and the target's key in that map.
     pub(super) fn like<'a>(
         &mut self,
         what: &'a WatchTarget,
@@ -283,7 +289,7 @@ pub(super) fn prefixes_of<'a, T>(all: &'a BTreeMap<Bytes, T>, key: &'a Bytes) ->
     })
 }
 
-/// The length of what both begin with.
+/// Returns the length of the longest common prefix.
 fn shared(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }

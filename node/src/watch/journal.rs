@@ -1,5 +1,5 @@
-//! The keys that have changed on this node lately, of the buckets that some node follows. It lives in memory:
-//! a follower that finds a gap in it reads its keys again.
+//! An in-memory log of the keys that recently changed on this node, kept only for buckets that some node's
+//! feed is polling. A feed that detects a gap in the journal re-reads its keys.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,21 +21,21 @@ use crate::{
     storage::writer::{Follower, RecordChange},
 };
 
-/// Of one answer.
+/// The maximum size of the changes in one response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// What a change takes beside its key.
+/// The memory of a change, excluding its key.
 const CHANGE_BYTES: usize = 64;
-/// A bucket that nobody has asked for for this long is followed no more.
+/// A bucket's log is dropped if it has not been polled for this long.
 const LEASE_MS: u64 = 30_000;
-/// An answer waits no longer, whatever the request says.
+/// The maximum duration of a long poll, regardless of the request's `wait_ms`.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Between two looks at changes of keys that the follower does not want.
+/// The pause in a long poll after it has skipped changes that match none of its prefixes.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) struct Journal {
     /// The limit for all buckets together.
     bytes_max: usize,
-    /// Whether there is a bucket: all that a write looks at while nobody watches.
+    /// True if any bucket has a log. While there are no watches, a write checks only this flag.
     followed: AtomicBool,
     state: Mutex<JournalState>,
 }
@@ -44,20 +44,21 @@ pub(super) struct Journal {
 struct JournalState {
     buckets: BTreeMap<String, BucketLog>,
     bytes: usize,
-    /// When leases are looked at next.
+    /// The monotonic time of the next check for expired leases.
     leases_at_ms: u64,
 }
 
 /// The changes of one bucket, numbered from 0.
 struct BucketLog {
-    /// Random, so that no cursor of another log or another process fits.
+    /// A random id, so that cursors from another log or process are not accepted.
     id: u64,
-    /// The number of the oldest change that is kept.
+    /// The sequence number of the oldest retained change.
     first: u64,
     changes: VecDeque<ChangedKey>,
     bytes: usize,
     asked_ms: u64,
-    /// Wakes those who wait. Counts the requests that did not wait.
+    /// Wakes long polls. The value counts the non-waiting requests, each of which ends the pending long
+    /// polls.
     grown: watch::Sender<u64>,
 }
 
@@ -74,10 +75,12 @@ impl Journal {
         self.state.lock().bytes
     }
 
-    /// The changes after a cursor, once there is one or the request's time is over.
+    /// Returns the changes after the request's cursor. Waits until there is a change or the request's wait
+    /// time has elapsed.
     ///
-    /// A request that does not wait ends those that do. So a follower that wants other keys need not cancel its
-    /// call: HTTP/2 servers close connections on which many calls are cancelled.
+    /// A non-waiting request ends all pending long polls of its bucket. A feed can therefore change its
+    /// prefixes without cancelling a call, which matters because HTTP/2 servers close connections with many
+    /// cancelled calls.
     pub(super) async fn changes(&self, mut request: ChangesRequest) -> ChangesResponse {
         let until = Instant::now() + WAIT_MAX.min(Duration::from_millis(request.wait_ms.into()));
         let mut count = None;
@@ -126,12 +129,12 @@ impl Follower for Journal {
         let state = &mut *self.state.lock();
         for RecordChange { place, after, .. } in changes {
             let key = place.data_key();
-            // A record that goes had no value any more, or has moved to other nodes.
+            // Ignore removed records: they either had no value or have moved to other nodes.
             let (Some(log), Some(after)) = (state.buckets.get_mut(key.bucket()), after) else {
                 continue;
             };
             let change = ChangedKey {
-                // A part of a larger buffer would keep all of that.
+                // Copy the key, because a slice would keep the whole buffer alive.
                 key: Bytes::copy_from_slice(&key.key()),
                 digest: record_hash(&[], after),
             };
@@ -152,7 +155,7 @@ impl JournalState {
             self.buckets.retain(|_, log| now_ms < log.asked_ms + LEASE_MS);
             self.bytes = self.buckets.values().map(|log| log.bytes).sum();
         }
-        // From the largest, so that a busy bucket takes nothing from a quiet one.
+        // Trim the largest log first, so that a busy bucket cannot evict the changes of a quiet bucket.
         while self.bytes > bytes_max
             && let Some(log) = self.buckets.values_mut().max_by_key(|log| log.bytes)
         {
@@ -177,7 +180,8 @@ impl BucketLog {
         }
     }
 
-    /// None if some are not known, or they are too many.
+    /// Returns the changes after `cursor` that match a prefix. Returns `None` if the cursor is invalid, some
+    /// changes were evicted, or the result exceeds `ANSWER_BYTES_MAX`.
     fn after(&self, cursor: &[u8], prefixes: &[Bytes]) -> Option<Vec<ChangedKey>> {
         let number = cursor.strip_prefix(&self.id.to_be_bytes())?.try_into().ok()?;
         let from = usize::try_from(u64::from_be_bytes(number).checked_sub(self.first)?).ok()?;
@@ -211,7 +215,8 @@ mod tests {
         }]);
     }
 
-    /// The keys with the prefix "a" since the cursor, which moves on; none if some were missed.
+    /// Returns the keys with prefix "a" that changed after `cursor`, and advances the cursor. Returns `None`
+    /// on a gap.
     fn ask(journal: &Journal, bucket: &str, cursor: &mut Bytes) -> Option<Vec<Bytes>> {
         let (answer, _) = journal.look(&ChangesRequest {
             bucket: bucket.to_owned(),

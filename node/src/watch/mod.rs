@@ -1,14 +1,15 @@
-//! Watches. `docs/watches.md` says what they promise.
+//! Watches on keys and prefixes. `docs/watches.md` documents their guarantees.
 //!
 //! ```text
-//!   on every member                on the node that a client watches at
+//!   on every member                 on the node that serves the watch
 //!
-//!   writers ─▶ journal ◀─ asks ─── feed, one for each bucket: which keys have changed?
-//!                                    ▼
-//!              replica ◀─ reads ── topic, one for each key or prefix ─▶ picture ◀─ watcher, one for each client
+//!   writers ─▶ journal ◀─ polls ─── feed (one per bucket): collects changed keys
+//!                                     ▼
+//!              replica ◀─ reads ─── topic (one per key or prefix) ─▶ picture ◀─ watcher (one per client)
 //! ```
 //!
-//! Nothing here runs, and writes note nothing, while nobody watches.
+//! A picture is a topic's in-memory snapshot of keys and values, shared by its watchers. While there are no
+//! watches, no task runs and writes are not journaled.
 
 mod feed;
 
@@ -54,18 +55,18 @@ use crate::{
     telemetry::usage::WatchLimit,
 };
 
-/// Watches on one node.
+/// The maximum number of watches per node.
 const WATCHERS_MAX: usize = 10_000;
-/// Buckets that are watched at one node. Each keeps a call open to every member.
+/// The maximum number of watched buckets per node. Each keeps a long poll open to every member.
 const BUCKETS_MAX: usize = 256;
-/// The estimated memory of a topic besides its picture: its task and its state.
+/// The estimated memory of a topic's task and state, excluding its snapshot.
 const TOPIC_BYTES: usize = 6 << 10;
 /// Bounds on the reads that all topics have in flight. Further reads wait.
 const READS_MIN: usize = 8;
 const READS_MAX: usize = 128;
-/// Listings that all buckets have in flight. Further listings wait.
+/// The maximum number of concurrent listings across all buckets. Further listings wait.
 const LISTINGS_MAX: usize = 8;
-/// How often feeds and topics look at the ring, the policy and the clock.
+/// The interval at which feeds and topics check the ring, the bucket policy and the clock.
 const TICK: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -81,7 +82,7 @@ impl WatchTarget {
     }
 }
 
-/// The watches of one node, and what it notes for those of others.
+/// The watches that this node serves, and its change journal, which the feeds of all nodes poll.
 pub(crate) struct Watches {
     journal: Arc<Journal>,
     feeds: Mutex<BTreeMap<String, RunningFeed>>,
@@ -89,7 +90,7 @@ pub(crate) struct Watches {
     reads: Semaphore,
     listings: Semaphore,
     quota: TopicQuota,
-    /// Pictures, and the fixed memory of watchers and topics.
+    /// The memory of topic snapshots, plus the fixed overhead of watchers and topics.
     values: ByteCounter,
     /// Encoded events that clients have not read yet.
     events: Arc<SendPool>,
@@ -126,7 +127,7 @@ impl Watches {
         }
     }
 
-    /// For the writers of data and of hints.
+    /// Returns the journal as a commit observer for the writers of the data and hint stores.
     pub(crate) fn follower(&self) -> Arc<dyn Follower> {
         Arc::clone(&self.journal) as _
     }
@@ -169,7 +170,7 @@ impl Watches {
             );
             return Err(Failure::new(Reason::Overloaded, message));
         }
-        // Dropped again if the topic exists.
+        // The charge is released if the topic already exists.
         let overhead = self.charge_overhead(node, TOPIC_BYTES + what.name().len())?;
         let (feed, _) = feeds
             .entry(lens.bucket.clone())
@@ -194,8 +195,8 @@ impl Watches {
         })
     }
 
-    /// Ends a topic and frees its picture. Ends the feed too if this was its last topic. Without a failure,
-    /// the topic ends only if it has no watchers. Returns true if the topic has ended.
+    /// Ends a topic and frees its snapshot. Also ends the feed if this was its last topic. If `why` is
+    /// `None`, the topic ends only if it has no watchers. Returns true if the topic has ended.
     fn end(&self, feed: &Feed, topic: &Topic, why: Option<Failure>) -> bool {
         let mut feeds = self.feeds.lock();
         if topic.has_ended() {
@@ -219,7 +220,7 @@ impl Watches {
     }
 }
 
-/// Serves the feed of a member.
+/// Serves a long poll of this node's journal by a member's feed.
 pub(crate) async fn changes(node: &Node, request: ChangesRequest) -> Result<ChangesResponse, Failure> {
     let stops = node.process.stopping();
     let changes = stops.run_until_cancelled(node.watches.journal.changes(request));

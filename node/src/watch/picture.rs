@@ -1,7 +1,7 @@
-//! The keys of a topic with their values, in the order of their last change.
+//! A topic's in-memory snapshot ([`Picture`]): its keys and values, ordered by their last change.
 //!
-//! A watcher is only a [`Cursor`] into it. So a slow one costs no memory: it finds the latest value of each key
-//! that has changed meanwhile.
+//! A watcher holds only a [`Cursor`] into the snapshot. A slow watcher therefore needs no queue: it skips to
+//! the latest value of each changed key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,10 +24,10 @@ use prost::Message as _;
 
 use crate::{host::memory::SendBuffer, request::read};
 
-/// What an entry takes in memory beside its key and record, about.
+/// The estimated memory of an entry, excluding its key and record.
 const ENTRY_BYTES: usize = 750;
 
-/// What decides how a record is shown.
+/// The parameters for converting a record into a client response.
 #[derive(Clone)]
 pub(super) struct DisplayRules {
     pub(super) cluster: ClusterId,
@@ -35,14 +35,14 @@ pub(super) struct DisplayRules {
     pub(super) conflict: Conflict,
 }
 
-/// One key as it was at one time.
+/// An immutable version of one key.
 pub(super) struct Entry {
     key: Bytes,
-    /// The encoded record. The values in `found` are parts of it.
+    /// The encoded record. The values in `found` are slices of this buffer.
     stored: Bytes,
-    /// Of the record, as journals tell it.
+    /// The digest of the record, comparable with the digests in journals.
     pub(super) record_digest: u64,
-    /// Of what is shown; 0: no value.
+    /// The digest of the client-visible value, or 0 if the key has no value.
     digest: u64,
     pub(super) found: v1::GetResponse,
     /// The encoded length of `found`.
@@ -57,23 +57,24 @@ type EventVariant = (&'static str, usize);
 
 pub(super) struct Picture {
     pub(super) lens: DisplayRules,
-    /// Each with the number of its last change.
+    /// The entry of each key, with the sequence number of its last change.
     entries: BTreeMap<Bytes, (u64, Arc<Entry>)>,
     changes: BTreeMap<u64, Bytes>,
-    /// The numbers of the entries without a value.
+    /// The sequence numbers of the entries without a value.
     gone: BTreeSet<u64>,
     expiries: BTreeSet<(u64, Bytes)>,
-    /// The number of the last change.
+    /// The sequence number of the latest change.
     pub(super) last: u64,
-    /// The number of the last delete that was forgotten.
+    /// The sequence number of the latest delete that has been purged from the snapshot.
     forgotten: u64,
     pub(super) bytes: usize,
 }
 
-/// How far a watcher has come.
+/// A watcher's position in a snapshot.
 #[derive(Clone)]
 pub(super) struct Cursor {
-    /// While it is told what is there: the last key so far. No key is empty.
+    /// During the initial listing, the last key sent. Starts empty, which sorts before every key. `None`
+    /// after the listing.
     listed: Option<Bytes>,
     told: u64,
 }
@@ -82,7 +83,7 @@ pub(super) enum NextEvent {
     Changed(Arc<Entry>),
     Ready,
     Nothing,
-    /// It has not been told of a delete that is forgotten by now.
+    /// A delete was purged from the snapshot before the watcher received it.
     TooSlow,
 }
 
@@ -120,7 +121,7 @@ impl DisplayRules {
             };
         };
         let left_out = shown.plain.len() as u32 + u32::from(shown.typed.is_some());
-        // One large value must not end the watch of all the others.
+        // Omit an oversized value instead of failing, so that it cannot end the watch for all other keys.
         read::found(self.cluster, hash, state, shown, room).unwrap_or_else(|_| v1::GetResponse {
             left_out,
             ..v1::GetResponse::default()
@@ -137,7 +138,7 @@ impl Entry {
         decode(&self.stored)
     }
 
-    /// For a client that has `room` bytes for values.
+    /// Builds the `Changed` event for a client that accepts `room` bytes of values.
     pub(super) fn changed(
         &self,
         lens: impl FnOnce() -> DisplayRules,
@@ -213,7 +214,7 @@ impl Picture {
         entries.map(|(_, entry)| entry.key.clone()).collect()
     }
 
-    /// Takes what was read of a key. False if the picture has more than that.
+    /// Merges a state read from replicas into the snapshot. Returns false if the snapshot is ahead of `read`.
     pub(super) fn advance(&mut self, key: &[u8], read: &KeyState, wall_ms: u64) -> bool {
         let held = self.get(key).map(|entry| entry.state()).unwrap_or_default();
         let state = watch::advance(&held, read.clone(), wall_ms);
@@ -223,9 +224,9 @@ impl Picture {
         state == *read
     }
 
-    /// Takes a record, whatever the picture has.
+    /// Overwrites the key's record without merging.
     pub(super) fn replace(&mut self, key: &[u8], state: &KeyState, wall_ms: u64) {
-        // Parts of larger buffers would keep all of those.
+        // Copy the record and the key, because slices would keep larger buffers alive.
         let stored = Bytes::copy_from_slice(&state.encode());
         let key = self
             .get(key)
@@ -233,7 +234,8 @@ impl Picture {
         self.put(self.lens.entry(key, stored, wall_ms));
     }
 
-    /// Shows again what has expired since, and everything if the bucket has another policy.
+    /// Recomputes the entries whose values have expired, or all entries if the bucket's conflict policy has
+    /// changed.
     pub(super) fn refresh(&mut self, conflict: Conflict, wall_ms: u64) {
         let due: Vec<Bytes> = if std::mem::replace(&mut self.lens.conflict, conflict) == conflict {
             let expired = self.expiries.iter().take_while(|(at_ms, _)| *at_ms <= wall_ms);
@@ -252,7 +254,7 @@ impl Picture {
         self.expiries.first().map(|(at_ms, _)| *at_ms)
     }
 
-    /// For a new watcher.
+    /// Returns the cursor for a new watcher, which starts with a listing of the current values.
     pub(super) fn cursor(&self) -> Cursor {
         Cursor {
             listed: Some(Bytes::new()),
@@ -260,7 +262,7 @@ impl Picture {
         }
     }
 
-    /// What a watcher is to be told next.
+    /// Returns a watcher's next event and advances its cursor.
     pub(super) fn next(&self, cursor: &mut Cursor) -> NextEvent {
         if cursor.told < self.forgotten {
             return NextEvent::TooSlow;
@@ -299,7 +301,7 @@ impl Picture {
         self.entries.insert(entry.key.clone(), (number, Arc::new(entry)));
     }
 
-    /// Forgets the keys that have had no value since the change with this number.
+    /// Purges the entries without a value whose sequence number is at most `up_to`.
     pub(super) fn forget_gone(&mut self, up_to: u64) {
         while let Some(number) = self.gone.first().copied().filter(|number| *number <= up_to)
             && let Some(key) = self.changes.get(&number).cloned()
@@ -333,7 +335,7 @@ fn element_bytes(typed: &v1::TypedValue) -> usize {
     }
 }
 
-/// Of what this module has encoded.
+/// Decodes a record that this module has encoded.
 fn decode(stored: &Bytes) -> KeyState {
     KeyState::decode(stored.clone()).unwrap_or_default()
 }
@@ -344,7 +346,7 @@ mod tests {
 
     use super::*;
 
-    /// Replaces what the picture has of a key. An empty value is a delete.
+    /// Supersedes the key's value in the snapshot. An empty value is a delete.
     fn write(picture: &mut Picture, key: &str, value: &'static str) {
         let held = picture
             .get(key.as_bytes())

@@ -12,7 +12,7 @@ use crate::{
     telemetry::usage::WatchLimit,
 };
 
-/// The memory of one topic's picture.
+/// The memory usage of one topic's snapshot.
 pub(super) struct TopicUsage {
     charge: ByteCharge,
     size: TopicSize,
@@ -51,7 +51,7 @@ impl Watches {
         Err(Failure::new(Reason::Overloaded, message))
     }
 
-    /// Records the new size of a topic's picture. Returns true if the topic or the node is over its limit.
+    /// Records the new size of a topic's snapshot. Returns true if the topic or the node is over its limit.
     pub(super) fn resize(&self, topic: &Topic, bytes: usize) -> bool {
         let mut usage = topic.usage.lock();
         usage.charge.resize(bytes);
@@ -60,8 +60,8 @@ impl Watches {
         total > self.quota.bytes() || !usage.size.fits(total, self.quota)
     }
 
-    /// Ends topics until the budget holds again, after `topic` has grown. The caller must not hold the lock
-    /// of a picture.
+    /// Ends topics until usage is within the budget again, after `topic` has grown. The caller must not hold
+    /// the lock on any topic's `picture`.
     pub(super) fn enforce_quota(&self, node: &Node, feed: &Feed, topic: &Topic) {
         let size = topic.usage.lock().size;
         if !size.fits(self.values.get(), self.quota) {
@@ -91,7 +91,7 @@ impl Watches {
     }
 }
 
-/// The error for a topic that did not fit when it had reached `bytes`.
+/// Returns the error for a topic that exceeded the budget at a size of `bytes`.
 pub(super) fn too_large(quota: TopicQuota, bytes: usize) -> Failure {
     let message = format!(
         "the watch needs at least {} KiB, which with the other watches on this node exceeds the limit of {} \

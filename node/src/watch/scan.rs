@@ -44,7 +44,7 @@ struct WaitingScan {
     reply: oneshot::Sender<Result<StaleKeys, Failure>>,
 }
 
-/// The keys that differ between the store and a topic's picture.
+/// The keys that differ between the store and a topic's snapshot.
 pub(super) struct StaleKeys {
     pub(super) keys: Vec<Bytes>,
     pub(super) charge: ByteCharge,
@@ -53,7 +53,7 @@ pub(super) struct StaleKeys {
 struct RunningScan {
     request: WaitingScan,
     stale: StaleKeys,
-    /// Keys with a value in the picture that the listing has not returned yet.
+    /// Keys with a value in the snapshot that the listing has not returned yet.
     unlisted: BTreeSet<Bytes>,
 }
 

@@ -1,4 +1,5 @@
-//! A key or a prefix that is watched, and the task that keeps its picture current for all its watchers.
+//! A topic (a watched key or prefix), and the task that keeps its snapshot (`Picture`) up to date for all its
+//! watchers.
 
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
@@ -37,7 +38,7 @@ use crate::{
     telemetry::usage::WatchLimit,
 };
 
-/// Keys that one topic reads at a time.
+/// The maximum number of concurrent reads per topic.
 const READS_MAX: usize = 32;
 /// The memory of a changed key in the backlog besides its bytes.
 const CHANGE_BYTES: usize = 400;
@@ -45,11 +46,11 @@ const CHANGE_BYTES: usize = 400;
 const BACKLOG_SHARE_DIVISOR: usize = 64;
 /// Deleted keys are remembered at least this long, for watchers that lag.
 const GONE_KEPT: Duration = Duration::from_secs(30);
-/// After it has woken its watchers a topic pauses this long for each. Changes that come meanwhile are sent
-/// together, so that a busy key with many watchers leaves the processor to writes.
+/// After waking its watchers, a topic pauses this long per watcher. Changes during the pause are coalesced,
+/// so that a hot key with many watchers leaves CPU time for writes.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// After a comparison of all keys, the next one waits this many times as long as it took.
+/// After a comparison of all keys, the next comparison waits for this multiple of its duration.
 const COMPARE_PAUSES: u32 = 4;
 
 type Waiter = oneshot::Sender<Result<(), Failure>>;
@@ -60,7 +61,7 @@ pub(super) struct Topic {
     pub(super) sequence: u64,
     pub(super) picture: Mutex<Picture>,
     pub(super) usage: Mutex<TopicUsage>,
-    /// Wakes the watchers. Holds why the topic has ended, if it has.
+    /// Wakes the watchers. Once the topic has ended, holds the error that ended it.
     pub(super) told: watch::Sender<Option<Failure>>,
     due: Mutex<PendingChanges>,
     to_read: Notify,
@@ -70,13 +71,13 @@ pub(super) struct Topic {
 
 #[derive(Default)]
 struct PendingChanges {
-    /// By key: the members that have told of a change, and the digest of what each has.
+    /// For each changed key, the members that reported the change and the digest of each member's record.
     changed: BTreeMap<Bytes, BTreeMap<MemberId, u64>>,
     /// The memory of `changed`.
     charge: Option<ByteCharge>,
-    /// Keys may have changed that nobody has told of.
+    /// True if changes may have been missed, which requires a comparison of all keys.
     missed: bool,
-    /// New watchers wait first for a comparison, if one is due, and then for the reads that are due.
+    /// New watchers wait first for a pending comparison, if any, and then for the pending reads.
     before_comparing: Vec<Waiter>,
     before_reading: Vec<Waiter>,
 }
@@ -144,7 +145,8 @@ impl Topic {
         self.due.lock().missed = true;
     }
 
-    /// Answers once the picture has all that the feed has told so far.
+    /// Returns a receiver that completes once the snapshot includes every change that the feed has dispatched
+    /// so far.
     pub(super) fn catch_up(&self) -> oneshot::Receiver<Result<(), Failure>> {
         let (waiter, answer) = oneshot::channel();
         self.due.lock().before_comparing.push(waiter);
@@ -153,7 +155,7 @@ impl Topic {
     }
 }
 
-/// Keeps the picture of a topic.
+/// The task that keeps a topic's snapshot up to date.
 pub(super) struct TopicUpdater {
     pub(super) node: Arc<Node>,
     pub(super) feed: Arc<Feed>,
@@ -161,11 +163,11 @@ pub(super) struct TopicUpdater {
     pub(super) _overhead: ByteCharge,
 }
 
-/// Keys of which the picture has more than a get has found, each with the digest of the picture's record.
+/// The keys for which the snapshot is ahead of a quorum read, each with the digest of the snapshot's record.
 type Doubts = BTreeMap<Bytes, u64>;
 
 impl TopicUpdater {
-    /// Until the last watcher is gone, or the topic must end.
+    /// Runs until the last watcher is gone or the topic ends.
     pub(super) async fn run(self) {
         let (watches, clients_closing) = (&self.node.watches, self.node.process.clients_closing());
         let unwatched = async {
@@ -187,7 +189,7 @@ impl TopicUpdater {
         }
     }
 
-    /// Changes the picture, then enforces the node's memory budget for pictures.
+    /// Modifies the snapshot, then enforces the node's memory budget for snapshots.
     fn paint<T>(&self, change: impl FnOnce(&mut Picture) -> T) -> T {
         let (watches, topic) = (&self.node.watches, &self.topic);
         let mut picture = topic.picture.lock();
@@ -208,7 +210,8 @@ impl TopicUpdater {
         result
     }
 
-    /// Wakes the watchers after changes, and ends values whose time is over. Returns if the topic has ended.
+    /// Wakes the watchers after changes, and applies TTL expiry to the snapshot. Returns when the topic has
+    /// ended.
     async fn tell(&self) {
         let (mut told, mut gone) = (0, (Instant::now(), 0));
         while !self.topic.has_ended() {
@@ -256,12 +259,14 @@ impl TopicUpdater {
         }
     }
 
-    /// Reads a key from the members that have told of a change: others may not have it yet, and in a split no
-    /// quorum may answer. None if one of them cannot be read.
+    /// Reads a key from the members that reported its change, because other replicas may not have the change
+    /// yet, and a quorum may be unavailable during a network partition. Returns `None` if any of these reads
+    /// fails.
     async fn read_change(&self, key: Bytes, members: BTreeMap<MemberId, u64>) -> Option<()> {
         let held = || self.topic.picture.lock().get(&key);
         let holds = |digest: &u64| held().is_some_and(|entry| entry.record_digest == *digest);
-        // A replica that lags may just have got a value that was deleted long ago.
+        // Do a quorum read first, because a lagging replica may have just received a value that was deleted
+        // long ago.
         if !members.values().all(holds) && !held().is_some_and(|entry| entry.has_value()) {
             let _ = self.get(&key).await;
         }
@@ -275,12 +280,12 @@ impl TopicUpdater {
         all
     }
 
-    /// Compares all keys with the store: at first, after a gap in a journal, and again and again while so few
-    /// replicas are heard that a write could pass them by, as among nodes of an older release.
+    /// Compares all keys of the topic with the store: initially, after a journal gap, and periodically while
+    /// the feed follows too few replicas to see every write (for example, if nodes run an older release).
     async fn compare_when_due(&self) {
         let topic = &self.topic;
         let (mut doubts, mut doubted_at) = (Doubts::new(), Instant::now());
-        // By then hints have been delivered, which a get does not see.
+        // Wait long enough for hinted handoff, because a quorum read does not see hints.
         let doubts_wait = Duration::from_millis(3 * self.node.config.background.hints_interval_ms);
         topic.to_compare.notified().await;
         loop {
@@ -342,7 +347,8 @@ impl TopicUpdater {
         Ok(doubts.into_iter().flatten().collect())
     }
 
-    /// Gives the picture what a get finds. Returns the digest of its record if it has more than that.
+    /// Merges a quorum read of the key into the snapshot. Returns the digest of the snapshot's record if it
+    /// is ahead of the read.
     async fn get(&self, key: &[u8]) -> Result<Option<u64>, Failure> {
         let state = self.read_quorum(key, None).await?;
         Ok(self.paint(|picture| {
@@ -354,8 +360,9 @@ impl TopicUpdater {
         }))
     }
 
-    /// A write can be lost with the disk of the one replica that had it. If no primary has what was told, the
-    /// watchers are told what they have.
+    /// Reads each key in `doubts` from all primaries and resets the snapshot to the result, unless the
+    /// snapshot's record has changed since. Watchers may have seen a write that was then lost with the disk
+    /// of the only replica that had it.
     async fn settle(&self, doubts: &mut Doubts) {
         for (key, digest) in take(doubts) {
             let Ok(state) = self.read_quorum(&key, Some(ReplicaCount::All)).await else {

@@ -1,4 +1,4 @@
-//! One client's watch: the events that it gets, and when it ends.
+//! Produces the event stream of one client's watch, and decides when the watch ends.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -31,9 +31,10 @@ use crate::{
     telemetry::usage::WatchLimit,
 };
 
-/// As `kv.proto` promises. Rights are checked again as often.
+/// The interval of `Alive` events, as documented in `kv.proto`. Authorization is rechecked at the same
+/// interval.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A client that has not read to the end of its watch within this time loses its connection.
+/// The time that a client has to read the rest of an ended watch before its connection is closed.
 const LAST_WORD_WAIT: Duration = Duration::from_secs(5);
 /// The estimated memory of a watcher: its state, its task and its stream.
 const WATCHER_BYTES: usize = 4 << 10;
@@ -71,9 +72,9 @@ struct Watcher {
     node: Arc<Node>,
     requester: Requester,
     joined: Subscription,
-    /// Bytes for values in one event.
+    /// The maximum size of the values in one event, in bytes.
     room: usize,
-    /// Until the picture is current; then there is a cursor.
+    /// Completes when the topic's snapshot is up to date. `cursor` is `None` until then.
     catching_up: oneshot::Receiver<Result<(), Failure>>,
     cursor: Option<Cursor>,
     alive: Pin<Box<Sleep>>,
@@ -82,10 +83,11 @@ struct Watcher {
     _cut: AbortOnDropHandle<()>,
 }
 
-/// Begins a watch for somebody who may read the bucket. It takes none of the places for requests in flight.
+/// Starts a watch. The caller must have checked read permission on the bucket. A watch does not count against
+/// the limit of requests in flight.
 ///
 /// # Errors
-/// If the request is invalid, this node does not serve, or it has too many watches.
+/// If the request is invalid, this node is not ready, or it has too many watches.
 pub(crate) async fn open(
     node: &Arc<Node>,
     request: v1::WatchRequest,
@@ -122,7 +124,8 @@ pub(crate) async fn open(
     let overhead = node.watches.charge_overhead(node, WATCHER_BYTES)?;
     let joined = node.watches.join(node, lens, &what)?;
     joined.feed.catch_up().await;
-    // A connection that has reached its age waits for its last stream. Watches that began together end apart.
+    // A connection past its maximum age stays open until its last stream ends, so watches must end too.
+    // Jitter keeps watches that started together from ending together.
     let age_ms = node.config.limits.connection_age_s * 1000;
     let age = (age_ms > 0).then(|| Duration::from_millis(age_ms + clock::random_u64() % (age_ms / 5)));
     let clients_closing = node.process.clients_closing();
@@ -196,7 +199,7 @@ impl Watcher {
             let next = cursor
                 .as_mut()
                 .map(|cursor| self.joined.topic.picture.lock().next(cursor));
-            // Checked after reading the picture, because the picture of an ended topic is empty.
+            // Check after reading the snapshot, because the snapshot of an ended topic is empty.
             self.check_topic()?;
             let event = match next {
                 Some(NextEvent::Changed(entry)) => {
@@ -271,7 +274,7 @@ impl Watcher {
             return Err(again("this watch has reached the age of a connection"));
         }
         let hearing = feed.hearing(&self.node, &topic.what)?;
-        // All at the same moments: the events of one connection then leave together.
+        // Align the timers of all watchers, so that the events of one connection are sent together.
         self.alive
             .as_mut()
             .reset(Instant::now() + clock::until_next(ALIVE_INTERVAL));

@@ -23,18 +23,18 @@ const JSON: &str = "application/json";
 
 pub(super) type HttpResponse = Response<Body>;
 
-/// A request that has failed.
+/// An error response.
 #[derive(Debug)]
 pub(super) struct HttpError {
     status: StatusCode,
     pub(super) reason: &'static str,
     message: String,
-    /// If it was a write.
+    /// The value of the `Dynamo-Outcome` header, which is sent only for writes.
     outcome: &'static str,
 }
 
 impl HttpError {
-    /// Nothing was written.
+    /// Creates an error with the outcome `not_applied`.
     pub(super) fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -44,7 +44,7 @@ impl HttpError {
         }
     }
 
-    /// Of the call that was to write.
+    /// Converts the status of a failed write. Takes the outcome from its metadata, defaulting to `unknown`.
     pub(super) fn of_write(status: Status) -> Self {
         let outcome = match status
             .metadata()
@@ -138,7 +138,8 @@ pub(super) fn values(found: &v1::GetResponse) -> usize {
     found.versions.len() + usize::from(found.typed.is_some())
 }
 
-/// The answer to a get: one value as it is, unless JSON is wanted, and several as JSON.
+/// Builds the response to a GET. A single value is returned as is unless `as_json` is set. Siblings are
+/// always returned as JSON.
 pub(super) fn found(found: &v1::GetResponse, as_json: bool) -> HttpResponse {
     let status = match values(found) {
         0 => StatusCode::NOT_FOUND,
@@ -222,7 +223,7 @@ fn raw(value: &Bytes) -> HttpResponse {
     )
 }
 
-/// The soonest.
+/// Returns the earliest expiry among the values, in Unix milliseconds.
 fn expires_at_ms(found: &v1::GetResponse) -> Option<u64> {
     let all = found.versions.iter().map(|version| version.expires_at_ms);
     all.chain([found.typed_expires_at_ms])

@@ -1,4 +1,4 @@
-//! Reads the body of a request, within the bounds that messages of gRPC have.
+//! Reads request bodies, subject to the same size, memory and time limits as gRPC messages.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::{
     grpc::inflow::{ByteBudget, SMALL_BYTES, UploadDeadline},
 };
 
-/// How long the rest of a body is read that nobody wants.
+/// The maximum time spent draining an unneeded body.
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 
 /// Rejects a body that is only a part or an encoding of the value, because it would be stored as the value.
@@ -71,7 +71,7 @@ pub(super) async fn read(
             format!("the value may have at most {bytes_max} bytes"),
         )
     };
-    // Before the first read, at which hyper would answer `Expect: 100-continue`.
+    // Check the length before the first read, which makes hyper respond to `Expect: 100-continue`.
     let length = body.size_hint().exact();
     if length.is_some_and(|length| length > bytes_max as u64) {
         return Err(too_large().into());
@@ -105,14 +105,16 @@ pub(super) async fn read(
     }
 }
 
-/// Disposes of a body that nobody has asked for. A client that waits for `100 Continue` sends none.
+/// Drains a body that the handler did not read. Skips clients that wait for `100 Continue`, because they send
+/// no body.
 pub(super) async fn discard(head: &Parts, body: &mut Body) {
     if !body.is_end_stream() && !head.headers.contains_key(header::EXPECT) {
         read_on(body).await;
     }
 }
 
-/// Many clients send all before they read. If the connection were closed on them, they would not see the answer.
+/// Drains the body for up to `DISCARD_MAX`. Many clients send the whole body before reading, and would miss
+/// the response if the connection were closed early.
 async fn read_on(body: &mut Body) {
     let rest = async { while let Some(Ok(_)) = next(body).await {} };
     let _ = timeout(DISCARD_MAX, rest).await;

@@ -1,4 +1,4 @@
-//! Turns a request into calls of the gRPC service.
+//! Translates an HTTP request into calls to the gRPC service.
 
 use std::{future::ready, sync::Arc, task::Poll};
 
@@ -50,7 +50,7 @@ use crate::{
     security::Requester,
 };
 
-/// How often a write with `If-Match: *` is tried while others change the value.
+/// The maximum number of attempts for a write with `If-Match: *` that races with other writes.
 const ANY_ROUNDS: usize = 8;
 /// The size above which the context in a write's response is shortened. A response carries the context twice,
 /// in base64, and nginx by default accepts only 4 KiB of response headers.
@@ -98,7 +98,8 @@ impl<'a> Call<'a> {
                 Err(Failure::invalid("the path must be /v1/BUCKET/KEY").into())
             }
             (&Method::PUT | &Method::POST | &Method::DELETE, Some(key)) => {
-                // Strangers get no room for a body.
+                // Authorize before reading the body, so that unauthorized clients cannot use up the byte
+                // budget.
                 self.authorize(Right::Write)?;
                 if method == Method::PUT {
                     body::check_is_whole_value(self.head)?;
@@ -271,7 +272,8 @@ impl<'a> Call<'a> {
         Ok(answer::empty(StatusCode::NO_CONTENT))
     }
 
-    /// What method, parameters and body mean in this bucket.
+    /// Derives the write operation from the method, the parameters, the body and the bucket's conflict
+    /// policy.
     fn change(&mut self, value: Bytes) -> Result<Change, Failure> {
         use field_update::Operation as OfField;
         let (method, conflict) = (&self.head.method, self.node.bucket(&self.parsed.bucket).conflict);
@@ -367,7 +369,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Reads the key for a write. The right to write is enough, because the client is shown no value.
+    /// Reads the key on behalf of a write. Write permission is sufficient, because the value is not returned
+    /// to the client.
     async fn read_before_write(&self, key: Bytes) -> Result<v1::GetResponse, HttpError> {
         let deadline = Deadline::within(None, self.node.config.limits.request_timeout_ms);
         let _permit = self.node.admit()?;
@@ -545,7 +548,7 @@ impl<'a> Call<'a> {
         (!added.is_empty()).then_some(added)
     }
 
-    /// Without its context.
+    /// Builds the write request, leaving its context empty.
     fn write_request(&mut self, key: Bytes, change: Change) -> Result<ClientWrite, Failure> {
         let (bucket, op_id) = (self.parsed.bucket.clone(), parse::op_id(&self.head.headers));
         let [w, pw, dw, zones] = ["w", "pw", "dw", "zones"].map(|name| self.parsed.replicas(name));

@@ -1,4 +1,4 @@
-//! HTTP for clients, on the port of gRPC. `docs/http.md` is the contract.
+//! The HTTP API for clients, served on the gRPC port. `docs/http.md` is the contract.
 //!
 //! ```text
 //!   request ─▶ gRPC? ─▶ grpc
@@ -6,7 +6,8 @@
 //!                                                     answer ◀───┘
 //! ```
 //!
-//! Each request becomes calls of the gRPC service. So rights, limits, overload and metrics have one home.
+//! Each request is translated into calls to the gRPC service, so authorization, limits, load shedding and
+//! metrics are implemented only once.
 
 mod answer;
 
@@ -44,7 +45,8 @@ use tonic::{
 use self::{answer::HttpError, call::Call, parse::ParsedRequest};
 use crate::{grpc::inflow::ByteBudget, node::Node, telemetry::traces};
 
-/// What every answer says to browsers: a stored value is never a page, a script or a picture of another site.
+/// Security headers for every response. They stop browsers from running a stored value as a page or script,
+/// and from embedding it in another site.
 const HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
@@ -55,12 +57,12 @@ const HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
-/// Serves what is not gRPC, and passes the rest on.
+/// Middleware that serves HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
 pub(crate) struct Web<S> {
     pub(crate) grpc: S,
     pub(crate) node: Arc<Node>,
-    /// Large bodies share it with large messages of gRPC.
+    /// The in-flight byte budget, shared by large HTTP bodies and large gRPC messages.
     pub(crate) room: Arc<ByteBudget>,
 }
 
@@ -77,7 +79,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // tonic looks at neither. Any website can make a browser post a message of gRPC as text.
+        // tonic checks neither the HTTP version nor the content type. Without this check, any website could
+        // make a browser post a gRPC message as plain text.
         let kind = request.headers().get(header::CONTENT_TYPE);
         if request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

@@ -29,12 +29,12 @@ pub(super) fn check(config: &Config, head: &Parts) -> Result<(), HttpError> {
         fetch_site: said("sec-fetch-site"),
     };
     let refuse = |reason, message: String| Err(HttpError::new(StatusCode::FORBIDDEN, reason, message));
-    // With TLS the browser has checked the name against this node's certificate.
+    // With TLS, the browser has already verified the host name against this node's certificate.
     let tls = ConnectionInfo::of(&head.extensions)
         .other
         .is_some_and(|other| other.is_tls());
     if let Some(name) = sender.host.map(host::name_of).filter(|_| !tls) {
-        // Names of services and containers, which nobody can register.
+        // Service and container names, which an attacker cannot register in public DNS.
         let is_private = !name.contains('.') || name.ends_with(".internal");
         let known = config.ui.hosts.iter().chain([&config.advertise_host]);
         if !is_private && !host::is_known(&name, known.map(String::as_str)) {

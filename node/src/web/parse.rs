@@ -1,4 +1,4 @@
-//! Reads what a request says: its path, its parameters and its headers.
+//! Parses the path, query parameters and headers of a request.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -24,9 +24,9 @@ const ESCAPED_BUT_SLASH: &AsciiSet = &ESCAPED.remove(b'/');
 
 pub(super) struct ParsedRequest {
     pub(super) bucket: String,
-    /// None: the request is about the bucket.
+    /// `None` if the request addresses the bucket itself.
     pub(super) key: Option<Bytes>,
-    /// Those that nobody has taken yet.
+    /// The query parameters that have not been consumed yet.
     parameters: Vec<(Bytes, Bytes)>,
 }
 
@@ -45,7 +45,7 @@ impl ParsedRequest {
         if let Some(key) = &key {
             convert::record_key(bucket, key)?;
         }
-        // As forms and the libraries of all languages write them.
+        // HTML forms and most URL libraries encode a space as `+`.
         let query = head.uri.query().unwrap_or_default().replace('+', " ");
         let parameters = query.split('&').filter(|part| !part.is_empty()).map(|part| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -58,7 +58,7 @@ impl ParsedRequest {
         })
     }
 
-    /// Every value of a parameter.
+    /// Takes all values of the parameter `name`.
     pub(super) fn all(&mut self, name: &str) -> Vec<Bytes> {
         let taken = self.parameters.extract_if(.., |(given, _)| given == name);
         taken.map(|(_, value)| value).collect()
@@ -74,7 +74,7 @@ impl ParsedRequest {
         Ok(all.pop())
     }
 
-    /// `must_be` tells people what `parse` takes.
+    /// Takes and parses the parameter `name`. `must_be` describes the valid values for the error message.
     pub(super) fn parsed<T>(
         &mut self,
         name: &str,
@@ -124,7 +124,7 @@ impl ParsedRequest {
         })
     }
 
-    /// Refuses the parameters that are left: a mistyped `ttl` must not store a session forever.
+    /// Rejects any unconsumed parameter, so that a mistyped `ttl` does not store a session forever.
     pub(super) fn finish(&self) -> Result<(), Failure> {
         let Some((name, _)) = self.parameters.first() else {
             return Ok(());
@@ -148,7 +148,7 @@ pub(super) fn escape(key: &[u8]) -> String {
     percent_encode(key, if has_dots { ESCAPED } else { ESCAPED_BUT_SLASH }).to_string()
 }
 
-/// A context or a page token, for headers and addresses.
+/// Encodes a context or page token as URL-safe base64, for use in headers and URLs.
 pub(super) fn token(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
@@ -157,7 +157,8 @@ pub(super) fn from_token(text: &str) -> Option<Bytes> {
     URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
 }
 
-/// The op id for an `Idempotency-Key`, which may be any text; empty without one.
+/// Derives the op id by hashing the `Idempotency-Key` header, which may be any text. Returns empty bytes if
+/// the header is absent.
 pub(super) fn op_id(headers: &HeaderMap) -> Bytes {
     let key = headers.get("idempotency-key").filter(|key| !key.is_empty());
     key.map_or_else(Bytes::new, |key| {
@@ -188,7 +189,7 @@ mod tests {
     fn times_have_a_unit_or_are_seconds() {
         let read = ["30", "30s", "5ms", "2h", "7d"].map(milliseconds);
         assert_eq!(read, [30_000, 30_000, 5, 7_200_000, 604_800_000].map(Some));
-        // As Go and Java print durations.
+        // The duration formats of Go and Java.
         let read = ["30m0s", "1h30m", "1.5s", "1m0.0001s", "PT30M"].map(milliseconds);
         assert_eq!(read, [1_800_000, 5_400_000, 1500, 60_001, 1_800_000].map(Some));
         for bad in [

@@ -1,4 +1,4 @@
-//! What nodes say of which keys can be read and written, held against what clients see in the same state.
+//! Compares the key availability that nodes report with the results that clients get in the same state.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::harness::{Cluster, Shape, channel, count, get, put, quick, until};
 
-/// A key of each partition.
+/// Returns one key from each partition.
 async fn keys(cluster: &Cluster) -> Vec<String> {
     let mut keys = BTreeMap::new();
     let mut numbers = 0..;
@@ -28,7 +28,7 @@ async fn keys(cluster: &Cluster) -> Vec<String> {
     keys.into_values().collect()
 }
 
-/// Keys of each partition that all replicas have, in the default bucket and in another one.
+/// Writes one key per partition to all replicas, in the default bucket and in `bucket`. Returns the keys.
 async fn written(cluster: &Cluster, bucket: &str) -> Vec<String> {
     let keys = keys(cluster).await;
     for (key, bucket) in keys.iter().flat_map(|key| [(key, ""), (key, bucket)]) {
@@ -42,7 +42,7 @@ async fn written(cluster: &Cluster, bucket: &str) -> Vec<String> {
     keys
 }
 
-/// How many of these keys no node reads, and how many none writes.
+/// Returns the number of `keys` that no node can read, and the number that no node can write.
 async fn refused(cluster: &Cluster, bucket: &str, keys: &[String]) -> (u32, u32) {
     let (mut reads, mut writes) = (0, 0);
     for key in keys {
@@ -66,7 +66,8 @@ async fn refused(cluster: &Cluster, bucket: &str, keys: &[String]) -> (u32, u32)
     (reads, writes)
 }
 
-/// Waits until all nodes say that so many partitions cannot be read and written, and begin with these words; what they say.
+/// Waits until every node reports the `expected` numbers of unreadable and unwritable partitions, with a
+/// summary that starts with `words`. Returns the report.
 async fn all_say(cluster: &Cluster, expected: (u32, u32), words: &str) -> Availability {
     until(&format!("all nodes say {words:?}"), || async {
         for node in cluster.up() {
@@ -82,7 +83,7 @@ async fn all_say(cluster: &Cluster, expected: (u32, u32), words: &str) -> Availa
     cluster.status(cluster.up()[0]).await.availability.unwrap()
 }
 
-/// An emptied store stays so for as long as the test looks at it.
+/// Delays recovery so that a wiped store stays suspect for the whole test.
 fn slow_to_recover(config: &mut Config) {
     quick(config);
     config.background.recovery_delay_ms = 120_000;
@@ -109,7 +110,7 @@ async fn a_status_knows_of_full_disks_of_others() {
     let known = all_say(&cluster, (0, 16), all).await;
     assert!(!known.command.is_empty());
     assert_eq!(refused(&cluster, "", &keys).await, (0, 16));
-    // Kubernetes leaves the nodes in service, for they still answer reads.
+    // The nodes stay ready for Kubernetes because they still serve reads.
     let (code, text) = cluster.http(0, "/readyz").await;
     assert!(code == 200 && text.contains("warning: its disk has"), "{text}");
     let (code, text) = cluster.http(0, "/readyz?verbose").await;
@@ -148,14 +149,15 @@ async fn a_status_knows_of_lost_disks_of_others() {
     )
     .await;
     assert_eq!(refused(&cluster, "", &keys).await, (16, 0));
-    // What the load balancer is told is each node's own matter, and the text claims no more.
+    // Readiness is per node, and its text makes no claim about the whole cluster.
     let (code, text) = cluster.http(0, "/readyz").await;
     assert!(code == 200 && !text.contains("every key"), "{text}");
     assert_eq!(cluster.http(1, "/readyz").await.0, 503);
 }
 
-/// With more members than replicas, two that are down take the quorum from some keys. What all replicas had can still be read,
-/// with a fallback's help; whether there is a key that the third does not have, nobody can say.
+/// With more members than replicas, two failed members cost some keys their quorum. Keys that were on all
+/// replicas can still be read with a sloppy quorum, but the one remaining primary cannot prove that a key is
+/// absent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_status_counts_the_partitions_that_lose_their_quorum() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;

@@ -1,4 +1,4 @@
-//! Members that give their records to a backup. The test itself is `dynamoctl`.
+//! Tests of members streaming their records to a backup. The test plays the role of `dynamoctl`.
 
 use bytes::Bytes;
 use dynamo_proto::admin::{ChangesRequest, GatherRequest, TasksRequest, backup_client::BackupClient};
@@ -9,7 +9,7 @@ use crate::harness::{Cluster, Shape, apart, channel, put, until};
 const KEYS: usize = 1500;
 const PARTITIONS: u32 = 16;
 
-/// Takes all records from the first member. Gives what that has cost of its rate of background work.
+/// Reads all records from the first member, and returns the operations charged to its background work budget.
 async fn cost_of_a_backup(cluster: &Cluster, silent: usize) -> u64 {
     let spent = || async {
         let tasks = cluster
@@ -52,7 +52,8 @@ async fn cost_of_a_backup(cluster: &Cluster, silent: usize) -> u64 {
     cost
 }
 
-/// Two members give half as much again as each of three would, so it has to cost them two thirds.
+/// Each of two members must send 1.5 times as much as each of three would, so a record must cost two thirds
+/// as much.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_stand_in_for_an_absent_or_emptied_one_give_a_backup_faster() {
     let mut cluster = Cluster::start(Shape {

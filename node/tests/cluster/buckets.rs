@@ -1,4 +1,4 @@
-//! Buckets: policies that gossip spreads, "last write wins" (D48), and values of data types (D53, test C).
+//! Tests of buckets: policy propagation by gossip, last-write-wins, and CRDT values.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -70,7 +70,7 @@ async fn policies_spread_and_survive_a_full_restart() {
         let status = cluster.admin(3).set_bucket(set(refused)).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     }
-    // A node that has heard of it only by gossip serves by it.
+    // A node that learned the policy only by gossip applies it.
     let mut request = put("key", "value", &Bytes::new());
     request.bucket = "carts".into();
     let reply = cluster.accepted(3, request).await;
@@ -99,7 +99,7 @@ async fn policies_spread_and_survive_a_full_restart() {
     }
 }
 
-/// The README's first steps: whoever is asked next, right after the policy was set, goes by it.
+/// As in the README's quick start: right after a policy is set, any node applies it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_holds_at_every_node_when_it_is_set() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
@@ -115,7 +115,7 @@ async fn a_policy_holds_at_every_node_when_it_is_set() {
     }
 }
 
-/// Programs that start at once make their bucket, and none changes what another one has.
+/// Applications that start concurrently can each ensure their bucket, and none changes an existing policy.
 #[tokio::test(flavor = "multi_thread")]
 async fn k27_programs_make_the_bucket_that_they_need() {
     use v1::ensure_bucket_request::Conflict::{Counter, Set, Siblings};
@@ -164,7 +164,7 @@ async fn who_missed_a_policy_hears_of_it_from_requests_that_name_it() {
         bucket_version,
         ..put("key", "value", &Bytes::new())
     };
-    // Nobody knows this one.
+    // No node has this policy version.
     let status = cluster.kv(0).put(put_at(2)).await.unwrap_err();
     assert_eq!(why(&status), (Code::Unavailable, "STALE_BUCKET".into()));
     let outcome: v1::WriteOutcome = detail(&status, "dynamo.v1.WriteOutcome").unwrap();
@@ -189,7 +189,7 @@ async fn who_missed_a_policy_hears_of_it_from_requests_that_name_it() {
     .await;
 }
 
-/// What an administrator does by mistake: plain values are there, and the bucket becomes one of a data type.
+/// An administrator mistakenly changes a bucket that holds plain values to a CRDT type.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_makes_no_stored_value_unreadable_and_can_be_changed_back() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
@@ -274,13 +274,13 @@ async fn a_bucket_with_fewer_replicas_than_the_ring_is_written_by_its_own_primar
         bucket: "single".into(),
         ..put(&key, value, &Bytes::new())
     };
-    // The ring's second primary is none of this bucket's.
+    // The ring's second primary is not a primary for this bucket.
     let reply = cluster.accepted(primaries[1], single("value")).await;
     let info = reply.info.unwrap();
     assert_eq!((info.coordinator, info.hops), (Cluster::id(primaries[0]), 1));
     let outcome = reply.outcome.unwrap();
     assert_eq!((outcome.acks, outcome.primaries), (1, 1));
-    // Without it the write is still taken.
+    // The write is still accepted when the only primary is down.
     cluster.stop_node(primaries[0]).await;
     cluster.sees_down(primaries[1], primaries[0]).await;
     let outcome = cluster
@@ -311,7 +311,7 @@ async fn d48_the_last_write_wins_on_all_replicas_also_if_it_is_a_delete() {
         ..put("key", value, context)
     };
     let first = cluster.accepted(0, password("first", &Bytes::new())).await;
-    // Blind, at another node, and later.
+    // A later blind put through another node.
     cluster
         .kv(1)
         .put(password("second", &Bytes::new()))
@@ -361,7 +361,7 @@ async fn c_d53_each_increment_counts_once_at_whichever_coordinators_it_is_tried(
     for op in 3..40 {
         let amount = i64::from(op) - 20;
         sum += amount;
-        // The answer was lost, and the client tries again: here, and elsewhere.
+        // The response was lost, so the client retries on the same node and on another one.
         for coordinator in [op, op, op + 1] {
             cluster
                 .kv(usize::from(coordinator) % 3)
@@ -371,7 +371,7 @@ async fn c_d53_each_increment_counts_once_at_whichever_coordinators_it_is_tried(
         }
     }
     assert_read!(typed(&cluster, 0, "counters").await, Value::Counter(sum));
-    // Replicas that miss some of it.
+    // Each replica in turn misses some increments.
     for away in 0..3_usize {
         cluster.stop_node(away).await;
         let (one, another) = ((away + 1) % 3, (away + 2) % 3);
@@ -531,7 +531,7 @@ async fn d52_the_101st_blind_put_is_refused_and_one_that_resolves_is_not() {
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
-    // What comes from replicas is never refused: one that missed everything gets all of it.
+    // The sibling limit does not apply to replication, so a wiped replica recovers all siblings.
     cluster.stop_node(2).await;
     cluster.start_emptied(2).await;
     until("all siblings are there again", || async {

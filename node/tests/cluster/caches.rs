@@ -34,6 +34,7 @@ async fn only_the_coordinator_of_a_get_looks_up_a_record_that_is_not_cached() {
     }
     let records = |bytes: u64| bytes / value.len() as u64;
     assert!(records(look_ups(0).await - before[0]) > KEYS / 2);
-    // Some records may have left the page cache; then the coordinator has no digest to ask with.
+    // Some records may have been evicted from the page cache. For those, the coordinator has no digest to
+    // send.
     assert!(records(look_ups(1).await + look_ups(2).await - before[1]) < KEYS / 4);
 }

@@ -1,4 +1,5 @@
-//! The ring changes under load (§4.9): members come, go and change their minds, and nothing is lost or stops.
+//! Tests of ring changes under load (§4.9). Members join and leave, and changes are superseded, without data
+//! loss or downtime.
 
 use std::{
     collections::BTreeMap,
@@ -40,8 +41,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a node promises that a record's history may be shortened, as in a round that ends before its
-    /// last step.
+    /// Marks the record for version vector truncation, like an aborted round. Returns true on success.
     async fn marks(&self, index: usize, key: &str) -> bool {
         let (mut peer, header) = self.peer(index, 0);
         let digest = self.local(index, key).await.state.unwrap().digest;
@@ -82,7 +82,7 @@ impl Cluster {
             .into_inner()
     }
 
-    /// Plans and commits, as often as it takes: others may do so at the same time, and new members are heard of by gossip.
+    /// Plans and commits a ring change. Retries on concurrent changes and until gossip finds new members.
     pub(crate) async fn commit(&self, at: usize, target: &RingTarget) -> u64 {
         let target = Some(target.clone());
         until_ok("the change is committed", || async {
@@ -111,7 +111,7 @@ impl Cluster {
             .into_inner()
     }
 
-    /// Waits until all nodes that run serve by the ring of that epoch or know that they are not in it, and nobody has strays.
+    /// Waits until each running node uses the ring of `epoch` or knows it was removed, and has no strays.
     pub(crate) async fn changed(&mut self, epoch: u64, members: &[usize]) {
         let cluster = Mutex::new(self);
         until(&format!("all serve by ring {epoch} alone"), || async {
@@ -132,7 +132,7 @@ impl Cluster {
         .await;
     }
 
-    /// Asks for these members until all serve by them alone: another ring may have won, which the node had not heard of.
+    /// Commits `members` until all nodes use that ring, since an unseen concurrent proposal may win.
     async fn becomes(&mut self, at: usize, members: &[usize]) {
         let wanted: Vec<String> = members.iter().map(|index| Self::id(*index)).collect();
         let cluster = Mutex::new(self);
@@ -151,14 +151,14 @@ impl Cluster {
         .await;
     }
 
-    /// None: it knows no ring yet.
+    /// Returns the node's transition status, or `None` if the node has no ring yet.
     async fn stands_at(&self, index: usize) -> Option<TransitionResponse> {
         let asked = self.admin(index).transition(TransitionRequest {}).await;
         asked.ok().map(tonic::Response::into_inner)
     }
 }
 
-/// Clients that write and read all the time; every operation must succeed within the tries that a client has time for.
+/// Clients that write and read continuously. Every operation must succeed within `TRIES` attempts.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<BTreeMap<String, String>>>,
@@ -168,7 +168,7 @@ struct Load {
 const KEYS: usize = 40;
 
 impl Load {
-    /// Each writer has its own keys, and reads each value before it replaces it.
+    /// Starts the load. Each writer has its own keys and reads each value before replacing it.
     fn start(clients: &[KeyValueClient<Channel>]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(parking_lot::Mutex::new(BTreeMap::new()));
@@ -178,11 +178,11 @@ impl Load {
             tokio::spawn(async move {
                 let mut last = BTreeMap::new();
                 let mut number = 0;
-                // A change may end before a slow machine has written much.
+                // Write every key at least once, because on a slow machine the ring change may finish first.
                 while !stop.load(Ordering::Relaxed) || number < KEYS {
                     let key = format!("load-{writer}-{}", number % KEYS);
                     let value = format!("{number:08}");
-                    // What a fallback took for a primary, reads may miss until its hint is delivered.
+                    // Reads may miss a write accepted by a fallback until its hint is delivered.
                     let before = acknowledged.lock().remove(&key);
                     let primaries_alone = replace(&clients, number, &key, &value, before.as_ref()).await;
                     if primaries_alone {
@@ -230,7 +230,7 @@ impl Load {
         }
     }
 
-    /// The last value of every key.
+    /// Stops the load and returns the last value written to each key.
     async fn end(self) -> BTreeMap<String, String> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = BTreeMap::new();
@@ -256,7 +256,7 @@ async fn read(clients: &[KeyValueClient<Channel>], number: usize, key: &str) -> 
     unreachable!()
 }
 
-/// Replaces what is there. True if primaries alone acknowledged it.
+/// Reads `key` and replaces its value. Returns true if no fallback counted towards the write quorum.
 async fn replace(
     clients: &[KeyValueClient<Channel>],
     number: usize,
@@ -287,18 +287,18 @@ async fn replace(
                 return done.into_inner().outcome.unwrap().fallbacks_counted == 0;
             }
             Err(status) if is_final(&status, attempt) => panic!("put {key}: {status:?}"),
-            // Clients do not ask again at once.
+            // Back off before retrying, as real clients do.
             Err(_) => tokio::time::sleep(BACK_OFF).await,
         }
     }
     unreachable!()
 }
 
-/// As many as a client has time for.
+/// The number of attempts that fit in a client's deadline.
 const TRIES: usize = 20;
 const BACK_OFF: Duration = Duration::from_millis(100);
 
-/// A refusal that another node, or the same a moment later, need not give.
+/// Returns true if the error is not retryable or this was the last attempt.
 fn is_final(status: &tonic::Status, attempt: usize) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) || attempt + 1 == TRIES
 }
@@ -312,7 +312,7 @@ async fn all_there(cluster: &Cluster, members: &[usize], expected: &BTreeMap<Str
     }
 }
 
-/// Three members become six, and these the first three again, as fast as they can.
+/// Scales from three members to six and back to the original three, as fast as possible.
 #[tokio::test(flavor = "multi_thread")]
 async fn s_d24_members_come_and_go_under_load_and_nothing_is_lost() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(3)).await;
@@ -335,7 +335,7 @@ async fn s_d24_members_come_and_go_under_load_and_nothing_is_lost() {
     assert_eq!(epoch, 3);
 }
 
-/// A new member takes partitions in as files; what is written there meanwhile, and what may go by itself, is none the worse for it.
+/// A new member ingests partitions as files, without affecting concurrent writes or deleted keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn d25_whole_partitions_move_as_files_under_load() {
     let shape = Shape {
@@ -393,7 +393,7 @@ async fn d25_whole_partitions_move_as_files_under_load() {
     );
 }
 
-/// What a member that stays does not hold any more is erased there, once its owners have it.
+/// A remaining member erases the partitions that it no longer holds, once their owners have the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn d25_freed_partitions_are_erased_and_only_those() {
     let mut cluster = Cluster::start(Shape::quick(4, 0).with_first(3)).await;
@@ -421,7 +421,7 @@ async fn d25_freed_partitions_are_erased_and_only_those() {
     assert!(erased > 0, "nothing was freed");
 }
 
-/// An administrator changes their mind, at another node each time, before the change is through.
+/// An administrator keeps replacing the target ring mid-change, each time through a different node.
 #[tokio::test(flavor = "multi_thread")]
 async fn k8_a_change_of_mind_at_any_moment_ends_in_the_last_word() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
@@ -430,7 +430,7 @@ async fn k8_a_change_of_mind_at_any_moment_ends_in_the_last_word() {
     let all = [0, 1, 2, 3, 4];
     for turn in 0..9 {
         let wanted = &all[..[5, 3, 4][turn % 3]];
-        // Some are let through, others stopped on their way.
+        // Some changes run to completion, and the others are superseded midway.
         if turn % 4 == 3 {
             cluster.becomes(turn % 3, wanted).await;
         } else {
@@ -443,7 +443,7 @@ async fn k8_a_change_of_mind_at_any_moment_ends_in_the_last_word() {
     cluster.equal_trees().await;
 }
 
-/// Q is doubled: every key keeps its nodes, and nobody pulls anything.
+/// Doubling the partition count Q keeps every key on its nodes and transfers no data.
 #[tokio::test(flavor = "multi_thread")]
 async fn d26_q_doubles_online_and_moves_nothing() {
     let mut cluster = Cluster::start(Shape::quick(4, 2)).await;
@@ -472,7 +472,8 @@ async fn d26_q_doubles_online_and_moves_nothing() {
     cluster.equal_trees().await;
 }
 
-/// A client that speaks to the member which leaves, without retries, and goes elsewhere when that is not ready.
+/// A client without retries uses the leaving member, and switches to another node once that member is not
+/// ready.
 #[tokio::test(flavor = "multi_thread")]
 async fn k12_a_member_that_leaves_first_parts_from_its_clients() {
     let shape = Shape {
@@ -487,14 +488,14 @@ async fn k12_a_member_that_leaves_first_parts_from_its_clients() {
         kv.put(put(&key, "value", &Bytes::new())).await.unwrap();
         number += 1;
     }
-    // Not everybody has noticed yet.
+    // Some clients have not yet noticed that the member is not ready.
     kv.put(put("last", "value", &Bytes::new())).await.unwrap();
     cluster.kv(0).get(get("last")).await.unwrap();
     cluster.changed(epoch, &[0, 1, 2]).await;
     assert!(number > 0);
 }
 
-/// Members are stopped and started again while the ring changes, one of them with an empty disk.
+/// Members restart during a ring change, one of them with a wiped disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn d25_a_change_goes_on_after_restarts_and_a_lost_disk() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(4)).await;
@@ -517,7 +518,7 @@ async fn d25_a_change_goes_on_after_restarts_and_a_lost_disk() {
     cluster.equal_trees().await;
 }
 
-/// Who left and is listed again begins with an empty store.
+/// A member that left and rejoins starts with an empty store.
 #[tokio::test(flavor = "multi_thread")]
 async fn k8_a_member_that_left_comes_back_with_nothing_of_then() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
@@ -535,7 +536,7 @@ async fn k8_a_member_that_left_comes_back_with_nothing_of_then() {
     assert_read!(cluster.local_values(3, &key).await, ["new"]);
 }
 
-/// A plan is looked at before it is committed; what it begins from must not have changed.
+/// A reviewed plan can be committed only if the ring that it is based on has not changed.
 #[tokio::test(flavor = "multi_thread")]
 async fn d63_a_stale_plan_or_an_unknown_member_is_refused_and_nothing_changes() {
     let mut cluster = Cluster::start(Shape::quick(4, 0).with_first(3)).await;
@@ -574,20 +575,20 @@ async fn d63_a_stale_plan_or_an_unknown_member_is_refused_and_nothing_changes() 
     assert_eq!(cluster.transition(0).await.next_epoch, 0);
 
     let hash = plan.ring.unwrap().hash;
-    // A cluster that has just begun lets its members meet first.
+    // A new cluster rejects changes until its members have contacted each other.
     until("the plan is committed", || async {
         commit(target.clone(), 1, hash).await.is_ok()
     })
     .await;
     let done = cluster.transition(0).await;
     assert_eq!((done.next_epoch, done.next_hash), (2, hash));
-    // The same once more is no other change.
+    // Committing the same target again is a no-op.
     let again = commit(target, 1, 0).await.unwrap().into_inner();
     assert_eq!((again.hash, again.proposed), (hash, false));
     cluster.changed(2, &[0, 1, 2, 3]).await;
 }
 
-/// A member whose machine is gone for good is replaced by another one, which takes its tokens as they are.
+/// A permanently lost member is replaced by a new one, which inherits its tokens unchanged.
 #[tokio::test(flavor = "multi_thread")]
 async fn d64_a_dead_member_is_replaced_and_only_its_partitions_move() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(4)).await;
@@ -620,7 +621,7 @@ async fn d64_a_dead_member_is_replaced_and_only_its_partitions_move() {
     cluster.equal_trees().await;
 }
 
-/// No other member has exchanged a word with it, so that none can tell what it knew.
+/// The member never gossiped with any peer, so no peer knows which rings it had seen.
 #[tokio::test(flavor = "multi_thread")]
 async fn d64_a_member_that_dies_before_anybody_has_heard_from_it_is_replaced() {
     let mut cluster = Cluster::unassigned(Shape::quick(5, 0).with_first(4)).await;
@@ -638,7 +639,8 @@ async fn d64_a_member_that_dies_before_anybody_has_heard_from_it_is_replaced() {
     cluster.changed(epoch, &[0, 1, 2, 4]).await;
 }
 
-/// A member whose machine was moved to another zone, and then all members of a zone: the copies are spread over what is left.
+/// One member moves to another zone, and then a whole zone is evacuated. Replicas are spread over the
+/// remaining zones.
 #[tokio::test(flavor = "multi_thread")]
 async fn d30_members_change_their_zones_and_a_zone_is_evacuated_under_load() {
     let mut cluster = Cluster::start(Shape::quick(6, 3)).await;
@@ -670,8 +672,8 @@ async fn d30_members_change_their_zones_and_a_zone_is_evacuated_under_load() {
     cluster.equal_trees().await;
 }
 
-/// What a round of reaping marks is kept out of exchanges, live values too, whose history is being shortened.
-/// Such a round may end between its steps, and its marks stand.
+/// Records marked by a garbage collection round are excluded from anti-entropy, including live values whose
+/// version vector is being truncated. A round may abort between steps and leave its marks behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_with_a_forgotten_mark_is_given_to_its_new_holders() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(3)).await;

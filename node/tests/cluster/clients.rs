@@ -1,4 +1,5 @@
-//! What clients in any language get: connections that end in time, and answers that save them a get.
+//! Tests of server features for clients in any language: a maximum connection age, and update responses that
+//! include the new value.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -18,7 +19,7 @@ use tokio::{
 
 use crate::harness::{Cluster, Shape, count, get};
 
-/// Says hello as HTTP/2 does, and waits until the node takes no more requests on the connection.
+/// Sends the HTTP/2 preface and waits for the node's GOAWAY frame.
 async fn until_its_end(address: SocketAddr) {
     const GOAWAY: u8 = 7;
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -52,7 +53,7 @@ async fn connections_end_in_time_and_no_call_and_no_stream_with_them() {
     let (mut asks, leaving) = mpsc::unbounded();
     let mut answers = cluster.kv(0).serve(leaving).await.unwrap().into_inner();
     for id in 1..=3 {
-        // Others that were made before it have reached their age by then.
+        // Connections opened before this one also reach their maximum age during this wait.
         until_its_end(address).await;
         let request = v1::Request {
             id,
@@ -84,12 +85,12 @@ async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeat
         operation: Some(Operation::Increment(1)),
         op_id: vec![op_id; 16].into(),
         return_value: true,
-        // So that whoever coordinates the next one has seen it.
+        // Write to all replicas, so that the next update's coordinator has seen this one.
         w: count(3),
         ..v1::UpdateRequest::default()
     };
     let told = |typed: Option<v1::TypedValue>| typed.and_then(|typed| typed.value);
-    // One of the four is no primary, and forwards it.
+    // One of the four nodes is not a primary and forwards the update.
     for at in 0..4_u8 {
         for node in [at, (at + 1) % 4] {
             let answer = cluster.kv(node.into()).update(increment(at + 1)).await.unwrap();
@@ -115,7 +116,7 @@ async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeat
         .await
         .unwrap();
     assert_eq!(updated.value, Some(Typed::Counter(10)));
-    // Conditional ones, at all nodes.
+    // Conditional updates return the value too, on every node.
     for at in 0..4_u8 {
         let key = format!("page-{at}");
         for _ in 0..2 {
@@ -136,7 +137,7 @@ async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeat
             assert_eq!(told(written.typed), Some(Value::Counter(1)));
         }
     }
-    // Others may put plain values into the default bucket.
+    // The advice differs for the default bucket, where other applications may store plain values.
     for (bucket, advice) in [
         (
             "limits",

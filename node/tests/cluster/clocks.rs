@@ -1,5 +1,5 @@
-//! Nodes whose clocks are wrong, each by as much as a test says. Clocks belong to the whole process, so each test runs in
-//! one of its own, where every node has a runtime whose threads know whose they are.
+//! Tests with a configurable clock skew per node. The clock hook is process-wide, so each test runs in its
+//! own process, and each node has its own runtime whose threads are tagged with the node's index.
 
 use std::{
     cell::Cell,
@@ -32,7 +32,7 @@ const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 static AHEAD_MS: [AtomicI64; NODES] = [const { AtomicI64::new(0) }; NODES];
 
 thread_local! {
-    /// Whose thread this is.
+    /// The index of the node that owns this thread.
     static NODE: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
@@ -42,7 +42,7 @@ fn set_clocks(ahead_ms: [i64; NODES]) {
     }
 }
 
-/// Runs a test in a process of its own, in which nodes have clocks of their own.
+/// Runs a test in a child process in which each node has its own clock.
 fn alone(test: &str, run: impl Future<Output = ()>) {
     const INSIDE: &str = "DYNAMO_TEST_OWN_CLOCKS";
     if std::env::var_os(INSIDE).is_none() {
@@ -70,13 +70,13 @@ fn alone(test: &str, run: impl Future<Output = ()>) {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
             Duration::from_millis((now.as_millis() as u64).saturating_add_signed(ahead_ms))
         },
-        // Each state has other keys.
+        // Each `RandomState` has different hash keys, so the result is random.
         random: || RandomState::new().hash_one(0),
     });
     tokio::runtime::Runtime::new().unwrap().block_on(run);
 }
 
-/// Starts the next node on threads of its own.
+/// Starts the next node on its own runtime.
 fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningNode>> {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let node = NEXT.fetch_add(1, Relaxed);
@@ -85,7 +85,7 @@ fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningNode>> {
         .worker_threads(2)
         .enable_all()
         .on_thread_start(move || NODE.set(Some(node)));
-    // It ends with the process.
+    // The runtime lives until the process exits.
     let threads = Box::leak(Box::new(threads.build().unwrap()));
     let started = threads.spawn(dynamo_node::start(config));
     async move { started.await.unwrap() }.boxed()
@@ -126,7 +126,7 @@ async fn write(cluster: &Cluster, node: usize, key: &str, value: &'static str) {
     cluster.kv(node).update(request).await.unwrap();
 }
 
-/// Every node shows these as the values of a key.
+/// Asserts that every node returns `value` for `key`, in the `lww` bucket and in the register bucket.
 async fn shown(cluster: &Cluster, key: &str, value: &'static str) {
     for node in 0..NODES {
         let of = |bucket: &str| v1::GetRequest {
@@ -164,7 +164,7 @@ fn d48_clocks_that_were_wrong_cost_no_write_once_they_are_right() {
                 }
                 set_clocks([0; NODES]);
                 for (number, key) in keys.iter().enumerate() {
-                    // By the same node and by another one, and a new key.
+                    // Overwrite through the same node or a different one, and also write a new key.
                     let node = number / 2 % NODES;
                     write(&cluster, node, key, "late").await;
                     shown(&cluster, key, "late").await;
@@ -211,7 +211,7 @@ fn a_node_tells_that_its_clock_differs_from_those_of_most_others() {
     );
 }
 
-/// What a node's metrics say; far off if nothing.
+/// Returns the node's `dynamo_clock_ahead_seconds` metric, or `f64::MAX` if it is absent.
 async fn ahead_s(cluster: &Cluster, node: usize) -> f64 {
     let (_, metrics) = cluster.http(node, "/metrics").await;
     let mut lines = metrics.lines();

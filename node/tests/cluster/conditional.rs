@@ -1,4 +1,4 @@
-//! Writes that succeed only if nothing else is there.
+//! Tests of conditional writes, which succeed only if the key has no value that the client has not seen.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, Shape, detail, get, put, until, values, why};
 
-/// A put under a name of its own.
+/// Returns a put request with an op id derived from `value`.
 fn named(bucket: &str, key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
     let mut op_id = value.as_bytes().to_vec();
     op_id.resize(16, 0);
@@ -38,7 +38,7 @@ async fn update_if(cluster: &Cluster, update: v1::UpdateRequest) -> Updated {
     response.into_inner().result.unwrap()
 }
 
-/// What a refusal shows.
+/// Returns the current value from a rejected conditional write. Panics if the write succeeded.
 fn there(decision: Decision) -> v1::GetResponse {
     match decision {
         Decision::There(there) => there,
@@ -92,7 +92,7 @@ async fn of_a_hundred_creates_at_once_one_succeeds_and_its_retries_do() {
         for (_, decision) in lost {
             assert_eq!(values(&there(decision)), [winner.as_str()]);
         }
-        // Also when the value has been replaced since, and then it does not come back.
+        // The winner's retries succeed even after the value has been replaced, and do not resurrect it.
         let first = read(cluster, bucket, "name").await;
         assert_eq!(values(&first), [winner.as_str()]);
         for at in 0..4 {
@@ -293,7 +293,7 @@ async fn d3_counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
     }
 }
 
-/// As a restore of old values beside clients that write new ones, whichever comes first, and at whichever node.
+/// Models a restore of old values that races with clients writing new ones, in any order and on any node.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_clients_put_while_old_values_are_brought_back_is_never_lost() {
     const KEYS: usize = 300;
@@ -355,7 +355,7 @@ async fn an_update_of_a_data_type_is_carried_out_only_if_nothing_else_is_there()
     let Updated::Written(first) = update_if(&cluster, increment(1, &Bytes::new())).await else {
         panic!("nothing is there");
     };
-    // Its retry, another one, and one that has seen the first.
+    // Send a retry of the first update, an unrelated update, and an update that has seen the first.
     assert!(matches!(
         update_if(&cluster, increment(1, &Bytes::new())).await,
         Updated::Written(_)
@@ -379,7 +379,7 @@ async fn the_next_primary_decides_when_the_first_is_gone_and_a_single_one_never_
     let create = |value: &str| named("", "name", value, &Bytes::new());
     written(put_if(&cluster, others[0], create("first")).await.unwrap());
     cluster.stop_node(primaries[0]).await;
-    // Nobody has to have noticed before.
+    // Failover does not require that any node has already detected the failure.
     let decided = std::sync::Mutex::new(None);
     until("the second primary decides", || async {
         let asked = put_if(&cluster, others[0], create("second")).await;

@@ -1,5 +1,5 @@
-//! Copies of volumes that are started beside the original, as from a backup: they harm nothing, and say what
-//! they are.
+//! Tests of volume copies (from a backup, for example) started while the original runs. The copies cause no
+//! damage and report that they are copies.
 
 use bytes::Bytes;
 use dynamo_proto::admin::{MovedRequest, NewClusterRequest};
@@ -12,7 +12,7 @@ use crate::{
     rebuilds::copied_before_a_removal,
 };
 
-/// A cluster with a value, and copies of its volumes, taken while it was down.
+/// Returns a cluster that holds one value, and copies of its volumes taken while it was stopped.
 async fn copied() -> (Cluster, Vec<TempDir>) {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster.accepted(0, put("before", "copied", &Bytes::new())).await;
@@ -32,7 +32,7 @@ async fn stopped(cluster: &mut Cluster) -> Vec<TempDir> {
     (0..3).map(|index| cluster.snapshot(index)).collect()
 }
 
-/// Waits until nodes say that they are copies, in the words of every interface.
+/// Waits until `nodes` report on every interface that they are copies.
 async fn know_it(copies: &Cluster, nodes: &[usize]) {
     for index in nodes {
         until("the node says that it is a copy", || async {
@@ -50,7 +50,7 @@ async fn know_it(copies: &Cluster, nodes: &[usize]) {
     }
 }
 
-/// Everything that was written is read, and no store is suspect.
+/// Asserts that every node is ready and returns all written values.
 async fn unharmed(cluster: &Cluster) {
     for index in cluster.up() {
         assert_eq!(cluster.status(index).await.not_ready_reason, "");
@@ -73,7 +73,7 @@ async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_
     let mut copies = Cluster::on(shape, volumes).await;
     know_it(&copies, &[0, 1, 2]).await;
     unharmed(&cluster).await;
-    // The original may be restarted, or be away; the copies, too.
+    // Originals and copies may be restarted or temporarily down.
     for index in 0..3 {
         cluster.restart_node(index).await;
     }
@@ -87,7 +87,7 @@ async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_
     let taken = copies.admin(0).moved(MovedRequest {}).await.unwrap_err();
     assert_eq!(why(&taken), (Code::FailedPrecondition, "NAMESAKE".into()));
 
-    // One word is enough for all that reach each other.
+    // One request converts all copies that can reach each other.
     let word = NewClusterRequest {
         seeds: (1..3).map(|index| copies.node(index).peer.to_string()).collect(),
         ..NewClusterRequest::default()
@@ -148,7 +148,7 @@ async fn a_copy_of_one_volume_waits_and_takes_the_place_of_its_original_only_by_
     know_it(&copies, &[0]).await;
     let moved = copies.admin(0).moved(MovedRequest {}).await.unwrap().into_inner();
     assert!(moved.moved);
-    // It lacks what was written since, and gets it from the others.
+    // The copy lacks later writes and recovers them from the other members.
     let copies = Mutex::new(copies);
     until("the member is whole again in its new place", || async {
         let mut copies = copies.lock().await;
@@ -161,7 +161,7 @@ async fn a_copy_of_one_volume_waits_and_takes_the_place_of_its_original_only_by_
     assert_eq!(cluster.read(1, "after").await.unwrap(), ["original"]);
 }
 
-/// The copies run before the original does: both go on, each among themselves.
+/// The copies start before the original. Both clusters keep running, isolated from each other.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_starts_after_its_copies_goes_on_as_well() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;

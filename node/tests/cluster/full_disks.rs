@@ -1,4 +1,4 @@
-//! Disks that fill up: with what members held before they left, and with data.
+//! Tests of disks that fill up, either with data left from an earlier membership or with live data.
 
 use std::{
     fs,
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use crate::harness::{Cluster, Shape, count, get, put, until, values, why};
 
 impl Cluster {
-    /// Changes the ring until these members alone serve.
+    /// Changes the ring to `members` and waits for the change to finish.
     async fn is_to_have(&mut self, members: &[usize]) {
         let epoch = self.commit(0, &self.target(members)).await;
         self.changed(epoch, members).await;
@@ -29,7 +29,7 @@ impl Cluster {
     }
 }
 
-/// Bytes of all files below a directory.
+/// Returns the total size in bytes of all files under `directory`.
 fn size(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap();
     let sizes = entries.map(|entry| {
@@ -37,7 +37,7 @@ fn size(directory: &Path) -> u64 {
         if path.is_dir() {
             size(&path)
         } else {
-            // Logs come and go.
+            // A log file may be deleted during the scan.
             fs::metadata(&path).map_or(0, |metadata| metadata.len())
         }
     });
@@ -67,7 +67,8 @@ async fn a_member_that_leaves_and_returns_ten_times_has_its_data_once() {
     }
 }
 
-/// Its disk may have the only copy of what it acknowledged alone, until somebody has looked at it.
+/// The member's disk may hold the only copy of writes that it alone acknowledged, so the data is kept for an
+/// administrator to inspect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_declared_dead_and_is_back_keeps_its_old_data_for_people() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
@@ -109,7 +110,7 @@ async fn a_member_that_was_declared_dead_and_is_back_keeps_its_old_data_for_peop
     assert!(!cluster.dir(3).join("set-aside-1").exists());
 }
 
-/// What must be free on every disk. More than there is: they are full, as far as the nodes know.
+/// The `free_bytes_min` setting of every node. A value above the actual free space simulates a full disk.
 static LEAST: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +179,7 @@ async fn d67_on_full_disks_keys_can_be_deleted_and_nothing_else_be_written() {
     .await;
 }
 
-/// What must be free on the disk of node 3.
+/// The `free_bytes_min` setting of node 3.
 static LEAST_THERE: AtomicU64 = AtomicU64::new(u64::MAX / 2);
 
 #[tokio::test(flavor = "multi_thread")]

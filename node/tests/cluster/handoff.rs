@@ -1,4 +1,4 @@
-//! Sloppy quorums and hinted handoff (§4.6): test H, and the outages of test Q.
+//! Tests of sloppy quorums and hinted handoff (§4.6), including node and zone outages.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -20,7 +20,7 @@ async fn h_d36_a_hint_survives_its_holder_and_goes_to_the_primary_as_soon_as_tha
         .outcome
         .unwrap();
     assert_eq!(outcome.state(), State::Applied);
-    // The stand-in may be asked for after the reply.
+    // The write may be sent to the fallback after the reply.
     until("the first fallback keeps one hint", || async {
         cluster.hint_count(holder).await == 1
     })
@@ -83,7 +83,7 @@ async fn h_a_fallback_whose_budget_is_spent_declines_and_the_next_takes_over() {
     assert_eq!(cluster.metric(4, "dynamo_hints_declined", "").await, 1);
     assert_eq!(cluster.hint_count(fallbacks[1]).await, 1);
 
-    // With nobody left who takes hints only W = 3 fails, and says that some may hold the write.
+    // With no fallback left that accepts hints, only W = 3 fails. The error reports a partial write.
     cluster.stop_node(fallbacks[1]).await;
     cluster.sees_down(primaries[1], fallbacks[1]).await;
     let status = cluster.kv(primaries[1]).put(all).await.unwrap_err();
@@ -105,7 +105,7 @@ async fn q_d32_d33_with_two_of_three_primaries_down_w_2_succeeds_and_pw_2_does_n
     for gone in &primaries[..2] {
         cluster.stop_node(*gone).await;
     }
-    // At a fallback: it forwards to the primary that is left.
+    // A fallback receives the put and forwards it to the remaining primary.
     let reply = cluster
         .accepted(fallbacks[0], put(&key, "value", &Bytes::new()))
         .await;
@@ -115,7 +115,7 @@ async fn q_d32_d33_with_two_of_three_primaries_down_w_2_succeeds_and_pw_2_does_n
         (Cluster::id(primaries[2]), 1),
         "the primary that is left"
     );
-    // Whose disk was faster: the coordinator's own, or those of both fallbacks.
+    // Depending on disk speed, the quorum includes the coordinator or consists of the two fallbacks.
     assert_eq!(
         (outcome.acks, outcome.primaries + outcome.fallbacks_counted),
         (2, 2)
@@ -181,7 +181,7 @@ async fn d32_without_any_primary_fallbacks_coordinate_and_keep_the_write() {
         "{outcome:?}"
     );
     assert_eq!(outcome.acks, outcome.fallbacks_counted);
-    // The one that has seen it knows a successor by its context, although nobody else does.
+    // A fallback that holds the first write recognizes its successor by the context, without any primary.
     let next = put(&key, "next", &reply.context);
     cluster.kv(fallbacks[2]).put(next).await.unwrap();
     for gone in &primaries {
@@ -218,7 +218,7 @@ async fn d35_zones_that_must_have_accepted_a_write_include_those_of_fallbacks() 
     for gone in &primaries[1..] {
         cluster.stop_node(*gone).await;
     }
-    // The other nodes of those zones stand in.
+    // The other nodes in those zones act as fallbacks.
     let outcome = cluster.accepted(primaries[0], zones(3)).await.outcome.unwrap();
     assert_eq!(
         (outcome.zones, outcome.primaries, outcome.fallbacks_counted),
@@ -229,7 +229,7 @@ async fn d35_zones_that_must_have_accepted_a_write_include_those_of_fallbacks() 
         .into_iter()
         .filter(|index| zone(*index) != zone(primaries[0]))
         .collect();
-    // Node 0 is in the zone that stays, or one of its others.
+    // Stop the fallbacks outside the coordinator's zone.
     for gone in &others {
         cluster.stop_node(*gone).await;
     }

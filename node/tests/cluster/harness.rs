@@ -1,4 +1,4 @@
-//! Starts nodes, makes them a cluster, and speaks the plain protocol with them.
+//! Test harness that starts nodes, forms a cluster and calls the nodes over raw gRPC and HTTP.
 
 use std::{
     net::SocketAddr,
@@ -37,22 +37,21 @@ pub(crate) use waits::*;
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
 
-/// What a cluster is to be.
+/// The configuration of a test cluster.
 #[derive(Clone)]
 pub(crate) struct Shape {
     pub(crate) nodes: usize,
-    /// So many of them are the first ring; the others join, and wait for one that lists them.
+    /// The number of nodes in the first ring. The others join and wait for a ring that lists them.
     pub(crate) first: usize,
     pub(crate) zones: usize,
     pub(crate) factor: u32,
     pub(crate) partitions: u32,
     pub(crate) configure: fn(&mut Config),
-    /// In addition, for one node.
+    /// Additional configuration per node, by index.
     pub(crate) configure_node: fn(usize, &mut Config),
-    /// How a node starts.
+    /// The function that starts a node.
     pub(crate) start: fn(Config) -> BoxFuture<'static, anyhow::Result<RunningNode>>,
-    /// With `nodes`, their security folder, and `user`, the credentials by which they know the test. None: no
-    /// TLS.
+    /// Directory with `nodes` (node TLS files) and `user` (the test's credentials). `None` disables TLS.
     pub(crate) security: Option<PathBuf>,
 }
 
@@ -71,7 +70,7 @@ impl Shape {
         }
     }
 
-    /// With short times of all background work.
+    /// Like [`Self::new`], with short intervals for all background work.
     pub(crate) fn quick(nodes: usize, zones: usize) -> Self {
         Self {
             configure: quick,
@@ -92,7 +91,7 @@ impl Shape {
     }
 }
 
-/// Short times of all background work. Peers get as long as a busy machine may take.
+/// Shortens all background intervals, and sets a peer timeout long enough for a busy machine.
 pub(crate) fn quick(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 200;
@@ -104,30 +103,30 @@ pub(crate) fn quick(config: &mut Config) {
     config.limits.peer_timeout_ms = 2000;
 }
 
-/// The same, but replicas are brought together only by what a test does itself: no hints, no exchanges.
+/// Like [`quick`], but disables hints and anti-entropy, so that only the test repairs replicas.
 pub(crate) fn apart(config: &mut Config) {
     quick(config);
     config.hints.bytes_max = 0;
     config.background.exchange_interval_ms = 3_600_000;
 }
 
-/// Nodes of one cluster; their directories go with it.
+/// The nodes of a test cluster. Their data directories are deleted on drop.
 pub(crate) struct Cluster {
     pub(crate) shape: Shape,
     dirs: Vec<TempDir>,
     nodes: Vec<Option<RunningNode>>,
-    /// Where each node has run last.
+    /// The peer port that each node used last.
     ports: Vec<u16>,
-    /// Nodes come back there, as pods do. Otherwise the first one alone does, which is everybody's seed.
+    /// Whether all nodes keep their peer port on restart, like pods. If false, only the seed does.
     pub(crate) at_home: bool,
-    /// For nodes that have no others.
+    /// The seed addresses that nodes are configured with.
     seeds: Vec<String>,
-    /// The credentials for each node that has started with TLS.
+    /// The test's credentials for each node that was started with TLS.
     credentials: Vec<Option<PathBuf>>,
 }
 
 impl Cluster {
-    /// Starts the nodes, bootstraps the first, joins the others and waits until all serve.
+    /// Starts the nodes, bootstraps the first, joins the others and waits until all are ready.
     pub(crate) async fn start(shape: Shape) -> Self {
         let cluster = Self::unassigned(shape).await;
         cluster.assign().await;
@@ -135,7 +134,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the nodes only.
+    /// Starts the nodes without forming a cluster.
     pub(crate) async fn unassigned(shape: Shape) -> Self {
         let mut cluster = Self {
             dirs: Vec::new(),
@@ -154,9 +153,9 @@ impl Cluster {
         cluster
     }
 
-    /// Starts nodes on volumes that were copied. They know each other, as pods do by their service.
+    /// Starts nodes on copied volumes. They use each other as seeds, as pods do through their Service.
     pub(crate) async fn on(shape: Shape, volumes: Vec<TempDir>) -> Self {
-        // All at once, so that they differ.
+        // Bind all listeners at once so that the ports are distinct.
         let free = volumes
             .iter()
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
@@ -231,12 +230,12 @@ impl Cluster {
         }
     }
 
-    /// Tells a node who it is.
+    /// Sends node `index` the Join request that assigns its identity.
     pub(crate) async fn join(&self, index: usize) {
         self.admin(index).join(self.join_request(index)).await.unwrap();
     }
 
-    /// Waits until every node that runs serves, and knows and reaches all others that run where they are now.
+    /// Waits until every running node is ready and can reach all others at their current addresses.
     pub(crate) async fn all_valid(&self) {
         for index in self.up().into_iter().filter(|index| *index < self.shape.first) {
             until(
@@ -308,7 +307,7 @@ impl Cluster {
         self.start_node(index).await;
     }
 
-    /// Starts those again that have ended by themselves, as whoever runs them does.
+    /// Restarts nodes that have shut themselves down, as a supervisor would.
     pub(crate) async fn revive(&mut self) {
         for index in self.up() {
             let ended = self.nodes[index]
@@ -322,7 +321,7 @@ impl Cluster {
         }
     }
 
-    /// Takes a node down that ends by itself.
+    /// Waits for node `index` to shut itself down, then cleans it up.
     pub(crate) async fn ended(&mut self, index: usize) {
         let mut running = self.nodes[index].take().unwrap();
         let ends = tokio::time::timeout(deadline(), running.storage_failed()).await;
@@ -334,26 +333,26 @@ impl Cluster {
         self.dirs[index].path()
     }
 
-    /// A node that does not run comes back with an empty volume, and is told who it is.
+    /// Starts a stopped node with an empty volume and reassigns its identity.
     pub(crate) async fn start_emptied(&mut self, index: usize) {
         self.dirs[index] = tempfile::tempdir().unwrap();
         self.start_node(index).await;
         self.join(index).await;
     }
 
-    /// A copy of the volume of a node that does not run.
+    /// Copies the volume of a stopped node.
     pub(crate) fn snapshot(&self, index: usize) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
         copy_all(self.dir(index), copy.path());
         copy
     }
 
-    /// Gives a node that does not run a volume.
+    /// Replaces the volume of a stopped node.
     pub(crate) fn put_back(&mut self, index: usize, volume: TempDir) {
         self.dirs[index] = volume;
     }
 
-    /// As somebody who may do everything.
+    /// Opens a channel with credentials that have all permissions.
     fn channel(&self, index: usize, address: SocketAddr) -> Channel {
         channel(address, self.credentials[index].as_deref())
     }
@@ -366,7 +365,7 @@ impl Cluster {
         AdminClient::new(self.channel(index, self.node(index).admin))
     }
 
-    /// The port for other nodes, and what a message there begins with that comes from node `from`.
+    /// Returns a client for the peer port of node `index`, and a header for messages from node `from`.
     pub(crate) fn peer(&self, index: usize, from: usize) -> (PeerClient<Channel>, Header) {
         let header = Header {
             cluster_id: Bytes::copy_from_slice(&CLUSTER),
@@ -388,12 +387,12 @@ impl Cluster {
             .into_inner()
     }
 
-    /// A put that is accepted.
+    /// Sends a put to node `at`. Panics if the put fails.
     pub(crate) async fn accepted(&self, at: usize, put: impl IntoRequest<v1::PutRequest>) -> v1::PutResponse {
         self.kv(at).put(put).await.unwrap().into_inner()
     }
 
-    /// Has a node merge a store that was set aside; what it said last.
+    /// Has a node merge a quarantined (set-aside) store. Returns the last progress report.
     pub(crate) async fn salvage(
         &self,
         index: usize,
@@ -412,7 +411,7 @@ impl Cluster {
         Ok(last)
     }
 
-    /// The copy of a key in the default bucket that one node alone holds.
+    /// Returns the local record of `key` in the default bucket on node `index`.
     pub(crate) async fn local(&self, index: usize, key: &str) -> LocalGetResponse {
         self.local_in("", index, key).await
     }
@@ -425,7 +424,7 @@ impl Cluster {
         self.admin(index).local_get(request).await.unwrap().into_inner()
     }
 
-    /// The values that one node alone holds, ascending.
+    /// Returns the sorted local values of `key` on node `index`.
     pub(crate) async fn local_values(&self, index: usize, key: &str) -> Vec<String> {
         let versions = self.local(index, key).await.versions.into_iter();
         let mut values: Vec<_> = versions
@@ -435,7 +434,7 @@ impl Cluster {
         values
     }
 
-    /// Whether one node has any record of a key, be it a tombstone.
+    /// Returns true if node `index` has a record of `key`, even if it is only a tombstone.
     pub(crate) async fn present(&self, index: usize, key: &str) -> bool {
         self.local(index, key).await.state.unwrap().present
     }
@@ -448,7 +447,7 @@ impl Cluster {
             .into_inner()
     }
 
-    /// How many hints a node keeps.
+    /// Returns the number of hints stored on node `index`.
     pub(crate) async fn hint_count(&self, index: usize) -> u64 {
         self.hints(index)
             .await
@@ -466,27 +465,27 @@ impl Cluster {
         self.admin(index).pause_task(request).await.unwrap();
     }
 
-    /// Sets a bucket's policy, which holds at all nodes from then on.
+    /// Sets a bucket's policy and asserts that every node received it.
     pub(crate) async fn set_bucket(&self, bucket: Bucket) {
         let unreached = self.set_bucket_at(0, bucket).await;
         assert_eq!(unreached, [""; 0], "everybody runs");
     }
 
-    /// The same at some node; gives those who could not be reached.
+    /// Sets a bucket's policy through node `index`. Returns the members that could not be reached.
     pub(crate) async fn set_bucket_at(&self, index: usize, bucket: Bucket) -> Vec<String> {
         let request = SetBucketRequest { bucket: Some(bucket) };
         let set = self.admin(index).set_bucket(request).await.unwrap();
         set.into_inner().unreached
     }
 
-    /// The nodes that run.
+    /// Returns the indices of the running nodes.
     pub(crate) fn up(&self) -> Vec<usize> {
         (0..self.nodes.len())
             .filter(|index| self.nodes[*index].is_some())
             .collect()
     }
 
-    /// Digests of a key's record on all primaries; equal ones once. An absent one is `None`.
+    /// Returns the distinct digests of a key's record on its primaries. An absent record is `None`.
     pub(crate) async fn digests(&self, bucket: &str, key: &str) -> std::collections::BTreeSet<Option<u64>> {
         let request = InspectRequest {
             bucket: bucket.to_owned(),
@@ -507,7 +506,7 @@ impl Cluster {
                 .is_empty()
                 .then_some(replica.present.then_some(replica.digest))
         };
-        // One that cannot be read is equal to none.
+        // An unreadable replica gets a sentinel that matches no real digest.
         let unread = Some(u64::MAX);
         replicas
             .into_iter()
@@ -515,7 +514,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Waits until all primaries hold the same record of a key, and there is one.
+    /// Waits until the key's record is present and identical on all primaries.
     pub(crate) async fn equal(&self, bucket: &str, key: &str) {
         until(&format!("all primaries hold the same of {key}"), || async {
             let digests = self.digests(bucket, key).await;
@@ -524,7 +523,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until the trees of every partition are equal on all its primaries that run.
+    /// Waits until each partition's Merkle tree is equal on all its running primaries.
     pub(crate) async fn equal_trees(&self) {
         until("the trees of all partitions are equal", || async {
             for partition in 0..self.shape.partitions {
@@ -539,7 +538,7 @@ impl Cluster {
                             let root = root.into_inner();
                             roots.insert((root.root, root.rebuilding));
                         }
-                        // It is no primary, or no member at all.
+                        // The node is not a primary of this partition, or not a member.
                         Err(status)
                             if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition) => {}
                         Err(_) => return false,
@@ -554,7 +553,7 @@ impl Cluster {
         .await;
     }
 
-    /// The sum of all series of a metric whose labels contain `label`.
+    /// Returns the sum of all series of a metric whose labels contain `label`.
     pub(crate) async fn metric(&self, index: usize, name: &str, label: &str) -> u64 {
         let (_, text) = self.http(index, "/metrics").await;
         let series = text
@@ -566,7 +565,7 @@ impl Cluster {
             .sum()
     }
 
-    /// The sum over all nodes that run.
+    /// Returns the sum of a metric over all running nodes.
     pub(crate) async fn metrics(&self, name: &str, label: &str) -> u64 {
         let mut sum = 0;
         for index in self.up() {
@@ -575,7 +574,7 @@ impl Cluster {
         sum
     }
 
-    /// Status and body of a page of the HTTP port.
+    /// Sends a GET to the node's HTTP port. Returns the status code and the body.
     pub(crate) async fn http(&self, index: usize, path: &str) -> (u16, String) {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let mut stream = tokio::net::TcpStream::connect(self.node(index).http)
@@ -589,7 +588,7 @@ impl Cluster {
         (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
     }
 
-    /// The first key of a series whose primaries and fallbacks fit.
+    /// Returns the first key `key-N` whose primaries and fallbacks satisfy `fits`.
     pub(crate) async fn key_with(&self, fits: impl Fn(&[usize], &[usize]) -> bool) -> String {
         for number in 0..1000 {
             let key = format!("key-{number}");
@@ -601,14 +600,14 @@ impl Cluster {
         panic!("no key fits");
     }
 
-    /// A key's primaries and fallbacks, in order.
+    /// Returns the node indices of a key's primaries and fallbacks, in order.
     pub(crate) async fn placed(&self, key: &str) -> (Vec<usize>, Vec<usize>) {
         let (primaries, fallbacks) = self.preference_list(key.as_bytes()).await;
         let indices = |members: Vec<String>| members.iter().map(|member| index_of(member)).collect();
         (indices(primaries), indices(fallbacks))
     }
 
-    /// What a quorum read at a node shows; none for NOT_FOUND. Tries again while too few replicas answer.
+    /// Reads `key` with a quorum, retrying on errors. Returns `None` for NOT_FOUND.
     pub(crate) async fn read(&self, index: usize, key: &str) -> Option<Vec<String>> {
         let begun = tokio::time::Instant::now();
         loop {
@@ -617,14 +616,14 @@ impl Cluster {
                 Err(status) if status.code() == Code::NotFound => return None,
                 Err(status) => {
                     assert!(begun.elapsed() < deadline(), "{status}");
-                    // Between two looks at the condition.
+                    // Wait before the next attempt.
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
         }
     }
 
-    /// Waits until `watcher` sees that `other` does not answer.
+    /// Waits until `watcher` reports `other` as down.
     pub(crate) async fn sees_down(&self, watcher: usize, other: usize) {
         until(
             &format!("node {watcher} sees that node {other} is down"),
@@ -633,7 +632,7 @@ impl Cluster {
         .await;
     }
 
-    /// Members of a key's preference list: the primaries, then the fallbacks.
+    /// Returns the member ids in a key's preference list, as (primaries, fallbacks).
     pub(crate) async fn preference_list(&self, key: &[u8]) -> (Vec<String>, Vec<String>) {
         self.preference_list_in("", key).await
     }
@@ -666,7 +665,7 @@ async fn started(
     start: fn(Config) -> BoxFuture<'static, anyhow::Result<RunningNode>>,
     config: Config,
 ) -> RunningNode {
-    // RUST_LOG=dynamo=debug shows what the nodes of one test say.
+    // Set RUST_LOG=dynamo=debug to see the nodes' logs.
     if std::env::var_os("RUST_LOG").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _ = tracing_subscriber::fmt().with_env_filter(filter).try_init();
@@ -681,7 +680,7 @@ async fn started(
         match start(config.clone()).await {
             Ok(running) => return running,
             Err(error) if begun.elapsed() < deadline() && held(&error) => {
-                // In one process, what a stopped node still had under way may hold its store for a moment; its port, somebody else.
+                // A stopped node's tasks may briefly hold its store, or its port may be in use.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Err(error) => panic!("{error:#}"),

@@ -1,4 +1,4 @@
-//! HTTP on the port for clients, spoken byte by byte.
+//! Tests of the HTTP API on the client port, using raw HTTP messages.
 
 mod conformance;
 
@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::harness::{Cluster, Shape, deadline, get, until};
 
-/// An answer; a body in chunks still has their sizes.
+/// An HTTP response. A chunked body still includes the chunk sizes.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -48,7 +48,7 @@ impl Answer {
     }
 }
 
-/// `line`: method and path, then headers, one a line.
+/// Sends a request on `stream`. `line` holds the method and path, followed by one header per line.
 pub(crate) async fn ask_on(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     line: &str,
@@ -209,7 +209,7 @@ async fn values_are_replaced_or_stay_side_by_side_under_any_key() {
         (keys.join(" ").as_str(), after.as_str()),
         ("%00%FF%0A a/b%20c%2Bd", "")
     );
-    // More than is collected before the answer begins.
+    // The listing is larger than the amount buffered before the response starts.
     for number in 0..30 {
         ask(at, &format!("PUT /v1/long/{}{number}", "k".repeat(4000)), "").await;
     }
@@ -368,7 +368,7 @@ async fn what_a_foreign_website_would_send_is_refused() {
     }
     let rebound = add("host: elsewhere.example:7700\norigin: http://elsewhere.example:7700").await;
     assert_eq!(rebound.why(), (403, "UNKNOWN_HOST"));
-    // A put of the key "k" as gRPC frames it.
+    // A gRPC-framed put of the key "k".
     let posted = ask(
         at,
         "POST /dynamo.v1.KeyValue/Put\ncontent-type: application/grpc",

@@ -1,4 +1,4 @@
-//! The client interface: what every call does when all is well.
+//! Tests of each client API call on a healthy cluster.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -28,7 +28,8 @@ async fn d1_two_blind_puts_are_siblings_and_a_put_with_their_context_replaces_bo
     assert_read!(values(&one), ["potato, onion"]);
 }
 
-/// A client whose address for a member is another's now is told so, and nothing is read or written.
+/// If a client's address for a member now belongs to another node, the request is rejected without reading or
+/// writing anything.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_for_another_cluster_or_member_is_refused() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
@@ -280,7 +281,7 @@ async fn the_client_port_tells_its_health() {
     .await;
 }
 
-/// With the names of a port's own services, which are all that begin with `dynamo`.
+/// Of the services whose names start with `dynamo`, each port lists only its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_port_lists_what_it_serves() {
     let cluster = Cluster::unassigned(Shape::new(1, 0)).await;
@@ -310,7 +311,7 @@ async fn each_port_lists_what_it_serves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_status_says_whether_every_key_can_be_read_and_written() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
-    // A node that has just started waits for a peer's word before its own answers count.
+    // A node that has just started counts towards quorums only after a peer has confirmed its store.
     let says = async |cluster: &Cluster, unreadable: u32, unwritable: u32| {
         until("the status says it", || async move {
             let known = cluster.status(0).await.availability.unwrap();
@@ -328,7 +329,7 @@ async fn a_status_says_whether_every_key_can_be_read_and_written() {
     let failed = cluster.status(0).await.availability.unwrap().failed;
     let missing = [1, 2].map(|index| format!("{} unreachable", Cluster::id(index)));
     assert_eq!(failed, missing);
-    // And so it is.
+    // An actual put fails, as the status predicts.
     let put = put("key", "value", &Bytes::new());
     assert_eq!(
         cluster.kv(0).put(put).await.unwrap_err().code(),
@@ -342,7 +343,7 @@ async fn a_value_can_be_given_the_end_that_a_get_told() {
     let expires_at_ms = 4_000_000_000_123;
     let put = v1::PutRequest {
         expires_at_ms,
-        // For older nodes.
+        // Used only by older nodes, which ignore `expires_at_ms`.
         ttl_ms: 5,
         ..put("key", "value", &Bytes::new())
     };
@@ -373,7 +374,7 @@ async fn a_value_can_be_given_the_end_that_a_get_told() {
             ..get("key")
         };
         let found = cluster.kv(1).get(of).await.unwrap().into_inner();
-        // The last update says it for all.
+        // The last update sets the expiry of the whole value.
         let as_told = found.typed_expires_at_ms == expires_at_ms;
         assert!(
             found.typed_expires_at_ms > 0 && as_told == (told > 0),

@@ -1,4 +1,4 @@
-//! Bounds: bad input gets a clear error and changes nothing.
+//! Tests of limits: invalid or oversized input returns a clear error and changes nothing.
 
 use bytes::Bytes;
 use dynamo_proto::v1;
@@ -108,7 +108,7 @@ async fn a_hundred_and_first_sibling_is_refused_and_a_resolving_put_is_not() {
             .await
             .unwrap();
     }
-    // The coordinator's copy is complete: every put went through it.
+    // The coordinator has all siblings, because every put went through it.
     let status = kv.put(put("key", "one more", &Bytes::new())).await.unwrap_err();
     assert_eq!(
         why(&status),
@@ -145,7 +145,7 @@ async fn connections_beyond_the_bound_are_closed_and_room_is_given_back() {
     .await;
 }
 
-/// The values that a client without limits of its own shows, as gRPC's libraries for other languages are.
+/// Limits the reply to 4 MiB, the default message limit of gRPC libraries in other languages.
 fn modest(request: v1::GetRequest) -> v1::GetRequest {
     v1::GetRequest {
         reply_bytes_max: 4 << 20,
@@ -174,7 +174,7 @@ async fn siblings_beyond_what_a_client_takes_are_read_and_resolved_in_rounds() {
             .into_inner();
         assert!(prost::Message::encoded_len(&found) < 4 << 20, "it fits");
         seen.extend(found.versions.iter().map(|version| version.value[0]));
-        // What was left out is still there.
+        // The siblings omitted from the reply survive this put.
         cluster.accepted(2, put("large", "~", &found.context)).await;
         if found.left_out == 0 {
             break;

@@ -1,4 +1,4 @@
-//! ListKeys (D14).
+//! Tests of `ListKeys`.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ async fn d14_every_live_key_once_no_tombstone_by_prefix_and_bucket_and_page() {
             .into_inner()
             .context;
         if number % 5 == 0 {
-            // W=1 leaves the tombstone on one replica for a moment; the others must not bring the key back.
+            // A replica may briefly lack the tombstone. That must not make the key reappear in the listing.
             let delete = v1::DeleteRequest {
                 key: key.clone().into(),
                 context,
@@ -82,7 +82,8 @@ async fn d14_every_live_key_once_no_tombstone_by_prefix_and_bucket_and_page() {
     );
     assert!(last.next_page_token.is_empty(), "the listing is complete");
 
-    // Going on from any page gives the rest; a limit ends it with a token.
+    // Resuming from any page token returns the remaining keys. A listing cut short by a limit ends with a
+    // token.
     let token = pages[2].next_page_token.clone();
     let (rest, _) = list(
         &cluster,
@@ -123,7 +124,7 @@ async fn d14_every_live_key_once_no_tombstone_by_prefix_and_bucket_and_page() {
     .await;
     assert_eq!(keys(&all).len(), 500);
 
-    // One of four nodes down: still complete, from the others.
+    // With one of four nodes down, the listing is still complete.
     cluster.stop_node(3).await;
     let (pages, end) = list(&cluster, request).await;
     assert!(end.is_none(), "{end:?}");
@@ -140,7 +141,7 @@ async fn a_listing_that_cannot_be_complete_says_so() {
         .unwrap();
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
-    // Not even a page without keys, whose empty token would say that there are none.
+    // No page is returned, not even an empty one, whose empty token would imply that there are no keys.
     let (pages, end) = list(&cluster, v1::ListKeysRequest::default()).await;
     assert_eq!((pages.len(), end.unwrap().code()), (0, Code::Unavailable));
     let bad = v1::ListKeysRequest {
@@ -153,7 +154,8 @@ async fn a_listing_that_cannot_be_complete_says_so() {
     );
 }
 
-/// What each bucket holds, counted once whatever the number of copies; and a delete with a listing's context leaves later writes.
+/// Bucket counts include each key once, regardless of the replica count. A delete with a context from a
+/// listing preserves later writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_are_counted_and_emptied_by_what_was_listed() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;

@@ -1,4 +1,4 @@
-//! Bootstrap, join, gossip (§4.8). The gossip machine itself is tested over 32 members in the core.
+//! Tests of bootstrap, join and gossip (§4.8). The core crate tests the gossip state machine with 32 members.
 
 use std::net::SocketAddr;
 
@@ -20,7 +20,7 @@ use crate::harness::{CLUSTER, Cluster, Shape, get, put, until, values, why};
 #[tokio::test(flavor = "multi_thread")]
 async fn d9_d56_d57_all_nodes_come_to_one_ring_without_a_master() {
     let mut cluster = Cluster::start(Shape::new(5, 3)).await;
-    // Whoever bootstrapped is nobody special afterwards.
+    // The bootstrap node has no special role afterwards.
     cluster.stop_node(0).await;
     let mut rings = Vec::new();
     let mut logs = Vec::new();
@@ -228,7 +228,7 @@ fn under(header: Option<peer::Header>, request: Request) -> peer::ReplicaRequest
     }
 }
 
-/// Asks a replica as `peer.proto` says, and waits for all answers.
+/// Sends requests over the replica stream protocol in `peer.proto` and waits for all responses.
 async fn asked(peer: SocketAddr, messages: &[peer::ReplicaRequests]) -> Vec<peer::ReplicaResponse> {
     let mut connection = TcpStream::connect(peer).await.unwrap();
     connection.write_all(b"dynamo replica stream 1\n").await.unwrap();
@@ -248,7 +248,8 @@ async fn asked(peer: SocketAddr, messages: &[peer::ReplicaRequests]) -> Vec<peer
     answers
 }
 
-/// The write is late, for a ring that the node has left. Nobody would delete it there.
+/// The write arrives late, for a ring that the node has left. If the node kept it, no delete would ever reach
+/// that copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn d55_a_write_is_given_up_when_the_newer_ring_of_its_sender_does_not_list_the_node() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
@@ -339,7 +340,7 @@ async fn m_a_node_of_another_cluster_is_refused() {
         "NOT_A_MEMBER",
     ];
     assert_eq!(answered, expected);
-    // It has gossiped with its only seed by now, or does so within a second; it learns nothing from it.
+    // The foreign node gossips with its only seed within a second, and learns nothing from it.
     until("the foreign node has tried its seed", || async {
         second
             .status(0)

@@ -22,7 +22,7 @@ use crate::{
 };
 
 const MIB: u64 = 1 << 20;
-/// The shares of a limit of 128 MiB.
+/// The memory budgets that result from a limit of 128 MiB.
 const WATCH_VALUES: u64 = 16 * MIB;
 const WATCH_EVENTS: u64 = 8 * MIB;
 const RESPONSES: u64 = 8 * MIB;
@@ -138,7 +138,7 @@ async fn stalled_watchers_of_many_keys_stay_within_the_budget_and_starve_no_watc
         grpc.push(watch.await.unwrap());
     }
     let mut healthy = Watch::at(&cluster, 0, Key("healthy".into())).await;
-    // JSON makes six bytes of each NUL, so the stalled events would take 42 MB.
+    // JSON escapes each NUL as six bytes, so the stalled events would take 42 MB.
     let value = "\0".repeat(500_000);
     let within_budget = async || {
         let bytes = used(&cluster, "watch_events").await;

@@ -1,4 +1,4 @@
-//! Where keys are (§4.2, §4.3, §6.2), reproduced from `admin.Ring` by a script of its own.
+//! Tests of key placement (§4.2, §4.3, §6.2), reproduced from `admin.Ring` by an independent implementation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use dynamo_proto::admin::{PreferenceListRequest, RingRequest};
 
 use crate::harness::{Cluster, Shape};
 
-/// The independent script: from the documented hash and walk and the ring's members and owners, nothing of ours.
+/// Computes a key's primaries from the ring with the documented hash and ring walk, using no production code.
 fn primaries(ring: &dynamo_proto::v1::Ring, key: &[u8]) -> Vec<String> {
     use sha2::Digest as _;
     let mut input = Vec::new();

@@ -1,4 +1,4 @@
-//! N, R and W with nodes away (§4.5). Quorums are strict in this release: the N primaries, no fallbacks.
+//! Tests of N, R and W quorums while nodes are down (§4.5).
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -31,7 +31,7 @@ async fn d30_d31_with_a_zone_gone_quorums_are_met_and_a_write_to_all_says_what_i
         let reply = cluster
             .accepted(3 + number % 2, put(&key, "after", &read.context))
             .await;
-        // The stand-in of the zone's primary may be among those that count.
+        // The quorum may include a fallback for the primary in the failed zone.
         let outcome = reply.outcome.unwrap();
         assert!(outcome.acks >= 2 && outcome.primaries >= 1, "{outcome:?}");
         assert_read!(
@@ -44,7 +44,8 @@ async fn d30_d31_with_a_zone_gone_quorums_are_met_and_a_write_to_all_says_what_i
             cluster.sees_down(watcher, gone).await;
         }
     }
-    // Fallbacks stand in for a zone, but not for primaries that are asked for: known before anything is sent.
+    // Fallbacks can replace a failed zone but do not count towards `pw`, so the put fails before anything is
+    // sent.
     let request = v1::PutRequest {
         pw: count(3),
         ..put("key-0", "never", &none)
@@ -117,7 +118,7 @@ async fn not_found_needs_enough_primaries_to_say_so() {
         ..put("key", "value", &Bytes::new())
     };
     let named = cluster.kv(0).put(again).await.unwrap_err();
-    // A second write without a name might count twice.
+    // Retrying a write without an op id could apply it twice.
     let stops = (outcome.state() == State::Partial).then(|| "-1".to_owned());
     assert_eq!(trailer(&status, "grpc-retry-pushback-ms"), stops);
     assert_eq!(trailer(&named, "grpc-retry-pushback-ms"), None);
@@ -179,7 +180,7 @@ async fn a_forwarder_goes_past_a_dead_primary() {
     }
 }
 
-/// Sets a bucket's numbers, with which R + W > N.
+/// Sets a bucket's N, R and W. Callers choose R + W > N.
 async fn renumber(cluster: &Cluster, bucket: &str, (n, r, w): (u32, u32, u32)) {
     cluster
         .set_bucket(Bucket {
@@ -203,7 +204,7 @@ async fn write_all(cluster: &Cluster, bucket: &str, value: &str) {
     }
 }
 
-/// The first get of each key, at another node than the one that took its put.
+/// Reads each key once, through a different node than the one that received its put, and asserts its value.
 async fn read_all(cluster: &Cluster, bucket: &str, value: &str) {
     for number in 0..KEYS {
         let request = v1::GetRequest {
@@ -218,7 +219,7 @@ async fn read_all(cluster: &Cluster, bucket: &str, value: &str) {
 
 const KEYS: usize = 24;
 
-/// Nothing but requests brings replicas together here.
+/// Hints and anti-entropy are disabled, so only requests repair replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn d31_r_and_w_overlap_from_the_first_get_on_after_a_buckets_numbers_have_changed() {
     let mut cluster = Cluster::start(Shape {
@@ -239,7 +240,7 @@ async fn d31_r_and_w_overlap_from_the_first_get_on_after_a_buckets_numbers_have_
             renumber(&cluster, bucket, *numbers).await;
             write_all(&cluster, bucket, &format!("{numbers:?}")).await;
         }
-        // By other numbers than the last write.
+        // Read with different quorum settings than the last write used.
         renumber(&cluster, bucket, (3, 1, 3)).await;
         read_all(&cluster, bucket, &format!("{:?}", numbers.last().unwrap())).await;
     }
@@ -253,7 +254,7 @@ async fn d31_r_and_w_overlap_from_the_first_get_on_after_a_buckets_numbers_have_
     read_all(&cluster, "restarted", "before").await;
 }
 
-/// W primaries took the write, and the only one that is left to be read was away.
+/// W primaries accepted the write, but the one replica that remains after N is lowered was down at the time.
 #[tokio::test(flavor = "multi_thread")]
 async fn d31_who_is_the_only_replica_now_has_what_the_others_took() {
     let mut cluster = Cluster::start(Shape {

@@ -1,4 +1,5 @@
-//! Tombstones go when everybody agrees, and never come back as values: tests Z1 and Z2, D17 and D51.
+//! Tests of tombstone garbage collection: tombstones are removed once all members agree, and deleted values
+//! never reappear. Also covers expiry and version vector truncation.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tonic::Code;
 
 use crate::harness::{Cluster, Shape, count, get, put, until, values};
 
-/// The grace of these clusters ten times over.
+/// Ten times the garbage collection grace period of these clusters.
 const TEN_GRACES: Duration = Duration::from_secs(5);
 
 fn to_all(key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
@@ -28,7 +29,7 @@ async fn delete(cluster: &Cluster, at: usize, key: &str) {
     cluster.kv(at).delete(request).await.unwrap();
 }
 
-/// Waits until no node holds anything of a key, while every quorum read says that there is nothing.
+/// Waits until no node has a record of `key`, asserting throughout that quorum reads return NOT_FOUND.
 async fn goes_unseen(cluster: &Cluster, key: &str) {
     until("the tombstone is gone everywhere", || async {
         let mut present = false;
@@ -54,7 +55,7 @@ async fn z1_d55_a_replica_that_was_away_while_its_key_was_deleted_does_not_bring
         .unwrap();
     cluster.stop_node(2).await;
     delete(&cluster, 0, "key").await;
-    // Nothing is to happen meanwhile, so there is no condition to wait for.
+    // The test checks that nothing happens, so there is no condition to wait for.
     tokio::time::sleep(TEN_GRACES).await;
     for index in [0, 1] {
         assert!(
@@ -67,7 +68,7 @@ async fn z1_d55_a_replica_that_was_away_while_its_key_was_deleted_does_not_bring
     goes_unseen(&cluster, "key").await;
     assert_eq!(cluster.metrics("dynamo_reaped_total", "").await, 1);
     cluster.all_valid().await;
-    // A key that is created anew is a new one.
+    // A recreated key is independent of the deleted one.
     cluster
         .kv(1)
         .put(to_all("key", "anew", &Bytes::new()))
@@ -97,7 +98,7 @@ async fn z2_nothing_is_reaped_while_a_fallback_keeps_a_hint() {
     cluster.start_node(primaries[0]).await;
     cluster.all_valid().await;
     delete(&cluster, primaries[1], &key).await;
-    // Nothing is to happen meanwhile, so there is no condition to wait for.
+    // The test checks that nothing happens, so there is no condition to wait for.
     tokio::time::sleep(TEN_GRACES).await;
     assert_eq!(cluster.hint_count(fallbacks[0]).await, 1, "paused");
     for primary in &primaries {
@@ -133,7 +134,7 @@ async fn d17_an_expired_value_is_gone_everywhere_without_a_repair_and_its_record
     goes_unseen(&cluster, "key").await;
     assert_eq!(cluster.metrics("dynamo_exchange_keys_total", "").await, 0);
     assert_eq!(cluster.metrics("dynamo_read_repairs_total", "").await, 0);
-    // A value that is put without a time to live stays.
+    // A value written without a TTL does not expire.
     cluster
         .kv(2)
         .put(put("key", "stays", &Bytes::new()))
@@ -201,7 +202,7 @@ async fn a_delete_and_a_concurrent_put_leave_the_value() {
         ..v1::DeleteRequest::default()
     };
     cluster.kv(2).delete(request).await.unwrap();
-    // Nothing is to happen meanwhile, so there is no condition to wait for.
+    // The test checks that nothing happens, so there is no condition to wait for.
     tokio::time::sleep(TEN_GRACES / 2).await;
     let found = cluster.kv(0).get(get("key")).await.unwrap().into_inner();
     assert_read!(values(&found), ["new"]);

@@ -1,4 +1,4 @@
-//! Several volumes that are lost, or put back to older states, before the first one is whole again.
+//! Tests in which several volumes are lost or rolled back before the first one has recovered.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -44,8 +44,9 @@ async fn all_ready(cluster: &Cluster) {
     }
 }
 
-/// Two of three volumes are emptied at once; the third has everything. The cluster says what it waits for, and one word at any
-/// member brings all back, also what only emptied ones have taken since.
+/// Two of three volumes are wiped at once, and the third is intact. The cluster reports why recovery is
+/// blocked. Accepting the loss on any one member recovers all keys, including writes that only the wiped
+/// nodes have accepted since.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_lost_volumes_are_told_and_one_word_at_any_member_brings_every_key_back() {
     for told in [0, 2] {
@@ -120,7 +121,7 @@ fn wall_ms() -> u64 {
     since.unwrap().as_millis() as u64
 }
 
-/// A member that is gone for good answers no word, and nobody waits for it.
+/// A permanently lost member cannot be notified of the accepted loss, and recovery does not wait for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_accepted_loss_names_who_was_not_told_and_does_not_wait_for_it() {
     let mut cluster = Cluster::start(Shape {
@@ -146,7 +147,7 @@ async fn an_accepted_loss_names_who_was_not_told_and_does_not_wait_for_it() {
     assert_read!(cluster.local_values(2, "key").await, ["value"]);
 }
 
-/// What a member tells one that knows nothing.
+/// Returns the gossip response of member `at` to an empty digest.
 async fn gossip(cluster: &Cluster, at: usize) -> GossipResponse {
     let (mut peer, header) = cluster.peer(at, 0);
     let knows_nothing = GossipRequest {
@@ -157,7 +158,7 @@ async fn gossip(cluster: &Cluster, at: usize) -> GossipResponse {
     peer.gossip(knows_nothing).await.unwrap().into_inner()
 }
 
-/// What a member remembers of a node.
+/// Returns the entry that member `at` has for node `of`.
 async fn known(cluster: &Cluster, at: usize, of: usize) -> MemberEntry {
     let mut known = gossip(cluster, at).await.delta.unwrap().members.into_iter();
     known
@@ -165,17 +166,18 @@ async fn known(cluster: &Cluster, at: usize, of: usize) -> MemberEntry {
         .unwrap_or_default()
 }
 
-/// How often a node has started, as a member remembers it.
+/// Returns the start count of node `of`, as known to member `at`.
 async fn known_starts(cluster: &Cluster, at: usize, of: usize) -> u64 {
     known(cluster, at, of).await.starts
 }
 
-/// A life that began while another member was away goes on after a clean stop, though that one has not compared it yet.
+/// An incarnation that began while another member was down continues after a clean stop, although that member
+/// has not yet checked it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_one_member_has_not_compared_yet_is_not_taken_for_an_old_one() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster.stop_node(2).await;
-    // Elsewhere it begins another life.
+    // Restarting at a different address starts a new incarnation.
     cluster.at_home = false;
     cluster.restart_node(1).await;
     cluster.all_valid().await;
@@ -191,7 +193,8 @@ async fn a_store_that_one_member_has_not_compared_yet_is_not_taken_for_an_old_on
     assert_read!(cluster.read(1, "key").await.unwrap(), ["value"]);
 }
 
-/// A copy of a node's volume. The others remember two starts more than it does, so that it is found to be old, however young it is.
+/// Copies a node's volume, then starts the node twice more. Peers remember the higher start count, so the
+/// copy is detected as stale however recent it is.
 async fn copied(cluster: &mut Cluster, index: usize) -> TempDir {
     let before = known_starts(cluster, index, index).await;
     cluster.stop_node(index).await;
@@ -209,8 +212,8 @@ async fn copied(cluster: &mut Cluster, index: usize) -> TempDir {
     copy
 }
 
-/// Waits until all nodes serve, and a get at each of them finds these keys. A node that ends by itself is started again, as whoever
-/// runs it does.
+/// Waits until every node is ready and can read `keys`. Restarts nodes that shut themselves down, as a
+/// supervisor would.
 async fn serve_again(cluster: Cluster, keys: &[&str]) -> Cluster {
     let cluster = Mutex::new(cluster);
     until("every node serves all keys", || async {
@@ -229,7 +232,8 @@ async fn serve_again(cluster: Cluster, keys: &[&str]) -> Cluster {
     cluster.into_inner()
 }
 
-/// Volumes of three nodes, each copied at another moment. Some writes are on one or two of the copies only, and one on none.
+/// Returns a cluster and copies of its three volumes, each taken at a different time. Some writes are on only
+/// one or two of the copies, and one write is on none.
 async fn copied_one_after_the_other() -> (Cluster, Vec<TempDir>) {
     let mut cluster = Cluster::start(Shape {
         configure: apart,
@@ -256,7 +260,8 @@ async fn copied_one_after_the_other() -> (Cluster, Vec<TempDir>) {
     (cluster, copies)
 }
 
-/// All volumes are put back, each to another moment: nobody has to do anything, whoever starts first.
+/// All volumes are rolled back, each to a different time. The cluster recovers without an administrator, in
+/// any start order.
 #[tokio::test(flavor = "multi_thread")]
 async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand() {
     for (order, at_home) in [([0, 1, 2], true), ([2, 1, 0], true), ([1, 0, 2], false)] {
@@ -276,7 +281,7 @@ async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand
                 met
             })
             .await;
-            // Half-way.
+            // Restart a node midway through the recovery.
             cluster.restart_node(order[0]).await;
         }
         cluster.start_node(order[2]).await;
@@ -285,7 +290,8 @@ async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand
     }
 }
 
-/// Only the oldest copy is found to be old: the other two are too close to each other for that. It alone has a write.
+/// Only the oldest copy is detected as stale, because the other two are too close in time. One write exists
+/// only on the oldest copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_is_merged_where_no_deleted_key_can_come_back_with_it() {
     let shape = Shape {
@@ -316,7 +322,7 @@ async fn an_older_copy_is_merged_where_no_deleted_key_can_come_back_with_it() {
         let mut volumes = vec![cluster.snapshot(1), cluster.snapshot(2)];
         volumes.insert(oldest_at, if clean { stopped } else { running });
         let restored = serve_again(Cluster::on(shape.clone(), volumes).await, &[]).await;
-        // It may have served for a moment before it heard of its later starts.
+        // The stale copy may serve briefly before it learns of its later starts.
         until("every copy has the write", || async {
             let mut everywhere = true;
             for index in 0..3 {
@@ -331,7 +337,7 @@ async fn an_older_copy_is_merged_where_no_deleted_key_can_come_back_with_it() {
     tokio::join!(run(true, 0), run(false, 2));
 }
 
-/// Deletes a key, and waits until nothing shows that it was there.
+/// Deletes `key` and waits until its tombstone has been garbage-collected on all nodes.
 pub(crate) async fn remove_for_good(cluster: &Cluster, key: &str) {
     let request = v1::DeleteRequest {
         key: key.to_owned().into(),
@@ -349,7 +355,8 @@ pub(crate) async fn remove_for_good(cluster: &Cluster, key: &str) {
     .await;
 }
 
-/// A cluster that has removed the key `deleted` for good, and a copy of the first volume that still has it.
+/// Returns a cluster that has garbage-collected the key `deleted`, and a copy of node 0's volume that still
+/// has the key.
 pub(crate) async fn copied_before_a_removal() -> (Cluster, TempDir) {
     let mut cluster = Cluster::start(Shape {
         configure: apart,
@@ -364,7 +371,7 @@ pub(crate) async fn copied_before_a_removal() -> (Cluster, TempDir) {
     (cluster, copy)
 }
 
-/// The others know it from their disks alone.
+/// The other nodes detect the rollback from their persisted state alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_volume_that_is_put_back_while_all_are_stopped_brings_no_deleted_key_back() {
     let (mut cluster, copy) = copied_before_a_removal().await;
@@ -381,7 +388,7 @@ async fn one_volume_that_is_put_back_while_all_are_stopped_brings_no_deleted_key
     assert_read!(cluster.read(0, "deleted").await, None);
 }
 
-/// Merged with the others, the first copy brings a deleted key back. This is told.
+/// Merging the oldest copy with the others resurrects a deleted key, and the node status reports this.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
     let (mut cluster, copy) = copied_before_a_removal().await;
@@ -397,7 +404,7 @@ async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
         cluster.start_node(index).await;
     }
     let cluster = serve_again(cluster, &["kept"]).await;
-    // By whichever of the older two has met the newest one first.
+    // The key is counted by whichever of the two older copies exchanged with the newest one first.
     let (first, second) = (cluster.status(0).await, cluster.status(1).await);
     assert_eq!(data(&first).returned_keys.max(data(&second).returned_keys), 1);
     assert_eq!(data(&cluster.status(2).await).returned_keys, 0);

@@ -1,4 +1,5 @@
-//! Volumes that were lost, or put back in time (§4.6 takes a returning store at its word; here it is not believed).
+//! Tests of lost and rolled-back volumes. The paper (§4.6) trusts a returning store; this implementation
+//! verifies it.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -22,7 +23,7 @@ async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             quick(config);
-            // Long enough to look at it.
+            // Keep the store suspect long enough to observe it.
             config.background.recovery_delay_ms = 6000;
         },
         ..Shape::new(3, 3)
@@ -65,7 +66,7 @@ async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
             .into_inner()
             .suspect
     );
-    // It coordinates, and is never taken for one that says "no".
+    // The suspect node coordinates reads, but its own store never counts as evidence that a key is absent.
     for number in 0..100 {
         let one = v1::GetRequest {
             r: count(1),
@@ -83,7 +84,7 @@ async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
     );
     let status = cluster.kv(1).get(get("nothing")).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "and proves no absence");
-    // It takes writes long before, as soon as a peer has compared it.
+    // The node accepts writes long before it has recovered, as soon as a peer has checked its store.
     until("a write is taken", || async {
         let taken = cluster.kv(2).put(put("key-0", "meanwhile", &Bytes::new())).await;
         taken.is_ok()
@@ -99,7 +100,7 @@ async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
         assert_read!(cluster.local_values(2, &format!("key-{number}")).await, ["value"]);
     }
     assert_read!(cluster.local_values(2, "key-0").await, ["meanwhile", "value"]);
-    // Whole is whole, also after a restart.
+    // A recovered store stays trusted after a restart.
     cluster.restart_node(2).await;
     cluster.all_valid().await;
     assert_eq!(cluster.status(2).await.partitions_suspect, 0);
@@ -119,7 +120,7 @@ async fn a_recovery_goes_on_after_a_restart() {
     cluster.stop_node(2).await;
     cluster.stop_node(1).await;
     cluster.start_emptied(2).await;
-    // Node 0 alone is not enough: the third may know of writes that node 0 has missed.
+    // Node 0 alone is not enough, because node 1 may have writes that node 0 missed.
     until("half of it is done", || async {
         cluster.status(2).await.partitions_suspect == 16
     })
@@ -247,7 +248,7 @@ async fn an_old_copy_is_set_aside(at_home: bool) {
         assert_read!(cluster.read(index, "deleted").await, None);
     }
 
-    // Only an administrator's word brings back what the old copy held.
+    // Only an administrator's salvage request restores the data of the stale copy.
     let unknown = cluster.salvage(2, "../set-aside-1", false).await.unwrap_err();
     assert_eq!(unknown.code(), Code::InvalidArgument);
     assert!(unknown.message().contains("set-aside-1"), "{}", unknown.message());
@@ -266,7 +267,7 @@ async fn an_old_copy_is_set_aside(at_home: bool) {
     }
 }
 
-/// How often the node has started, as a peer remembers it.
+/// Returns the start count of node 2, as known to `peer`.
 async fn starts_of_node_2(cluster: &Cluster, peer: usize) -> u64 {
     let (mut peer, header) = cluster.peer(peer, 0);
     let knows_nothing = GossipRequest {
@@ -282,14 +283,15 @@ async fn starts_of_node_2(cluster: &Cluster, peer: usize) -> u64 {
         .starts
 }
 
-/// What a store takes before any peer has told it that it is an old copy outlives it, be it acknowledged by this node alone.
+/// A write accepted before any peer has detected the rollback survives the store's quarantine, even if only
+/// this node acknowledged it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_only_an_old_copy_of_a_volume_took_is_not_set_aside_with_it() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster.stop_node(2).await;
     let old = cluster.snapshot(2);
     cluster.start_node(2).await;
-    // Peers remember one start more than the copy will have.
+    // Peers remember one more start than the copy will have.
     cluster.restart_node(2).await;
     cluster.all_valid().await;
     for peer in [0, 1] {
@@ -298,7 +300,7 @@ async fn a_write_that_only_an_old_copy_of_a_volume_took_is_not_set_aside_with_it
         })
         .await;
     }
-    // Otherwise the copy would be merged.
+    // Without a garbage-collected key, the copy would be merged instead of quarantined.
     cluster.accepted(0, put("deleted", "value", &Bytes::new())).await;
     crate::rebuilds::remove_for_good(&cluster, "deleted").await;
     for index in [2, 0, 1] {

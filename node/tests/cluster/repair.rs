@@ -1,4 +1,4 @@
-//! Read repair (test R) and anti-entropy (test A).
+//! Tests of read repair and anti-entropy.
 
 use std::{collections::BTreeSet, env, time::Instant};
 
@@ -48,7 +48,7 @@ async fn r_d37_one_quorum_read_brings_a_stale_primary_up_to_date_and_writes_to_n
         "stale: no hints, no exchanges"
     );
 
-    // The coordinator is no primary.
+    // The coordinator is not a primary.
     assert_read!(cluster.read(fallbacks[0], &key).await.unwrap(), ["new"]);
     until("the stale primary is current", || async {
         cluster.local_values(primaries[0], &key).await == ["new"]
@@ -73,7 +73,8 @@ async fn r_d37_one_quorum_read_brings_a_stale_primary_up_to_date_and_writes_to_n
     );
 }
 
-/// A get that finds its own copy in memory asks no more primaries than it needs; the others are compared soon after.
+/// A coordinator that has the record in memory queries only as many primaries as the quorum needs. The others
+/// are checked soon afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn r_d37_a_primary_that_a_get_did_not_ask_is_brought_up_to_date_as_well() {
     let mut cluster = Cluster::start(apart_shape(3)).await;
@@ -102,7 +103,7 @@ async fn r_d37_a_primary_that_a_get_did_not_ask_is_brought_up_to_date_as_well() 
     };
     let mut left_out = None;
     for key in &keys {
-        // How fast the others are must be known of the last second; on a busy machine it may take another key.
+        // This requires peer latencies from the last second, so a busy machine may need several keys.
         let before = sent().await;
         assert_read!(cluster.read(0, key).await.unwrap(), ["value"]);
         if sent().await == before + 1 {
@@ -136,7 +137,8 @@ async fn r_with_blocking_read_repair_a_value_that_was_returned_once_is_returned_
             bucket: bucket.into(),
             ..put("key", "failed", &Bytes::new())
         };
-        // The first may learn only now that the others are away; either way it fails. A second one stays here.
+        // The first put fails whether or not the outage was already detected. The second, with W = 1, is
+        // stored only here.
         let status = cluster.kv(0).put(request.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable);
         let one = v1::PutRequest {
@@ -162,7 +164,7 @@ async fn r_with_blocking_read_repair_a_value_that_was_returned_once_is_returned_
         bucket: bucket.into(),
         ..get("key")
     };
-    // Node 0 holds it alone, and coordinates: its own answer is among the two that a quorum needs.
+    // Only node 0 has the value. It coordinates the read, so its response is one of the two in the quorum.
     for (bucket, least) in [("blocking", 2), ("off", 1)] {
         assert_eq!(holders(bucket).await, 1);
         until("a quorum read returns it", || async {
@@ -175,7 +177,7 @@ async fn r_with_blocking_read_repair_a_value_that_was_returned_once_is_returned_
             "{bucket}: {held}"
         );
     }
-    // Whichever two answer now.
+    // Now any two replicas return the value.
     for index in 0..3 {
         let found = cluster
             .kv(index)
@@ -187,7 +189,7 @@ async fn r_with_blocking_read_repair_a_value_that_was_returned_once_is_returned_
     }
 }
 
-/// Writes keys through one node, some batches at a time.
+/// Writes `keys` through node `at`, with several batches in flight.
 async fn load(cluster: &Cluster, at: usize, keys: std::ops::Range<usize>, value: &str) {
     let keys: Vec<usize> = keys.collect();
     let batches = keys.chunks(100).map(|chunk| {
@@ -214,7 +216,7 @@ async fn load(cluster: &Cluster, at: usize, keys: std::ops::Range<usize>, value:
         .await;
 }
 
-/// Waits until every node has finished so many further exchanges of each partition with each co-replica.
+/// Waits until every node has finished `rounds` more exchanges per (partition, peer) pair.
 async fn rounds(cluster: &Cluster, rounds: u64) {
     for index in cluster.up() {
         let finished = || cluster.metric(index, "dynamo_exchanges_total", "finished\"");
@@ -224,12 +226,12 @@ async fn rounds(cluster: &Cluster, rounds: u64) {
     }
 }
 
-/// `A_KEYS=1000000 A_DIVERGED=1000 DYNAMO_TEST_DEADLINE_S=600` measures what the default only shows.
+/// For a full-scale measurement, run with `A_KEYS=1000000 A_DIVERGED=1000 DYNAMO_TEST_DEADLINE_S=600`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_ones_ship_nothing() {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse().unwrap());
     let (keys, diverged) = (number("A_KEYS", 3000), number("A_DIVERGED", 300));
-    // Nothing but exchanges brings replicas together: no gets, no hints.
+    // Only anti-entropy repairs replicas here: there are no gets and no hints.
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             quick(config);
@@ -242,7 +244,7 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
     cluster.equal_trees().await;
     let shipped = "dynamo_exchange_keys_total";
     cluster.stop_node(2).await;
-    // What is on its way to a node when it comes back reaches it, and is no matter of exchanges.
+    // Otherwise writes still in flight when the node returns would reach it without anti-entropy.
     until("nobody writes to the stopped node", || async {
         cluster.metrics("dynamo_peer_up", "peer=\"node-2\"").await == 0
     })
@@ -256,7 +258,7 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
         "{diverged} of {keys} were to be shipped; equal {:.1} s after the node's start",
         began.elapsed().as_secs_f64()
     );
-    // An exchange is counted when it is over, a little after the trees are equal.
+    // An exchange is counted when it finishes, shortly after the trees become equal.
     let wanted = before + diverged as u64;
     until("all that differed has been counted", || async {
         cluster.metrics(shipped, "").await >= wanted
@@ -266,14 +268,14 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
         let key = format!("key-{number}");
         let siblings = if number < diverged { 2 } else { 1 };
         assert_read!(cluster.local_values(2, &key).await.len(), siblings);
-        // The others may have to hear first where the returned node listens now.
+        // The other nodes may first have to learn the restarted node's new address.
         until("all replicas are seen to be equal", || async {
             cluster.digests("", &key).await.len() == 1
         })
         .await;
     }
 
-    // D39: every pair, again and again; what is equal ships nothing.
+    // Every pair keeps being exchanged, and equal replicas transfer no keys.
     rounds(&cluster, 2).await;
     assert_eq!(cluster.metrics(shipped, "").await, wanted);
     for index in 0..3 {
@@ -283,7 +285,7 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
         assert!(exchanges.iter().all(|exchange| exchange.age_ms.is_some()));
     }
 
-    // Trees are not kept: a node that starts makes them anew, and repairs nothing by that.
+    // Merkle trees are not persisted. A restarted node rebuilds them without causing repairs.
     cluster.restart_node(1).await;
     cluster.equal_trees().await;
     rounds(&cluster, 2).await;
@@ -294,7 +296,7 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
     );
 }
 
-/// Another exchange may have made two records the same after their hashes were compared.
+/// Another exchange may have made two records equal after their hashes were compared.
 #[tokio::test(flavor = "multi_thread")]
 async fn d38_a_record_that_has_become_the_same_meanwhile_is_not_sent() {
     let cluster = Cluster::start(apart_shape(3)).await;
@@ -326,7 +328,7 @@ async fn d38_a_record_that_has_become_the_same_meanwhile_is_not_sent() {
     let hash = record_hash(position.as_bytes(), &state);
     let known = KeyState::decode(state.clone()).unwrap().without_values().encode();
     assert_eq!(fetch(Some(known.clone()), hash).await, Fetched::NoNews(true));
-    // The same events and another value: one of the two is damaged, and a merge settles which.
+    // Equal dots with different values mean that one record is corrupt. A merge decides which value wins.
     assert_eq!(fetch(Some(known), hash + 1).await, Fetched::State(state));
 }
 
@@ -360,7 +362,7 @@ async fn an_administrator_has_a_partition_repaired_at_once() {
             .await
             .unwrap()
             .into_inner();
-        // Right after a start the trees are still being made.
+        // Right after a start, the Merkle trees are still being rebuilt.
         repaired.failed.is_empty() && repaired.exchanged.len() == 2
     })
     .await;

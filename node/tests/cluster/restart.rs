@@ -1,4 +1,4 @@
-//! What survives a stop: everything acknowledged, who a node is, whom it knows.
+//! Tests that acknowledged writes, node identity and membership survive a restart.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -29,7 +29,8 @@ async fn k11_k19_all_nodes_stop_and_come_back_at_other_addresses_with_data_and_r
     for index in 0..4 {
         cluster.stop_node(index).await;
     }
-    // In another order, and all but the seed at ports of the system's choice: identity is the member id, never an address.
+    // Restart in a different order, with new ports for all but the seed. Nodes are identified by member id,
+    // never by address.
     for index in [3, 1, 0, 2] {
         cluster.start_node(index).await;
     }
@@ -67,7 +68,7 @@ async fn k11_k19_all_nodes_stop_and_come_back_at_other_addresses_with_data_and_r
             ),
             ["value"]
         );
-        // Contexts outlive the process, and counters go on where they were.
+        // Contexts stay valid across the restart, and counters resume from their previous values.
         cluster
             .kv((number + 2) % 4)
             .put(put(&key, "next", context))

@@ -1,4 +1,5 @@
-//! Restores of a whole backup, while something fails. The test itself is `dynamoctl`: it sends the records.
+//! Tests of restoring a full backup under failures. The test plays the role of `dynamoctl` and sends the
+//! records.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -20,7 +21,7 @@ fn backup(cluster: &Cluster, index: usize) -> BackupClient<Channel> {
     BackupClient::new(channel(cluster.node(index).admin, None))
 }
 
-/// What a node of the cluster that is no more has written.
+/// Returns a backup record, as written by a node of the original cluster.
 fn brought(key: u32) -> StoredRecord {
     let actor = Actor {
         incarnation: 0xdead,
@@ -53,7 +54,7 @@ async fn begin(cluster: &Cluster, index: usize, joins: bool) -> Result<RestoreRe
     answer.map(tonic::Response::into_inner)
 }
 
-/// Each of three nodes holds all keys.
+/// Restores `keys` to node `index`. With three nodes, each node holds every key.
 async fn take_in(cluster: &Cluster, index: usize, keys: std::ops::Range<u32>) -> Result<(), Status> {
     let request = TakeInRequest {
         restore_id: ID,
@@ -93,7 +94,8 @@ async fn stage(cluster: &Cluster, index: usize) -> Stage {
     told.into_inner().stage()
 }
 
-/// A node that has just started, and is being filled, takes writes after some seconds.
+/// Writes `key` with retries, because a newly started node that is being restored rejects writes for a few
+/// seconds.
 async fn write(cluster: &Cluster, key: &str) {
     until_ok("a write is taken", || {
         let mut node = cluster.kv(0);
@@ -102,7 +104,7 @@ async fn write(cluster: &Cluster, key: &str) {
     .await;
 }
 
-/// Between two runs of the command, a member loses its disk.
+/// A member loses its disk between two runs of the restore command.
 #[tokio::test(flavor = "multi_thread")]
 async fn d70_a_member_that_was_emptied_takes_part_in_the_restore_again_and_gets_back_what_clients_wrote() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
@@ -110,7 +112,7 @@ async fn d70_a_member_that_was_emptied_takes_part_in_the_restore_again_and_gets_
         begin(&cluster, index, false).await.unwrap();
         take_in(&cluster, index, 0..KEYS / 2).await.unwrap();
     }
-    // By W = 2, perhaps only on one node that stays.
+    // With W = 2, each write may be on only one surviving node.
     for key in 0..50 {
         write(&cluster, &format!("new-{key}")).await;
     }
@@ -156,7 +158,7 @@ async fn d70_a_member_that_was_emptied_takes_part_in_the_restore_again_and_gets_
     assert_eq!(stage(&cluster, 2).await, Stage::Over);
 }
 
-/// One node is restarted in the middle of it, as any may be.
+/// One node is restarted during the cancellation.
 #[tokio::test(flavor = "multi_thread")]
 async fn d70_a_restore_that_is_called_off_leaves_what_clients_wrote_and_nothing_else() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;

@@ -1,4 +1,4 @@
-//! TLS, identities and grants: who is let in, what they may do, and how all of it changes under load.
+//! Tests of TLS, authentication and authorization, including configuration changes under load.
 
 use std::{
     collections::BTreeMap,
@@ -45,18 +45,18 @@ use issuer::Issuer;
 
 const AUDIENCE: &str = "dynamo.rs/shop/demo";
 
-/// Writes the folders, as the operator does.
+/// A fake operator that writes the security directories of nodes and clients.
 struct Operator {
     folder: TempDir,
     clients: Authority,
     issuer: Issuer,
-    /// Of those whose tokens are taken.
+    /// The public keys (JWKs) that nodes accept for token signatures.
     keys: Vec<Value>,
     grants: Value,
 }
 
 impl Operator {
-    /// `first`: whoever the test's own folder trusts.
+    /// Creates the operator. `peers` are the CAs that the test's own credentials trust.
     fn new(peers: &[&Authority], grants: &[Value]) -> Self {
         let clients = Authority::new("clients").unwrap();
         let all = json!(["*"]);
@@ -78,7 +78,7 @@ impl Operator {
         self.folder.path().to_owned()
     }
 
-    /// Gives the nodes a new folder; returns how they name it.
+    /// Writes a new security directory for the nodes and returns its revision.
     fn writes(&self, step: &str, shown: &Pair, peers: &[&Authority]) -> String {
         let policy = json!({
             "step": step, "audience": AUDIENCE, "namespace": "shop", "grants": self.grants,
@@ -97,7 +97,7 @@ impl Operator {
         revision(&BTreeMap::from(named))
     }
 
-    /// A client's folder.
+    /// Writes a client's credentials directory and returns its path.
     fn credentials(&self, name: &str, peers: &[&Authority], shown: Option<&Pair>, token: &str) -> PathBuf {
         let (folder, peers) = (self.folder.path().join(name), pem(peers));
         let mut files = vec![("ca.crt", peers.as_str()), ("token", token)];
@@ -113,7 +113,7 @@ impl Operator {
     }
 }
 
-/// Good for so many seconds from now on.
+/// Returns a service account token that expires `seconds` from now.
 fn token(issuer: &Issuer, key: &str, account: &str, seconds: i64) -> String {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let now = since_1970.as_secs().cast_signed();
@@ -139,7 +139,7 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
     request
 }
 
-/// Waits until all nodes go by a folder.
+/// Waits until all nodes have loaded the security directory with this `revision`.
 async fn taken(cluster: &Cluster, revision: &str) {
     for index in 0..cluster.shape.nodes {
         until(&format!("node {index} goes by the new folder"), || async {
@@ -149,7 +149,7 @@ async fn taken(cluster: &Cluster, revision: &str) {
     }
 }
 
-/// Puts and gets without a pause. Each must succeed.
+/// A continuous stream of puts and gets, all of which must succeed.
 struct Load {
     stops: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -192,7 +192,7 @@ impl Load {
     }
 }
 
-/// It learns soon where nodes are that have started again.
+/// Connects a client with short refresh intervals, so that it quickly finds restarted nodes.
 async fn client(cluster: &Cluster, credentials: Option<&Path>) -> Client {
     let mut builder = Client::builder()
         .endpoints((0..cluster.shape.nodes).map(|index| cluster.node(index).client.to_string()))
@@ -205,7 +205,7 @@ async fn client(cluster: &Cluster, credentials: Option<&Path>) -> Client {
     builder.connect().await.unwrap()
 }
 
-/// Why a node refuses somebody who comes to the port of nodes without TLS; `None` if it does not.
+/// Returns the reason why node 0 rejects a plaintext caller on its peer port, or `None` if it does not.
 async fn refuses_strangers(cluster: &Cluster) -> Option<String> {
     let mut stranger = PeerClient::new(channel(cluster.node(0).peer, None));
     let answer = stranger.handshake(HandshakeRequest::default()).await;
@@ -213,7 +213,7 @@ async fn refuses_strangers(cluster: &Cluster) -> Option<String> {
     (reason == "TLS_REQUIRED" || reason == "NO_IDENTITY").then_some(reason)
 }
 
-/// Requests that only the grant to everyone allows.
+/// Returns the number of requests that were allowed only by the `everyone` grant.
 async fn to_everyone(cluster: &Cluster) -> u64 {
     cluster.metrics("dynamo_everyone_requests_total", "").await
 }
@@ -222,7 +222,8 @@ async fn restart_all(cluster: &mut Cluster, load: &Load) {
     for index in 0..cluster.shape.nodes {
         cluster.restart_node(index).await;
         cluster.all_valid().await;
-        // Each time a node has other ports: a client that learnt none of the new ones would find nobody at last.
+        // Each restart changes the node's client port, so the client must learn it before all its known
+        // addresses are stale.
         until(&format!("the client finds node {index} again"), || async {
             cluster
                 .metric(index, "dynamo_request_duration_seconds_count", "")
@@ -252,7 +253,7 @@ async fn d69_a_cluster_changes_to_tls_and_its_authority_and_back_without_a_faile
     taken(&cluster, &operator.writes("dial", &node_of(&old), &[&old, &new])).await;
     plaintext.goes_on().await;
     tls.goes_on().await;
-    // Nodes speak TLS to each other by now, and need no plaintext any more. Clients do.
+    // Nodes now use TLS with each other, but some clients still need plaintext.
     assert_eq!(refuses_strangers(&cluster).await, None);
     taken(&cluster, &operator.writes("guard", &node_of(&old), &[&old, &new])).await;
     assert_eq!(refuses_strangers(&cluster).await.as_deref(), Some("TLS_REQUIRED"));
@@ -296,12 +297,13 @@ async fn d69_a_cluster_changes_to_tls_and_its_authority_and_back_without_a_faile
         )
         .await;
         tls.goes_on().await;
-        // On connections of its own, which see the new certificate.
+        // A new client opens new connections, which see the new certificate.
         let newcomer = client(&cluster, Some(&folder)).await;
         newcomer.put("newcomer", "value", &Context::none()).await.unwrap();
     }
 
-    // The client gets a token that was signed with a new key, and keeps its old one until the nodes know that key.
+    // The client gets a token signed with a new key, and keeps using its old token until the nodes have that
+    // key.
     let issuer = Issuer::new("P-256");
     let before = to_everyone(&cluster).await;
     let next = token(&issuer, "next", "web", 3600);
@@ -349,7 +351,7 @@ fn put(bucket: &str) -> v1::PutRequest {
     }
 }
 
-/// One node that requires TLS.
+/// Starts a single node that requires TLS.
 async fn alone(operator: &Operator, peers: &Authority) -> Cluster {
     operator.writes("require", &node_of(peers), &[peers]);
     let shape = Shape {
@@ -363,7 +365,7 @@ fn refusal(code: Code, reason: &str) -> (Code, String) {
     (code, reason.to_owned())
 }
 
-/// A program asks for its bucket at each start; making it may be somebody else's business.
+/// An application ensures its bucket at every start, but may lack the permission to create it.
 #[tokio::test(flavor = "multi_thread")]
 async fn d69_who_uses_a_bucket_may_ask_for_it_as_it_is() {
     use v1::ensure_bucket_request::Conflict;
@@ -542,7 +544,7 @@ async fn d69_each_request_is_judged_by_whose_it_is_and_what_is_granted_now() {
     let names: Vec<_> = listed.buckets.iter().map(|bucket| bucket.name.as_str()).collect();
     assert_eq!(names, ["carts"]);
 
-    // The same on a stream, which outlives the grant.
+    // Grants are also enforced on a multiplexed stream that outlives the grant.
     let folder = operator.credentials("cart", &[&peers], None, &cart);
     let carts = client(&cluster, Some(&folder)).await.with_bucket("carts");
     let context = carts.get("key").await.unwrap().context;
@@ -578,14 +580,14 @@ async fn d69_each_request_is_judged_by_whose_it_is_and_what_is_granted_now() {
     );
 }
 
-/// Says hello as gRPC does; whether there was an answer.
+/// Connects with TLS and sends the HTTP/2 preface. Returns true if the node responds.
 async fn is_answered(address: SocketAddr, folder: &Path) -> bool {
     let credentials = Credentials::read(folder).unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
     let Ok(mut stream) = dynamo_tls::connect(credentials.tls(), "localhost", stream).await else {
         return false;
     };
-    // HTTP/2's preface, and settings without any.
+    // The HTTP/2 preface and an empty SETTINGS frame.
     let hello = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let mut answer = [0; 1];
     stream.write_all(hello).await.is_ok() && stream.read(&mut answer).await.is_ok_and(|bytes| bytes > 0)
@@ -636,7 +638,7 @@ async fn d69_d16_connections_that_never_begin_keep_nobody_out() {
     let mut silent = Vec::new();
     for number in 0..120 {
         let mut stream = TcpStream::connect(cluster.node(0).client).await.unwrap();
-        // Some say that they begin TLS. The node may have closed it already.
+        // Half of the connections start a TLS handshake. The node may already have closed them.
         if number % 2 == 0 {
             let _ = stream.write_all(&[0x16, 3, 1]).await;
         }

@@ -110,7 +110,7 @@ async fn page_api_returns_every_documented_field() {
         quick(config);
         config.ui.mode = UiMode::Write;
     };
-    // Two copies of each key, so that the third node can keep hints.
+    // Use two replicas, so that the third node can store hints.
     let shape = Shape {
         configure,
         ..Shape::new(3, 3).with_factor(2)
@@ -174,7 +174,7 @@ async fn page_api_returns_every_documented_field() {
     cluster.accepted(0, put(&key, "value", &none)).await;
     fits(&copies(&cluster, &key).await, 4, &[]);
 
-    // A change of the ring waits for the member that is down.
+    // The ring change stays blocked on the member that is down.
     let member = |index| TargetMember {
         member_id: Cluster::id(index),
         weight: 1,
@@ -266,7 +266,7 @@ async fn page_rejects_foreign_hosts_and_origins() {
         assert_eq!(refused.status, 403, "{path}");
         assert!(refused.body.contains("`ui.hosts`"), "{}", refused.body);
     }
-    // Probes and Prometheus may use any name.
+    // Probes and Prometheus may use any host name.
     for path in ["/livez", "/metrics"] {
         let get = format!("GET {path}");
         let answer = ask(&cluster, 0, &get, "host: elsewhere.example\r\n", "").await;

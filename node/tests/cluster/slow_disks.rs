@@ -1,4 +1,4 @@
-//! A node whose disk takes its time for reads.
+//! Tests of a node with slow disk reads.
 
 #[path = "../support/disk.rs"]
 mod disk;
@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::harness::{Cluster, Shape, deadline, get, put, until, values};
 
-/// The key whose record is on the disk alone.
+/// The key whose record is not cached, so reading it waits for the disk.
 const COLD: &str = "cold";
 
 static STALLED: Mutex<bool> = Mutex::new(false);
@@ -28,7 +28,7 @@ const SLOW: disk::Disk = disk::Disk {
     },
 };
 
-/// The test has one thread, as a node with one processor has.
+/// The test runs on one thread, like a node with one CPU core.
 #[tokio::test]
 async fn gets_that_wait_for_the_disk_hold_up_no_other_request() {
     const READERS: usize = 20;

@@ -1,4 +1,4 @@
-//! The end of an upgrade (K39): until an administrator gives the word, nodes of an older release have their place.
+//! Tests of finishing an upgrade. Nodes of an older release are accepted until an administrator finishes it.
 
 use dynamo_proto::{
     admin::{FinishUpgradeRequest, FinishUpgradeResponse},
@@ -14,7 +14,7 @@ async fn finish(cluster: &Cluster, index: usize, dry_run: bool) -> Result<Finish
     finished.map(tonic::Response::into_inner)
 }
 
-/// What a node of the first release says first, and what it is answered by handshake and by gossip.
+/// Sends a handshake and a gossip request as a node of the first release would. Returns both results.
 async fn older(cluster: &Cluster, index: usize) -> [Result<(), String>; 2] {
     let (mut peer, header) = cluster.peer(index, 0);
     let header = Some(header);
@@ -61,7 +61,7 @@ async fn k39_an_upgrade_is_finished_when_all_members_run_it_and_older_nodes_are_
         assert_eq!(older(&cluster, index).await, refused());
         assert!(finish(&cluster, index, true).await.unwrap().was_finished);
     }
-    // The word is kept, and the nodes go on with each other.
+    // The finished state survives a restart, and the nodes still accept each other.
     cluster.restart_node(2).await;
     assert_eq!(older(&cluster, 2).await, refused());
     cluster.all_valid().await;

@@ -1,5 +1,5 @@
-//! What administrators see and do: searches (D10), background tasks (D66), the history of rings (D59); and what the modes of
-//! durability promise (D42).
+//! Tests of administrative features (locating a key's copies, background tasks, the ring history) and of the
+//! guarantees of each durability mode.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -33,7 +33,7 @@ async fn d10_a_search_finds_every_copy_and_asks_nobody_twice() {
         key: Bytes::copy_from_slice(key.as_bytes()),
         ttl,
     };
-    // Three are asked by each: four hops reach all of five.
+    // Each node queries three others, so four hops reach all five.
     let found = cluster
         .admin(fallbacks[2])
         .locate(locate(4))
@@ -83,7 +83,8 @@ async fn d66_a_task_that_is_paused_does_nothing_until_it_goes_on() {
     };
     until("exchanges run", || async { exchanges().await.1 > 0 }).await;
     cluster.pause(0, "exchange", true).await;
-    // What had its turn goes on to its next one; then they stand still for several intervals.
+    // Running exchanges continue to their next pause point. The count must then stay constant for several
+    // intervals.
     let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
     let mut last = exchanges().await;
     loop {
@@ -170,7 +171,7 @@ async fn d42_buffered_writes_are_read_before_they_are_on_a_disk_and_dw_puts_them
     };
     let outcome = cluster.accepted(1, durable).await.outcome.unwrap();
     assert!(outcome.durable >= 1, "{outcome:?}");
-    // A clean stop writes what waits.
+    // A clean stop flushes buffered writes.
     for index in 0..3 {
         cluster.stop_node(index).await;
     }
@@ -189,7 +190,7 @@ async fn d42_with_one_of_n_each_write_is_soon_on_one_disk() {
         config.durability.interval_ms = 60_000;
     })
     .await;
-    // The disk is not waited for (§5), but it comes soon, on one of them at least.
+    // The put does not wait for a sync (§5), but at least one node syncs soon afterwards.
     for number in 0..20 {
         let syncs = cluster.metrics("dynamo_writer_syncs", "").await;
         let request = put(&format!("key-{number}"), "value", &Bytes::new());

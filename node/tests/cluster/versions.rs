@@ -1,4 +1,4 @@
-//! Versions as clients see them (§4.4). The laws themselves are property tests of the core.
+//! Tests of versioning as clients see it (§4.4). The core crate has property tests of the underlying laws.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -81,7 +81,7 @@ async fn a_retry_with_the_same_op_id_counts_once() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut request = put("key", "once", &Bytes::new());
     request.op_id = Bytes::from_static(&[9; 16]);
-    // The same operation through every node: other coordinators may take it, and still it is read once.
+    // Send the same operation through every node. Even with different coordinators, a read returns it once.
     let mut contexts = Vec::new();
     for index in [0, 0, 1, 2] {
         contexts.push(cluster.accepted(index, request.clone()).await.context);

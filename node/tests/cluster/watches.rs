@@ -1,4 +1,4 @@
-//! Watches: what is told, through restarts, splits and changes of the ring, and what they cost.
+//! Tests of watches: event delivery across restarts, network partitions and ring changes, and resource usage.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,7 @@ use tonic::{Code, IntoRequest, Status, Streaming, transport::Channel};
 
 use crate::harness::{Cluster, Shape, apart, deadline, get, put, quick, until, until_ok, values, why};
 
-/// A watch, and what it has been told.
+/// A watch stream and the state built from its events.
 pub(crate) struct Watch {
     events: Streaming<v1::WatchEvent>,
     /// The keys that have a value.
@@ -49,7 +49,7 @@ pub(crate) fn request(what: What) -> v1::WatchRequest {
 }
 
 impl Watch {
-    /// Returns at `Ready`.
+    /// Opens a watch and waits for its `Ready` event.
     pub(crate) async fn open(
         mut kv: KeyValueClient<Channel>,
         request: impl IntoRequest<v1::WatchRequest>,
@@ -120,7 +120,7 @@ impl Watch {
 
 const NONE: Bytes = Bytes::new();
 
-/// Replaces what the last write of the key has left.
+/// Overwrites `key` using `context`, and updates `context` from the reply.
 async fn write(cluster: &Cluster, at: usize, key: &str, value: &str, context: &mut Bytes) {
     let written = until_ok("a put", || async {
         cluster.kv(at).put(put(key, value, context)).await
@@ -205,7 +205,7 @@ async fn d15_a_watch_goes_on_while_nodes_restart_and_the_ring_changes() {
     write(&cluster, 2, "a", "2", &mut context).await;
     let leaving = Watch::at(&cluster, 2, Key("a".into())).await;
     cluster.changed(epoch, &members).await;
-    // Of some of these the watching node holds no copy.
+    // The watching node is not a replica of some of these keys.
     for number in 0..20 {
         write(&cluster, 3, &format!("b{number}"), "x", &mut Bytes::new()).await;
     }
@@ -216,13 +216,14 @@ async fn d15_a_watch_goes_on_while_nodes_restart_and_the_ring_changes() {
     assert_eq!(leaving.end().await, (Code::Unavailable, "NOT_READY".to_owned()));
 }
 
-/// A machine whose connections to other nodes the test can cut.
+/// A host whose connections to other nodes the test can cut.
 struct Splittable {
-    /// The peer port, which is the second that a node opens.
+    /// The ports that the node listens on. The second is the peer port.
     ports: Arc<Mutex<Vec<u16>>>,
 }
 
-/// The peer ports that are apart from all others, and the connections between nodes with their two ports.
+/// The peer ports on one side of the network partition, and all connections between nodes with the peer ports
+/// of both ends.
 type Network = (BTreeSet<u16>, Vec<([u16; 2], std::net::TcpStream)>);
 
 fn network() -> &'static Mutex<Network> {
@@ -258,7 +259,7 @@ impl Host for Splittable {
     }
 }
 
-/// Only these nodes reach each other, and only the others each other. None: the split is over.
+/// Partitions the network between `side` and all other nodes. An empty `side` heals the partition.
 fn split(cluster: &Cluster, side: &[usize]) {
     let (apart, connections) = &mut *network().lock();
     *apart = side
@@ -293,7 +294,7 @@ async fn d15_in_a_split_each_side_hears_its_own_changes_and_the_others_after_hea
     let mut many = Watch::at(&cluster, primaries[0], Prefix("key".into())).await;
     split(&cluster, &fallbacks);
     few.follows(0).await;
-    // No primary is on this side: the write is kept as hints.
+    // No primary is on this side, so the write is stored as hints.
     let hinted = v1::PutRequest {
         op_id: vec![1; 16].into(),
         ..put(&key, "few", &NONE)
@@ -415,7 +416,7 @@ async fn a_watch_ends_at_the_age_of_connections_and_where_its_keys_take_too_much
     assert_eq!(aged.end().await, (Code::Unavailable, "WATCH_AGAIN".to_owned()));
 
     let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
-    // Each prefix has a picture of its own, so that 10 MB fill the room.
+    // Each watched prefix has its own snapshot, so 10 MB of values is enough to exhaust the memory budget.
     let (name, value) = ("k".repeat(20), "x".repeat(1_000_000));
     for number in 0..10 {
         cluster

@@ -1,5 +1,5 @@
-//! One client on a thread and a runtime of its own: one operation after the other, and between two of them it waits until the
-//! servers have done all that the last one has begun.
+//! The measuring client, on its own thread and runtime. It runs one operation at a time, and waits for the
+//! servers to become idle between operations.
 
 use std::{
     collections::BTreeMap,
@@ -19,18 +19,19 @@ use tonic::Streaming;
 
 use crate::harness::Cluster;
 
-/// Operations of each kind that are measured.
+/// The number of measured operations of each kind.
 pub(crate) const OPERATIONS: u64 = 50;
-/// Operations before: numbers that grow, as those of requests on a stream, have two bytes from then on, for longer than
-/// this takes; buffers have the size that they keep.
+/// The number of warm-up operations. Afterwards, growing numbers such as request ids encode as two bytes for
+/// the rest of the test, and buffers have their final size.
 const WARM_UP: u64 = 150;
-/// Of these once more, one after the other, so that it is known what the servers are like at rest.
+/// The number of warm-up operations repeated one at a time, to determine the servers' idle task count.
 const REPEATED: u64 = 20;
 const VALUE_BYTES: usize = 1024;
-/// For an answer, and for the servers to come to rest: longer than a disk may be busy with others.
+/// The timeout for a response and for the servers to become idle. It allows for a disk that is busy with
+/// other work.
 const DEADLINE: Duration = Duration::from_mins(5);
 
-/// What is measured.
+/// The kind of operation being measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     PutNew,
@@ -42,10 +43,10 @@ impl Kind {
     pub(crate) const ALL: [Self; 3] = [Self::PutNew, Self::PutOver, Self::Get];
 }
 
-/// Figures of [`OPERATIONS`] operations with their names, always in the same order.
+/// Named totals over [`OPERATIONS`] operations, always in the same order.
 pub(crate) type Measured = Vec<(&'static str, u64)>;
 
-/// Metrics of the nodes that a figure is the sum of: name, labels.
+/// Figures taken from the nodes' metrics, as (figure name, metric name, label filter).
 const METRICS: [(&str, &str, &str); 14] = [
     ("client requests", "dynamo_request_duration_seconds_count", ""),
     ("forwarded writes", "dynamo_forwards_total", ""),
@@ -85,16 +86,16 @@ const METRICS: [(&str, &str, &str); 14] = [
 
 pub(crate) struct Client {
     cluster: Arc<Cluster>,
-    /// Of the servers.
+    /// The servers' runtime.
     servers: Handle,
     requests: mpsc::UnboundedSender<Requests>,
     responses: Streaming<Responses>,
     last_id: u64,
-    /// Tasks of the servers that are always there.
+    /// The number of server tasks that are alive when the servers are idle.
     tasks_at_rest: usize,
-    /// The context that the last put of each key gave.
+    /// The context returned by the last put of each key.
     contexts: BTreeMap<u64, Bytes>,
-    /// Encoded requests and responses of this client.
+    /// The encoded size of this client's requests and responses.
     request_bytes: u64,
     response_bytes: u64,
 }
@@ -116,7 +117,7 @@ impl Client {
         }
     }
 
-    /// Connections, streams, and whatever else is made at its first use.
+    /// Initializes connections, streams and everything else that is created on first use.
     async fn warm_up(&mut self) {
         for key in 0..WARM_UP {
             self.put(key).await;
@@ -130,7 +131,7 @@ impl Client {
         }
     }
 
-    /// What [`OPERATIONS`] of each kind cost.
+    /// Measures the cost of [`OPERATIONS`] operations of each kind.
     pub(crate) async fn measure(mut self) -> [Measured; 3] {
         self.warm_up().await;
         let [first, second, third] = Kind::ALL;
@@ -166,7 +167,7 @@ impl Client {
         measured
     }
 
-    /// All figures but those of allocations, since the start.
+    /// Returns the cumulative values of all figures except allocations.
     async fn counted(&self) -> Measured {
         let mut counted = vec![
             ("bytes of client requests", self.request_bytes),
@@ -178,13 +179,13 @@ impl Client {
         counted
     }
 
-    /// Waits until the servers do nothing: what they still had to do after the last reply is done.
+    /// Waits until the servers are idle, including any work that follows the last reply.
     async fn wait_for_rest(&mut self) {
         let begun = Instant::now();
         loop {
             let metrics = self.servers.metrics();
             let tasks = metrics.num_alive_tasks();
-            // An odd number: it waits for something to happen.
+            // An odd count means that the worker is parked.
             let parked = metrics.worker_park_unpark_count(0) % 2 == 1;
             if parked && tasks <= self.tasks_at_rest {
                 self.tasks_at_rest = tasks;
@@ -199,7 +200,7 @@ impl Client {
         }
     }
 
-    /// On the stream, as clients do; the nodes' time-outs stand still.
+    /// Sends a request on the multiplexed stream, as clients do. The nodes' timers are paused.
     async fn ask(&mut self, asked: Asked) -> Answer {
         self.last_id += 1;
         let request = Request {
@@ -244,12 +245,12 @@ impl Client {
     }
 }
 
-/// 24 bytes, whatever the number.
+/// Returns a 24-byte key name for any `key`.
 fn name(key: u64) -> Bytes {
     format!("user{key:020}").into()
 }
 
-/// What all threads but this one have allocated.
+/// Returns the allocations made by all threads except this one.
 fn servers_part(session: &Session) -> Measured {
     let report = session.to_report();
     let operations: BTreeMap<_, _> = report.operations().collect();

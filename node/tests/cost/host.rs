@@ -1,10 +1,10 @@
-//! This computer, but with writers that work where they are asked: a thread of its own would answer sooner or later, together
-//! with other things or alone, and what that allocates would depend on it.
+//! A host whose storage writers run inline. A dedicated writer thread would batch operations depending on
+//! timing, which would make allocation counts nondeterministic.
 
 #[path = "../support/disk.rs"]
 mod disk;
 
-/// RocksDB, said to be one that never waits.
+/// RocksDB, declared as a store that never blocks.
 pub(crate) const IN_LINE: disk::Disk = disk::Disk {
     blocks: false,
     is_cold: |_| false,

@@ -1,8 +1,9 @@
-//! What one put and one get cost a ring of three nodes, in counts that are the same on every machine: messages, bytes, look-ups,
-//! log, allocations. Nothing here is a time. If a change of the code changes a figure, it changes [`COSTS`] as well.
+//! Measures the cost of one put and one get on a three-node cluster in machine-independent counts: messages,
+//! bytes, lookups, log writes and allocations. No timings are measured. A code change that alters a figure
+//! must update [`COSTS`].
 //!
-//! One operation is under way at a time, so nothing shares a message or a commit by chance; and the servers' clock stands
-//! still meanwhile, so that gossip, probes, pings and background work do not come in between.
+//! Only one operation runs at a time, so operations never share a message or a commit. The servers' clock is
+//! paused during the measurement, so gossip, probes, pings and background work do not interfere.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 #[path = "../cluster/harness.rs"]
@@ -25,15 +26,16 @@ use host::IN_LINE;
 use still::Still;
 use tokio::{runtime, sync::oneshot};
 
-/// Counts what every thread of this program allocates.
+/// Counts the allocations of every thread in this process.
 #[global_allocator]
 static ALLOCATOR: alloc_tracker::Allocator<std::alloc::System> = alloc_tracker::Allocator::system();
 
-/// What one operation costs all three nodes together: N=3, R=W=2, durability `every`, keys of 24 bytes, values of 1,024, no
-/// faults. To bring it up to date, put what a failing run prints in its place, and say in the commit why it is more, or less.
+/// The cost of one operation, summed over all three nodes, with N=3, R=W=2, durability `every`, 24-byte keys,
+/// 1,024-byte values and no faults. To update the table, paste the output of a failing run and explain the
+/// difference in the commit message.
 #[rustfmt::skip]
 const COSTS: &[Cost] = &[
-    // What is counted             put new, over,   get   off
+    // Columns: figure, [put of a new key, overwriting put, get], tolerance.
     ("bytes of client requests",  [  1062,   1107,     33],   0),
     ("bytes of client responses", [    86,     86,   1121],   0),
     ("client requests",           [     1,      1,      1],   0),
@@ -54,10 +56,11 @@ const COSTS: &[Cost] = &[
     ("bytes allocated",           [ 59831,  62732,  24261], 200),
 ];
 
-/// A figure: its name; of a put of a new key, a put with the context of what it replaces, a get; by how much it may be off.
+/// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),
+/// and the tolerance.
 type Cost = (&'static str, [u64; 3], u64);
 
-/// Background work at its longest intervals; calls may take as long as they do.
+/// Sets background work to its longest intervals, and uses long request timeouts.
 fn quiet(config: &mut Config) {
     const DAY_MS: u64 = 86_400_000;
     config.background.hints_interval_ms = DAY_MS / 24;
@@ -111,7 +114,7 @@ fn a_put_and_a_get_cost_what_the_table_says() {
     );
 }
 
-/// Says which figures are not those of [`COSTS`].
+/// Describes the measured figures that differ from [`COSTS`].
 fn differences(measured: &[Measured; 3]) -> String {
     let mut text = String::new();
     let mut listed = COSTS.iter();
@@ -131,7 +134,7 @@ fn differences(measured: &[Measured; 3]) -> String {
     text
 }
 
-/// [`COSTS`] as they would be now.
+/// Formats the measured figures as a replacement for [`COSTS`].
 fn table(measured: &[Measured; 3]) -> String {
     let mut text = String::new();
     for (row, (name, _)) in measured[0].iter().enumerate() {

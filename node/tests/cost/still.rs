@@ -1,5 +1,5 @@
-//! Time and chance of the servers, so that nothing but the client's requests makes them do something, and no number that goes
-//! into a message or a record is longer in one run than in another.
+//! Deterministic clocks and random numbers for the servers, so that only client requests trigger work, and
+//! numbers in messages and records have the same encoded length in every run.
 
 use std::{
     sync::{
@@ -16,19 +16,19 @@ use tokio::time::Instant;
 /// 2023-11-14.
 const EPOCH: Duration = Duration::from_secs(1_700_000_000);
 
-/// Has the nodes of this process ask clocks of its own.
+/// Installs the simulated clocks and random number generator for all nodes in this process.
 pub(crate) fn simulate() {
     dynamo_node::simulate(Simulated {
         monotonic: || {
             static START: OnceLock<Instant> = OnceLock::new();
             START.get_or_init(Instant::now).elapsed()
         },
-        // Grows with every look, so that all stamps are those of a millisecond of their own.
+        // Advances by 1 ms on every read, so that each timestamp falls in its own millisecond.
         wall: || {
             static LOOKS: AtomicU64 = AtomicU64::new(0);
             EPOCH + Duration::from_millis(LOOKS.fetch_add(1, Relaxed))
         },
-        // As long as random numbers become, whatever encodes them.
+        // The top bit is set, so that the number has its maximum length in any encoding.
         random: || {
             static DRAWN: AtomicU64 = AtomicU64::new(0);
             let drawn = DRAWN.fetch_add(1, Relaxed);
@@ -37,17 +37,17 @@ pub(crate) fn simulate() {
     });
 }
 
-/// While it lives, the clock of the runtime that it was made on stands still: no timer ends, so nothing that waits for one
-/// begins. Who is waited for must not need a clock.
+/// A guard that pauses the clock of the runtime it was created on. No timer fires until it is dropped, so
+/// awaited work must not depend on the clock.
 pub(crate) struct Still {
     _ends: mpsc::Sender<()>,
 }
 
 impl Still {
-    /// On a runtime of one thread.
+    /// Pauses the clock. Must be called on a current-thread runtime.
     pub(crate) fn new() -> Self {
         tokio::time::pause();
-        // A paused clock goes on when there is nothing to do; not while a thread works for the runtime.
+        // Tokio auto-advances a paused clock when idle, but not while a blocking task is running.
         let (ends, ended) = mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || ended.recv());
         Self { _ends: ends }

@@ -1,4 +1,4 @@
-//! Full disks, disks that cannot be read (D67), and disks that stand still.
+//! Tests of full, unreadable and stalled disks.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -36,7 +36,7 @@ async fn d67_full_disks_refuse_writes_while_reads_go_on_and_recover_by_themselve
         ..put("key", "value", &Bytes::new())
     };
     let context = cluster.accepted(0, all).await.context;
-    // One full disk hurts nobody: the other two take the write.
+    // One full disk is harmless, because the other two replicas accept the write.
     set(&cluster, 2, full()).await;
     until("node 2 refuses writes", || async {
         match cluster.kv(2).put(put("other", "value", &Bytes::new())).await {
@@ -80,7 +80,8 @@ async fn d67_full_disks_refuse_writes_while_reads_go_on_and_recover_by_themselve
     cluster.equal("", "key").await;
 }
 
-/// Who is asked and is no replica passes a write on to a primary that has room, not only to the first that lives.
+/// A node that is not a replica forwards a write to a primary with free disk space, not just to the first
+/// reachable one.
 #[tokio::test(flavor = "multi_thread")]
 async fn d67_a_write_is_passed_on_past_a_primary_whose_disk_is_full() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
@@ -132,14 +133,15 @@ async fn a_copy_that_cannot_be_read_is_never_taken_for_none() {
     assert_read!(cluster.read(0, "key").await.unwrap(), ["value"]);
 }
 
-/// Who tells of a ring may be gone before it is on the disk of who is told; it is no news when it is told again.
+/// The sender of a ring may disconnect before the receiver has persisted it. The receiver must still apply
+/// the ring, because resending it changes nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_is_taken_up_whose_teller_did_not_wait_for_the_disk() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
-    // A first change: then all have heard of each other.
+    // After a first ring change, all members have gossiped with each other.
     commits(&cluster, 1).await;
     serve_by(&cluster, 2).await;
-    // Only node 0 is heard, and by node 2 only.
+    // Drop all peer traffic except requests from node 0 to node 2.
     let deaf = PeerFault {
         drop_arrivals: true,
         ..PeerFault::default()
@@ -153,7 +155,8 @@ async fn a_ring_is_taken_up_whose_teller_did_not_wait_for_the_disk() {
     };
     set(&cluster, 2, held).await;
     commits(&cluster, 2).await;
-    // Each is begun when the one before was answered or given up; the last ones have nothing new to say.
+    // Each gossip exchange starts after the previous one finished or timed out. The last ones carry nothing
+    // new.
     let exchanges = || cluster.metric(0, "dynamo_gossip_exchanges_total", "");
     let before = exchanges().await;
     until("node 0 has said all", || async { exchanges().await > before + 5 }).await;
@@ -169,7 +172,7 @@ async fn a_ring_is_taken_up_whose_teller_did_not_wait_for_the_disk() {
     serve_by(&cluster, 3).await;
 }
 
-/// Proposes another ring than that of `epoch`.
+/// Proposes a ring that differs from the ring of `epoch`.
 async fn commits(cluster: &Cluster, epoch: u64) {
     let members = (0..4).map(|index| TargetMember {
         member_id: Cluster::id(index),
@@ -197,7 +200,7 @@ async fn transition(cluster: &Cluster, index: usize) -> TransitionResponse {
     asked.unwrap().into_inner()
 }
 
-/// Waits until all serve by that ring alone.
+/// Waits until all nodes use only the ring of `epoch`.
 async fn serve_by(cluster: &Cluster, epoch: u64) {
     for index in 0..4 {
         until(&format!("node {index} serves by ring {epoch} alone"), || async {

@@ -1,5 +1,5 @@
-//! Real nodes in one process with faults on demand (feature `faults`): cut and slow links between them, full
-//! disks, failing reads. Test names begin with the numbers of the properties that they show (see
+//! Fault injection tests (feature `faults`) with real nodes in one process: cut and slow links, full disks
+//! and failing reads. Test names start with the numbers of the properties that they verify (see
 //! `docs/testing.md`).
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
@@ -16,21 +16,21 @@ mod zombies;
 use dynamo_proto::fault::{DropKeyRequest, PeerFault, SetRequest, fault_client::FaultClient};
 use harness::Cluster;
 
-/// Replaces the faults of a node.
+/// Replaces the injected faults of node `index`.
 async fn set(cluster: &Cluster, index: usize, faults: SetRequest) {
     let address = format!("http://{}", cluster.node(index).admin);
     let mut client = FaultClient::connect(address).await.unwrap();
     client.set(faults).await.unwrap();
 }
 
-/// Ends all faults of all nodes.
+/// Clears all injected faults on all running nodes.
 async fn heal(cluster: &Cluster) {
     for index in cluster.up() {
         set(cluster, index, SetRequest::default()).await;
     }
 }
 
-/// What happens to a node's requests to others.
+/// Returns a request that applies `fault` to a node's traffic with each of `others`.
 fn towards(others: impl IntoIterator<Item = usize>, fault: &PeerFault) -> SetRequest {
     let peers = others.into_iter().map(|other| PeerFault {
         member_id: Cluster::id(other),
@@ -42,7 +42,7 @@ fn towards(others: impl IntoIterator<Item = usize>, fault: &PeerFault) -> SetReq
     }
 }
 
-/// Requests are lost.
+/// Returns a fault that drops outgoing requests.
 fn cut() -> PeerFault {
     PeerFault {
         drop_requests: true,
@@ -50,7 +50,7 @@ fn cut() -> PeerFault {
     }
 }
 
-/// Loses a node's copy of a key, without a trace.
+/// Silently drops a node's record of `key`. Returns true if there was one.
 async fn drop_key(cluster: &Cluster, index: usize, key: &str) -> bool {
     let address = format!("http://{}", cluster.node(index).admin);
     let mut client = FaultClient::connect(address).await.unwrap();

@@ -1,4 +1,4 @@
-//! Cut and slow ways: test F, and disconnected operation (D41).
+//! Tests of cut and slow links, and of operation during a network partition.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -28,7 +28,7 @@ async fn f_d62_a_cut_in_one_direction_concerns_only_the_node_that_cannot_send() 
     };
     let epoch = cluster.status(a).await.ring_epoch;
     set(&cluster, a, towards([b], &cut())).await;
-    // Also before it is noticed: a stand-in is found within the request.
+    // Even before the cut is detected, the request fails over to a fallback.
     let three = |value: &str, context: &Bytes| v1::PutRequest {
         w: count(3),
         ..put(&key, value, context)
@@ -87,7 +87,8 @@ async fn f_d71_a_slow_node_is_neither_waited_for_nor_taken_for_dead() {
     set(&cluster, 1, towards([2], &delayed)).await;
     for number in 0..20 {
         let key = format!("key-{number}");
-        // No request lasts as long as one call to the slow node: it is never the one that is waited for.
+        // The deadline is shorter than one call to the slow node, so no request can have waited for that
+        // node.
         let within = |request: v1::PutRequest| {
             let mut request = tonic::Request::new(request);
             request.set_timeout(std::time::Duration::from_millis(450));
@@ -129,7 +130,7 @@ async fn d41_both_halves_of_a_split_cluster_take_writes_and_all_of_them_are_ther
             set(&cluster, *index, towards(halves[other].clone(), &cut())).await;
         }
     }
-    // Both halves learn it as they go.
+    // Both sides detect the network partition while these writes run.
     let mut acknowledged = 0;
     for number in 0..12 {
         for half in &halves {
@@ -145,7 +146,8 @@ async fn d41_both_halves_of_a_split_cluster_take_writes_and_all_of_them_are_ther
             until("a write at W = 1 is taken", || async {
                 match cluster.kv(index).put(one.clone()).await {
                     Ok(_) => true,
-                    // Sent to a coordinator beyond the cut, before that was known. The value is the same again.
+                    // The put was forwarded across the cut before the cut was detected. The retry writes the
+                    // same value.
                     Err(status) => {
                         assert!(
                             matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable),

@@ -1,4 +1,4 @@
-//! Copies that vanish, and hints that arrive too late: tests A and Z2.
+//! Tests of silently lost records, and of hints delivered after garbage collection.
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
@@ -58,7 +58,8 @@ async fn z2_a_key_that_was_reaped_by_force_and_created_anew_survives_the_late_hi
     assert_eq!(cluster.hint_count(fallbacks[0]).await, 1);
     cluster.start_node(primaries[0]).await;
     cluster.all_valid().await;
-    // Everything is gone but the hint: as if it had been deleted, and reaped without asking for hints.
+    // Drop everything but the hint, as if the key had been deleted and garbage-collected without checking for
+    // hints.
     until("no primary holds it", || async {
         let mut present = false;
         for primary in &primaries {
@@ -78,7 +79,7 @@ async fn z2_a_key_that_was_reaped_by_force_and_created_anew_survives_the_late_hi
     .await;
     cluster.equal("", &key).await;
     for primary in primaries {
-        // The old value is back beside it, never in its place.
+        // The old value reappears as a sibling, but never replaces the new one.
         assert_read!(cluster.local_values(primary, &key).await, ["anew", "old"]);
     }
 }

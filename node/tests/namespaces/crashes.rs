@@ -1,4 +1,4 @@
-//! Processes that are killed or stopped.
+//! Scenarios in which node processes are killed or paused.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,8 +13,8 @@ use crate::{
     world::{Shape, World, name, scenario, until, w},
 };
 
-/// Both other primaries have applied a write, and are killed before they say so: the client's retry makes no second value, and
-/// what replaces the value replaces all of it.
+/// Both other primaries apply a write and are killed before they acknowledge it. The client's retry creates
+/// no second value, and a later put replaces every attempt.
 #[test]
 fn c05_a_retry_after_replicas_were_killed_between_apply_and_answer_counts_once() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -65,7 +65,8 @@ fn c05_a_retry_after_replicas_were_killed_between_apply_and_answer_counts_once()
     });
 }
 
-/// Guarantee 9: all nodes are killed at once under load, again and again, and start in any order: what was acknowledged is there.
+/// Guarantee 9: acknowledged writes survive when all nodes are repeatedly killed at once under load and
+/// restarted in any order.
 #[test]
 fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -82,7 +83,7 @@ fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
                     .is_ok()
             })
             .await;
-            // Random moments are what this is about.
+            // The test needs the kill to happen at a random time.
             tokio::time::sleep(Duration::from_millis(random.random_range(0..200))).await;
             world.ring.kill("all").await.unwrap();
             order.shuffle(&mut random);
@@ -92,7 +93,7 @@ fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
         }
         world.ring.ready().await.unwrap();
         let did = writers.stop().await;
-        // What is read now has been read back from every disk.
+        // Restart all nodes, so that the following reads come from disk.
         world.ring.kill("all").await.unwrap();
         world.ring.start_again("all").await.unwrap();
         world.until_equal().await;
@@ -109,8 +110,8 @@ fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
     });
 }
 
-/// The power of all nodes is lost at once. What was durable is there; with syncs on a timer what came after the last one is gone,
-/// and every node goes on as another life.
+/// All nodes lose power at once. Durable writes survive. With durability `interval`, writes after the last
+/// sync are lost, and every node starts a new incarnation.
 #[test]
 fn c07_a_loss_of_power_takes_what_was_not_synced_and_nothing_else() {
     const KEYS: u64 = 30;
@@ -176,7 +177,8 @@ async fn generations(world: &World) -> Vec<u32> {
     generations
 }
 
-/// A process stands still for longer than every time-out, and goes on: what it answers then is too late, and it catches up.
+/// A process is paused for longer than every timeout and then resumed. Its pending responses arrive too late,
+/// and it catches up.
 #[test]
 fn c14_a_process_that_stood_still_catches_up() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -188,7 +190,7 @@ fn c14_a_process_that_stood_still_catches_up() {
         for node in [1, 3, 4, 5] {
             world.sees_down(node, 2).await;
         }
-        // Longer than any request lasts.
+        // Stay paused for longer than any request timeout.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let watched = world.client().await;
         let context = Context::none();

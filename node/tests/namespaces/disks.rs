@@ -1,4 +1,4 @@
-//! Disks that go back in time, rot, fill up and fail.
+//! Scenarios with rolled-back, corrupt, full and failing disks.
 
 use std::{
     collections::BTreeSet, fs, os::unix::fs::FileExt as _, path::Path, process::Command, time::Duration,
@@ -36,8 +36,8 @@ fn flip(path: &Path, place: u64, bit: u8) {
     file.write_all_at(&[byte[0] ^ (1 << bit)], place).unwrap();
 }
 
-/// A node comes back with an old copy of its volume: the copy is set aside, the node begins another life, nothing newer is
-/// overwritten, and it gets back what it lacks.
+/// A node restarts with an old copy of its volume. The copy is quarantined, the node starts a new
+/// incarnation, no newer data is overwritten, and the node recovers the missing writes.
 #[test]
 fn c08_an_old_copy_of_a_volume_overwrites_nothing() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -69,12 +69,12 @@ fn c08_an_old_copy_of_a_volume_overwrites_nothing() {
     });
 }
 
-/// The record of one key is damaged on one replica, and then the key is written through that node: its reads are never "not
-/// found" or wrong, and in the end both values are on every replica.
+/// A key's record is corrupted on one replica, and the key is then written through that node. Reads never
+/// return NOT_FOUND or a wrong value, and both values eventually reach every replica.
 #[test]
 fn c09_a_write_through_a_damaged_record_survives_beside_what_it_could_not_read() {
     scenario(Shape::FIVE, async |mut world: World| {
-        // So random that it is not compressed.
+        // A random value is not compressed, so it can be found in the SST file.
         let first: String = SmallRng::seed_from_u64(9)
             .sample_iter(&Alphanumeric)
             .take(600)
@@ -88,7 +88,7 @@ fn c09_a_write_through_a_damaged_record_survives_beside_what_it_could_not_read()
         let (primaries, _) = world.placed("", "key").await;
         let damaged = primaries[0];
         let through = world.client_of(&[damaged]).await;
-        // The first start after a crash moves what the log has to a table.
+        // The first start after a crash flushes the write-ahead log to an SST file.
         world.ring.kill(&name(damaged)).await.unwrap();
         world.until_whole().await;
         world.ring.kill(&name(damaged)).await.unwrap();
@@ -124,8 +124,8 @@ fn c09_a_write_through_a_damaged_record_survives_beside_what_it_could_not_read()
     });
 }
 
-/// Guarantee 11: a bit flips in a table, a log, a manifest while a node is down. No wrong value is ever served, and in the end
-/// the node has everything again.
+/// Guarantee 11: a bit flips in an SST file, a write-ahead log or a manifest while a node is down. No wrong
+/// value is ever served, and the node eventually recovers all its data.
 #[test]
 fn c16_flipped_bits_are_never_served_and_repaired() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -133,7 +133,7 @@ fn c16_flipped_bits_are_never_served_and_repaired() {
         let client = world.client().await;
         let mut did = Did::default();
         for (node, kind) in [(1, ".sst"), (2, ".log"), (3, "MANIFEST")] {
-            // A second damaged replica of the same key would be bad luck, and none of the node's business.
+            // Finish the previous repair first. Two corrupt replicas of one key are outside this guarantee.
             world.until_equal().await;
             let count = async || futures::StreamExt::count(client.list_keys("")).await;
             let before = count().await;
@@ -141,7 +141,7 @@ fn c16_flipped_bits_are_never_served_and_repaired() {
             until("some writes are there", async || count().await > before + 80).await;
             world.ring.kill(&name(node)).await.unwrap();
             if kind == ".sst" {
-                // Its start makes one of the log.
+                // Starting the node flushes the write-ahead log to an SST file.
                 world.until_whole().await;
                 world.ring.kill(&name(node)).await.unwrap();
             }
@@ -194,8 +194,9 @@ async fn readable(world: &World, keys: &[String]) -> bool {
     true
 }
 
-/// Guarantee 13: the disk of one of five fills up, to below what is kept free and then to the last byte. All writes are accepted
-/// elsewhere, the node still reads, and once there is space it takes writes again and has everything.
+/// Guarantee 13: one of five disks fills up, first past the free space reserve and then completely. Other
+/// nodes accept all writes, and the node still serves reads. Once space is freed, it accepts writes again and
+/// catches up.
 #[test]
 fn c15_one_full_disk_stops_one_node_only() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -204,7 +205,8 @@ fn c15_one_full_disk_stops_one_node_only() {
         put_all(&client, &keys, "1").await;
         world.ring.stop(&name(2)).await.unwrap();
         let data = world.data(2);
-        // RocksDB reserves room for the next part of its two logs: what is free without ballast has to be well above what writes need.
+        // RocksDB preallocates space for its two logs, so the free space without ballast must be well above
+        // the size of the writes.
         world.network.small_disk(2, &data, 128);
         world.until_whole().await;
         let writers = Writers::start(&client, 4, 20, 15);
@@ -254,7 +256,8 @@ fn c15_one_full_disk_stops_one_node_only() {
     });
 }
 
-/// Guarantee 12: a sync fails. The process ends, the write is not acknowledged by that node, and it comes back as another life.
+/// Guarantee 12: when a sync fails, the node does not acknowledge the write, exits, and restarts as a new
+/// incarnation.
 #[test]
 fn c17_a_failed_sync_ends_the_process_and_its_life() {
     scenario(Shape::FIVE, async |mut world: World| {

@@ -1,4 +1,4 @@
-//! Hints whose holder or target is in trouble.
+//! Scenarios in which the holder or the target of a hint fails.
 
 use std::fs;
 
@@ -6,8 +6,9 @@ use dynamo_client::{Context, WriteOptions};
 
 use crate::world::{Shape, World, name, scenario, until, w};
 
-/// A key is deleted while a primary is away, and a fallback keeps the tombstone as a hint and is away when the others could have
-/// forgotten it. The key is created anew: the late hint takes nothing away.
+/// A key is deleted while a primary is down. A fallback stores the tombstone as a hint, and is itself down
+/// when the tombstone becomes due for garbage collection. The key is then recreated, and the late hint must
+/// not delete the new value.
 #[test]
 fn c10_a_late_tombstone_does_not_take_what_was_created_since() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -51,7 +52,8 @@ fn c10_a_late_tombstone_does_not_take_what_was_created_since() {
             true
         })
         .await;
-        // Ten times as long as it takes to reap; what must not happen in that time cannot be waited for otherwise.
+        // Wait ten times as long as garbage collection takes. The test checks that nothing happens, so there
+        // is no condition to wait for.
         tokio::time::sleep(std::time::Duration::from_secs(4)).await;
         for node in &primaries {
             let kept = world.local("", *node, "key").await.state.unwrap().present;
@@ -72,7 +74,7 @@ fn c10_a_late_tombstone_does_not_take_what_was_created_since() {
     });
 }
 
-/// The target of hints loses its volume: the hints go to its next life.
+/// If the target of hints loses its volume, the hints are delivered to its next incarnation.
 #[test]
 fn c12_hints_reach_the_next_life_of_a_target_that_lost_its_volume() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -102,7 +104,8 @@ fn c12_hints_reach_the_next_life_of_a_target_that_lost_its_volume() {
     });
 }
 
-/// No room for hints is no reason to refuse a write: hints are declined, and exchanges bring what they would have.
+/// An exhausted hint budget does not fail writes. Fallbacks decline the hints, and anti-entropy repairs the
+/// replica instead.
 #[test]
 fn c13_a_spent_budget_of_hints_fails_no_write() {
     let shape = Shape {

@@ -1,4 +1,4 @@
-//! Who a node is: not its clock, not its address, not a volume from earlier.
+//! Scenarios showing that a node's identity does not depend on its clock, its address or an old volume.
 
 use std::{
     path::Path,
@@ -18,14 +18,14 @@ use crate::{
     world::{Shape, World, name, program, put_all, scenario, until},
 };
 
-/// A node that is not of the ring, but where a node of the ring is, or was.
+/// A node process outside the cluster that runs at a member's current or former address.
 struct Stray {
     child: Child,
     admin: String,
 }
 
 impl Stray {
-    /// In the place of this node, and at its addresses.
+    /// Starts the process in the namespace of `node`, with that node's addresses.
     fn start(world: &World, node: usize, data: &Path, seeds: &[usize]) -> Self {
         let place = &world.network.places()[node - 1];
         let first = world.ring.port_base() + 10 * (node as u16 - 1);
@@ -33,7 +33,7 @@ impl Stray {
         let seed = |seed: &usize| world.ring.nodes()[seed - 1].addresses().peer.to_string();
         let child = Command::new(&place.enter[0])
             .args(&place.enter[1..])
-            // It goes when this thread does.
+            // Kill the child when this thread exits.
             .args(["setpriv", "--pdeathsig", "KILL", "--", &program()])
             .arg("--data-dir")
             .arg(data)
@@ -51,7 +51,7 @@ impl Stray {
         }
     }
 
-    /// Why it serves nothing; empty while it does not answer.
+    /// Returns the reason why the node is not ready, or an empty string if it does not respond.
     async fn not_ready_reason(&self) -> String {
         let Ok(mut admin) = AdminClient::connect(self.admin.clone()).await else {
             return String::new();
@@ -75,7 +75,8 @@ fn skew(clock_skew_ms: i64) -> SetRequest {
     }
 }
 
-/// One history: siblings, what replaces them, a delete, and what comes after it. Returns what is there after each step.
+/// Runs a fixed history on `key`: siblings, a put that resolves them, a delete and further writes. Returns
+/// the values after each step.
 async fn play(client: &Client, key: &str) -> Vec<Vec<Bytes>> {
     let mut seen = Vec::new();
     for round in 0..3 {
@@ -103,7 +104,8 @@ async fn play(client: &Client, key: &str) -> Vec<Vec<Bytes>> {
     seen
 }
 
-/// Guarantee 16: one clock is an hour ahead, one ten years behind, one jumps. What clients see is what they see with good clocks.
+/// Guarantee 16: one clock is an hour ahead, one is ten years behind, and one jumps. Clients get the same
+/// results as with correct clocks.
 #[test]
 fn c22_wrong_clocks_change_nothing() {
     const HOUR: i64 = 3_600_000;
@@ -134,9 +136,9 @@ fn c22_wrong_clocks_change_nothing() {
     });
 }
 
-/// A node was given a new volume, and then its old one comes back elsewhere, beside it: the ghost finds out that its member
-/// lives at home, says so and waits; the ring
-/// stays; nothing that was replaced or deleted since returns.
+/// A node gets a new volume, and its old volume is then started elsewhere. This ghost node detects that its
+/// member is running at the original address, reports that, and waits. The ring is unchanged, and no
+/// overwritten or deleted value reappears.
 #[test]
 fn c23_the_ghost_of_an_earlier_life_changes_nothing() {
     let shape = Shape {
@@ -148,7 +150,7 @@ fn c23_the_ghost_of_an_earlier_life_changes_nothing() {
         let keys = world.keys_of(3, 20).await;
         put_all(&client, &keys, "1").await;
         let rings = world.rings().await;
-        // After three seconds in use a store is no longer taken for a new one.
+        // A store is considered new until it has been in use for three seconds.
         tokio::time::sleep(Duration::from_secs(4)).await;
         world.ring.kill(&name(3)).await.unwrap();
         let old = world.dir.path().join("ghost");
@@ -171,8 +173,8 @@ fn c23_the_ghost_of_an_earlier_life_changes_nothing() {
     });
 }
 
-/// Two nodes come back at each other's addresses, and a node of another cluster at the address of a third: nobody takes one for
-/// another, and no data cross.
+/// Two nodes restart at each other's addresses, and a node of another cluster takes the address of a third.
+/// No node is mistaken for another, and no data crosses between the clusters.
 #[test]
 fn c24_an_address_is_nobodys_identity() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -184,7 +186,8 @@ fn c24_an_address_is_nobodys_identity() {
         world.ring.swap_places(&name(1), &name(2)).unwrap();
         world.until_whole().await;
 
-        // A client that is told an address takes whoever is there for its cluster.
+        // Stop the writers first, because a client assumes that any node at a configured address belongs to
+        // its cluster.
         let did = writers.stop().await;
         world.ring.stop(&name(3)).await.unwrap();
         let foreign = world.dir.path().join("foreign");
@@ -218,7 +221,7 @@ fn c24_an_address_is_nobodys_identity() {
         for node in [1, 2, 4, 5] {
             world.sees_down(node, 3).await;
         }
-        // Some rounds of gossip, probes and exchanges in both directions.
+        // Allow several rounds of gossip, probes and anti-entropy in both directions.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let peers = world
             .admin(3)

@@ -1,4 +1,4 @@
-//! Many writes: of one key at once, and through all kinds of trouble.
+//! Load scenarios: a hot key, and sustained writes during a series of faults.
 
 use std::sync::Arc;
 
@@ -12,10 +12,11 @@ use crate::{
     world::{Shape, World, name, scenario},
 };
 
-/// What a node may take at most, as resident memory.
+/// The maximum resident memory of a node, in KiB.
 const RSS_KIB_MAX: u64 = 256 << 10;
 
-/// 500 writers put a value each under one key, blindly and at once: the caps refuse what is too much, of that key alone.
+/// 500 writers concurrently put a value under one key without a context. The sibling limits reject the
+/// excess, and other keys are unaffected.
 #[test]
 fn c25_a_hot_key_hurts_itself_only() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -57,7 +58,7 @@ fn c25_a_hot_key_hurts_itself_only() {
     });
 }
 
-/// Puts numbers below `total` that `next` gives, 32 at a time, and returns how many were not accepted within their deadline.
+/// Puts one key for each number in `range`, 32 at a time. Returns the errors of the puts that failed.
 async fn put_numbers(client: &Client, range: std::ops::Range<u64>) -> Vec<String> {
     let context = Context::none();
     let puts = stream::iter(range).map(|number| {
@@ -77,8 +78,8 @@ async fn put_numbers(client: &Client, range: std::ops::Range<u64>) -> Vec<String
         .collect()
 }
 
-/// Guarantee 6: every put is accepted within its deadline, while a zone is gone, a disk for hints is full, and nodes are killed
-/// one after the other. `PUTS=200000` is the long form.
+/// Guarantee 6: every put is accepted within its deadline during a zone outage, a full disk on a fallback,
+/// and rolling kills. Set `PUTS=200000` for the long version.
 #[test]
 fn g6_every_put_is_accepted_while_nodes_and_zones_come_and_go() {
     let shape = Shape {
@@ -86,7 +87,7 @@ fn g6_every_put_is_accepted_while_nodes_and_zones_come_and_go() {
         ..Shape::FIVE
     };
     scenario(shape, async |mut world: World| {
-        // So many that their hints are delivered within the limit.
+        // Limits the puts per round, so that their hints are delivered before the wait times out.
         const ROUND_MAX: u64 = 20_000;
         let total: u64 = std::env::var("PUTS").map_or(8000, |puts| puts.parse().unwrap());
         let round = total.min(ROUND_MAX);
@@ -98,7 +99,7 @@ fn g6_every_put_is_accepted_while_nodes_and_zones_come_and_go() {
         };
         let mut failed = Vec::new();
         for first in (0..total).step_by(round as usize) {
-            // A zone is gone, and the disk of one node is full, so that it takes no hints either.
+            // One zone is down, and one node's disk is full, so that node cannot store hints either.
             let full = SetRequest {
                 disk_full: true,
                 ..SetRequest::default()
@@ -109,13 +110,13 @@ fn g6_every_put_is_accepted_while_nodes_and_zones_come_and_go() {
             failed.extend(load.await.unwrap());
             world.ring.start_again("zone-a").await.unwrap();
             world.faults(2, SetRequest::default()).await;
-            // A zone is cut off.
+            // One zone is partitioned from the others.
             let load = puts(first + round / 4..first + round / 2);
             world.network.split(&[3, 6], &[1, 2, 4, 5]);
             failed.extend(load.await.unwrap());
             world.network.heal();
             world.until_equal().await;
-            // Each node is killed, and comes back before the next goes.
+            // Each node is killed and restarted in turn.
             let load = puts(first + round / 2..first + round);
             while !load.is_finished() {
                 for node in world.all() {

@@ -1,9 +1,9 @@
-//! Real node processes in network namespaces: they are killed, paused, cut off from each other, and lose
-//! their disks. They have fault hooks (feature `faults`) for what the operating system cannot do.
+//! Failure scenarios with real node processes in network namespaces. Nodes are killed, paused and
+//! partitioned, and lose their disks. Fault injection hooks (feature `faults`) cover faults that the
+//! operating system cannot produce.
 //!
-//! The tests' names begin with the number of a scenario. `node/sim/tests/runs/scenarios.rs` lists them
-//! and runs them in the simulator. The tests need root, and the programs `ip`, `iptables`, `nsenter` and
-//! `unshare`.
+//! Test names start with a scenario number. `node/sim/tests/runs/scenarios.rs` lists the scenarios and runs
+//! them in the simulator. The tests require root and the `ip`, `iptables`, `nsenter` and `unshare` binaries.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod network;

@@ -1,7 +1,7 @@
-//! A network of namespaces: a bridge in one, and one for each node, joined to it.
+//! A virtual network with one namespace for a bridge and one per node, connected to that bridge.
 //!
-//! They have no names, so nothing of them outlives the processes in them: each is held by a process that ends when this one
-//! does, however that ends. Mounts are made in the nodes' namespaces, and go with them.
+//! The namespaces are anonymous, so they cannot leak: each is held by a child process that exits with the
+//! test process, however that ends. Mounts are made inside the nodes' namespaces and disappear with them.
 
 use std::{
     fs::File,
@@ -15,14 +15,14 @@ use std::{
 use dynamo_local::Place;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// A namespace for networks and mounts.
+/// A combined network and mount namespace.
 struct Namespace {
     holder: Child,
 }
 
 impl Namespace {
     fn new() -> Self {
-        // It lives until its input ends, that is until we do.
+        // The holder runs until its stdin closes, which happens when this process exits.
         let command = ["--net", "--mount", "sh", "-c", "echo made && exec cat >/dev/null"];
         let mut holder = Command::new("unshare")
             .args(command)
@@ -45,7 +45,7 @@ impl Namespace {
         format!("/proc/{}/ns/{kind}", self.holder.id())
     }
 
-    /// What runs a command in it.
+    /// Returns the command prefix that runs a command inside this namespace.
     fn enter(&self) -> Vec<String> {
         let [net, mnt] = ["net", "mnt"].map(|kind| format!("--{kind}={}", self.file(kind)));
         let mount = mnt.replace("--mnt", "--mount");
@@ -71,7 +71,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Nodes have the numbers 1 and on.
+/// The bridge namespace and one namespace per node. Nodes are numbered from 1.
 pub(crate) struct Network {
     hub: Namespace,
     nodes: Vec<Namespace>,
@@ -101,7 +101,8 @@ impl Network {
         Self { hub, nodes }
     }
 
-    /// Moves this thread, and those that it starts from now on, to where all nodes can be reached.
+    /// Moves this thread, and threads that it spawns later, into the bridge namespace, which can reach all
+    /// nodes.
     pub(crate) fn enter(&self) {
         let namespace = File::open(self.hub.file("net")).unwrap();
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
@@ -115,7 +116,7 @@ impl Network {
         self.nodes.iter().enumerate().map(place).collect()
     }
 
-    /// What these nodes send to those is lost.
+    /// Drops all packets sent from the `from` nodes to the `to` nodes.
     pub(crate) fn lose(&self, from: &[usize], to: &[usize]) {
         for receiver in to {
             let rule = |sender: &usize| format!("iptables -w 10 -A INPUT -s {} -j DROP; ", ip(*sender));
@@ -128,20 +129,20 @@ impl Network {
         }
     }
 
-    /// Nothing passes between these nodes and those.
+    /// Drops all packets between `some` and `others`, in both directions.
     pub(crate) fn split(&self, some: &[usize], others: &[usize]) {
         self.lose(some, others);
         self.lose(others, some);
     }
 
-    /// Everything passes again.
+    /// Removes all packet drop rules.
     pub(crate) fn heal(&self) {
         for node in &self.nodes {
             node.sh("iptables -w 10 -F INPUT");
         }
     }
 
-    /// Moves the files of a node that does not run to a disk of this size.
+    /// Moves the files of a stopped node to a tmpfs of `mib` MiB.
     pub(crate) fn small_disk(&self, number: usize, data: &Path, mib: u32) {
         let data = data.display();
         self.nodes[number - 1].sh(&format!(
@@ -149,7 +150,7 @@ impl Network {
         ));
     }
 
-    /// Runs a script where this node runs.
+    /// Runs a shell script in the node's namespace.
     pub(crate) fn sh(&self, number: usize, script: &str) {
         self.nodes[number - 1].sh(script);
     }

@@ -1,4 +1,4 @@
-//! Nodes that cannot reach each other.
+//! Network partition scenarios.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::{
     world::{Shape, World, name, scenario, until},
 };
 
-/// A blind put, a get, and a put that replaces what it found: one side's history of a key.
+/// Performs a blind put, a get, and a put that replaces the values read. Records both writes in `history`.
 async fn put_twice(client: &Client, key: &str, first: u64, history: &mut History) {
     client
         .put(key, first.to_string(), &Context::none())
@@ -39,8 +39,8 @@ async fn put_twice(client: &Client, key: &str, first: u64, history: &mut History
     }
 }
 
-/// Both sides of a split 2 | 3 take writes of the same keys, from the first moment on; afterwards each key has the siblings of
-/// both, on all its primaries.
+/// Both sides of a 2 | 3 network partition accept writes to the same keys immediately. After healing, every
+/// primary has the siblings from both sides.
 #[test]
 fn c01_both_sides_of_a_split_take_writes_and_all_are_there_afterwards() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -85,8 +85,9 @@ fn c01_both_sides_of_a_split_take_writes_and_all_are_there_afterwards() {
     });
 }
 
-/// A coordinator is cut off from all others with a write that it alone has: its client is told so, and once a read has shown the
-/// value, with blocking read repair, every later one does; in the end it is everywhere.
+/// An isolated coordinator holds the only copy of a write, and reports that to its client. With blocking read
+/// repair, once one read has returned the value, every later read does. The value eventually reaches all
+/// replicas.
 #[test]
 fn c02_the_write_of_a_coordinator_that_is_cut_off_never_comes_and_goes() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -138,8 +139,8 @@ fn c02_the_write_of_a_coordinator_that_is_cut_off_never_comes_and_goes() {
     });
 }
 
-/// A node that all others hear, and that hears nobody: others take it for down, all writes are accepted, gossip goes on among
-/// them, and the ring stays; when it hears again it learns what it has missed.
+/// A node can send but not receive. The others consider it down, accept all writes and keep gossiping, and
+/// the ring is unchanged. Once the node can receive again, it catches up.
 #[test]
 fn c03_a_node_that_hears_nobody_stops_nothing() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -189,7 +190,7 @@ fn c03_a_node_that_hears_nobody_stops_nothing() {
     });
 }
 
-/// A node comes and goes, again and again: no write fails, hints do not pile up, the ring stays.
+/// While a node's connectivity flaps, no write fails, hints do not accumulate and the ring is unchanged.
 #[test]
 fn c04_a_flapping_node_piles_up_no_hints() {
     scenario(Shape::FIVE, async |mut world: World| {
@@ -200,16 +201,16 @@ fn c04_a_flapping_node_piles_up_no_hints() {
         let writers = Writers::start(&client, 4, KEYS, 4);
         for _ in 0..FLAPS {
             world.network.split(&[1], &[2, 3, 4, 5]);
-            // Time that passes is what this is about.
+            // The test needs the partition to last for a fixed time.
             tokio::time::sleep(Duration::from_millis(400)).await;
             world.network.heal();
-            // As above.
+            // The test needs the connection to last for a fixed time.
             tokio::time::sleep(Duration::from_millis(400)).await;
             let mut hints = 0;
             for node in 2..=5 {
                 hints += world.hints_for(node, 1).await;
             }
-            // At the most one of each key at each of its two fallbacks.
+            // There is at most one hint per key on each of its two fallbacks.
             assert!(hints <= u64::from(4 * KEYS * 2), "{hints}");
         }
         let did = writers.stop().await;
@@ -222,12 +223,12 @@ fn c04_a_flapping_node_piles_up_no_hints() {
     });
 }
 
-/// Everybody sees the page of any node say who does not reach whom.
+/// The web page of any node shows which nodes cannot reach each other.
 #[test]
 fn two_nodes_cut_apart_are_told_to_the_page_of_a_third() {
     scenario(Shape::FIVE, async |world: World| {
         let page = world.ring.nodes()[2].addresses().http;
-        // Who does not reach whom, by their places among the members.
+        // Returns the (observer, unreachable member) pairs, as member indices.
         let told = || {
             let told: Value = serde_json::from_str(&told_by(page, "/ui/v1/cluster")).unwrap();
             let answers = told["answers"].as_array().unwrap().iter();

@@ -1,4 +1,5 @@
-//! Nodes of one ring, each in a namespace of its own, and what a scenario does with them.
+//! Test harness: a cluster with each node in its own namespace, and the operations that scenarios perform on
+//! it.
 
 use std::{
     collections::BTreeSet,
@@ -28,14 +29,14 @@ use crate::{
     support::{LIMIT, folder},
 };
 
-/// Partitions of the rings.
+/// The partition count of the test clusters.
 const PARTITIONS: u32 = 32;
 
-/// What a ring is to be.
+/// The configuration of a test cluster.
 pub(crate) struct Shape {
     pub(crate) nodes: usize,
     pub(crate) zones: u32,
-    /// Places that no node has.
+    /// The number of additional namespaces without a node.
     pub(crate) spare: usize,
     pub(crate) configure: fn(&mut Config),
 }
@@ -50,14 +51,14 @@ impl Shape {
     };
 }
 
-/// What is done in minutes is done in a second here.
+/// Shortens background intervals from minutes to about a second.
 fn quick(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 300;
     background.exchange_interval_ms = 1000;
     background.reap_interval_ms = 300;
     background.reap_grace_ms = 1000;
-    // No request of these tests lasts longer.
+    // No request in these tests takes longer than this.
     background.recovery_delay_ms = 2000;
     background.p99_target_ms = 30_000;
     config.limits.block_cache_bytes = Some(4 << 20);
@@ -66,14 +67,14 @@ fn quick(config: &mut Config) {
 }
 
 pub(crate) struct World {
-    // First: processes end before their network and their files go.
+    // Declared first, so that the processes stop before their network and files are dropped.
     pub(crate) ring: LocalRing,
     pub(crate) network: Network,
     pub(crate) dir: TempDir,
 }
 
 impl Drop for World {
-    /// After a failure the nodes' logs and files are wanted.
+    /// Keeps the nodes' logs and files if the test failed.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.dir.disable_cleanup(true);
@@ -85,8 +86,8 @@ impl Drop for World {
     }
 }
 
-/// Runs a scenario on a ring of its own. One at a time: rings take processor time from each other, and with it the deadlines of
-/// their clients.
+/// Runs a scenario on a new cluster. Scenarios run one at a time, because CPU contention would make clients
+/// miss their deadlines.
 pub(crate) fn scenario<F: Future<Output = ()>>(shape: Shape, run: impl FnOnce(World) -> F + Send) {
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,7 +100,7 @@ pub(crate) fn scenario<F: Future<Output = ()>>(shape: Shape, run: impl FnOnce(Wo
             .unwrap()
             .block_on(async { run(World::start(shape, network).await).await });
     };
-    // A thread that has entered a network stays there.
+    // Use a new thread, because a thread stays in the network namespace that it has entered.
     let ended = std::thread::scope(|scope| scope.spawn(inside).join());
     println!("{:.1} s", began.elapsed().as_secs_f64());
     ended.unwrap_or_else(|panic| resume_unwind(panic));
@@ -113,7 +114,7 @@ pub(crate) fn number(member: &str) -> usize {
     member.strip_prefix("node-").unwrap().parse().unwrap()
 }
 
-/// Waits for a condition; fails with its name after the limit.
+/// Polls until `condition` is true. Panics with `what` after `LIMIT`.
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !condition().await {
@@ -122,7 +123,7 @@ pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) 
     }
 }
 
-/// A write to so many.
+/// Returns write options with W = `count`.
 pub(crate) fn w(count: u32) -> WriteOptions {
     WriteOptions {
         w: Some(Replicas::Count(count)),
@@ -130,7 +131,7 @@ pub(crate) fn w(count: u32) -> WriteOptions {
     }
 }
 
-/// Puts a value to all replicas of each key, in place of what is there.
+/// Replaces each key's value on all replicas.
 pub(crate) async fn put_all(client: &Client, keys: &[String], value: &'static str) {
     for key in keys {
         let context = match client.get(key).await {
@@ -144,7 +145,8 @@ pub(crate) async fn put_all(client: &Client, keys: &[String], value: &'static st
     }
 }
 
-/// The node with fault hooks. Where it is can change without this being compiled again, so cargo is asked when this runs.
+/// Returns the path of the node binary with fault injection. The path is read at run time, because it can
+/// change without this test being recompiled.
 pub(crate) fn program() -> String {
     std::env::var("CARGO_BIN_EXE_dynamo-node").unwrap()
 }
@@ -169,7 +171,7 @@ impl World {
         world
     }
 
-    /// Numbers of all nodes.
+    /// Returns the numbers of all nodes.
     pub(crate) fn all(&self) -> Vec<usize> {
         (1..=self.ring.nodes().len()).collect()
     }
@@ -178,12 +180,12 @@ impl World {
         self.ring.nodes()[node - 1].data()
     }
 
-    /// A client of the whole ring.
+    /// Returns a client for the whole cluster.
     pub(crate) async fn client(&self) -> Client {
         crate::support::client(&self.ring).await
     }
 
-    /// A client that knows these nodes only.
+    /// Returns a client that connects only to `nodes`.
     pub(crate) async fn client_of(&self, nodes: &[usize]) -> Client {
         let endpoints = nodes.iter().map(|node| self.ring.endpoints()[node - 1].clone());
         let builder = Client::builder().endpoints(endpoints).ring_aware(false);
@@ -200,12 +202,12 @@ impl World {
         AdminClient::new(self.channel(node))
     }
 
-    /// Replaces a node's faults.
+    /// Replaces a node's injected faults.
     pub(crate) async fn faults(&self, node: usize, faults: SetRequest) {
         FaultClient::new(self.channel(node)).set(faults).await.unwrap();
     }
 
-    /// Ends a node's process, with the faults that it has.
+    /// Crashes a node's process while its injected faults are still active.
     pub(crate) async fn crash(&self, node: usize) {
         let ended = FaultClient::new(self.channel(node)).crash(CrashRequest {}).await;
         ended.unwrap_err();
@@ -215,7 +217,7 @@ impl World {
         self.ring.status(&name(node)).await.unwrap()
     }
 
-    /// Waits until `watcher` takes `other` for down.
+    /// Waits until `watcher` reports `other` as down.
     pub(crate) async fn sees_down(&self, watcher: usize, other: usize) {
         until(
             &format!("node {watcher} sees that node {other} is down"),
@@ -224,7 +226,7 @@ impl World {
         .await;
     }
 
-    /// Starts what has ended, as a supervisor does, until all serve, reach each other, and hold whole stores.
+    /// Restarts exited nodes, as a supervisor would, until all are ready, reachable and fully recovered.
     pub(crate) async fn until_whole(&mut self) {
         let began = Instant::now();
         loop {
@@ -238,7 +240,8 @@ impl World {
         }
     }
 
-    /// All serve, reach each other and hold whole stores; and how many hints there are.
+    /// Returns the total hint count if all nodes are ready, reachable and fully recovered, or `None`
+    /// otherwise.
     async fn whole_with_hints(&self) -> Option<u64> {
         let mut hints = 0;
         for node in self.all() {
@@ -250,7 +253,7 @@ impl World {
                 .ok()?
                 .into_inner()
                 .peers;
-            // One that was never heard of does not count as down.
+            // Count reachable peers, because a peer that was never contacted is not reported as down.
             let met = peers
                 .iter()
                 .filter(|peer| peer.reachable && !peer.peer_address.is_empty());
@@ -262,8 +265,8 @@ impl World {
         Some(hints)
     }
 
-    /// Starts what has ended, until all reach each other, no hint is left, and all replicas are equal: only then a quorum shows
-    /// all that was acknowledged.
+    /// Restarts exited nodes until all are reachable, no hints remain and all replicas are equal. Only then
+    /// is a quorum read guaranteed to return every acknowledged write.
     pub(crate) async fn until_equal(&mut self) {
         until("no hint is left, and all replicas are equal", async || {
             self.ring.launch("all").unwrap();
@@ -292,16 +295,16 @@ impl World {
                     let root = root.into_inner();
                     roots.insert((root.rebuilding, root.root));
                 }
-                // It is no primary.
+                // The node is not a primary of this partition.
                 Err(status) if status.code() == Code::InvalidArgument => {}
-                // It may have ended since, as one does that sets its damaged store aside.
+                // The node may have exited, for example to quarantine a corrupt store.
                 Err(_) => return false,
             }
         }
         roots.len() == 1 && roots.iter().all(|(rebuilding, _)| !rebuilding)
     }
 
-    /// A key's primaries and fallbacks, in order.
+    /// Returns the node numbers of a key's primaries and fallbacks, in order.
     pub(crate) async fn placed(&self, bucket: &str, key: &str) -> (Vec<usize>, Vec<usize>) {
         let request = PreferenceListRequest {
             bucket: bucket.to_owned(),
@@ -325,7 +328,7 @@ impl World {
         panic!("nobody answers: {last:?}");
     }
 
-    /// So many keys of which a node is a primary.
+    /// Returns `count` keys for which `node` is a primary.
     pub(crate) async fn keys_of(&self, node: usize, count: usize) -> Vec<String> {
         self.keys_in("", node, count).await
     }
@@ -344,7 +347,7 @@ impl World {
         keys
     }
 
-    /// The copy of a key that one node alone holds.
+    /// Returns the local record of `key` on `node`.
     pub(crate) async fn local(&self, bucket: &str, node: usize, key: &str) -> LocalGetResponse {
         let request = LocalGetRequest {
             bucket: bucket.to_owned(),
@@ -353,7 +356,7 @@ impl World {
         self.admin(node).local_get(request).await.unwrap().into_inner()
     }
 
-    /// The values that one node alone holds, ascending.
+    /// Returns the sorted local values of `key` on `node`.
     pub(crate) async fn local_values(&self, node: usize, key: &str) -> Vec<String> {
         let versions = self.local("", node, key).await.versions.into_iter();
         let mut values: Vec<_> = versions
@@ -371,14 +374,14 @@ impl World {
             .into_inner()
     }
 
-    /// Hints that a node keeps for another one.
+    /// Returns the number of hints that `holder` stores for `owner`.
     pub(crate) async fn hints_for(&self, holder: usize, owner: usize) -> u64 {
         let owners = self.hints(holder).await.owners.into_iter();
         let of = owners.filter(|count| count.member_id == name(owner));
         of.map(|count| count.hints).sum()
     }
 
-    /// Sets a bucket's policy at a node; whether others know it is another matter.
+    /// Sets a bucket's policy through `node`, without checking that other nodes received it.
     pub(crate) async fn set_bucket(&self, node: usize, bucket: Bucket) {
         let request = SetBucketRequest { bucket: Some(bucket) };
         self.admin(node).set_bucket(request).await.unwrap();
@@ -410,7 +413,7 @@ impl World {
         self.admin(node).pause_task(request).await.unwrap();
     }
 
-    /// Epoch and hash of the ring that each node uses, and how many rings it has seen.
+    /// Returns the distinct (ring epoch, ring hash, ring log length) triples of all nodes.
     pub(crate) async fn rings(&self) -> BTreeSet<(u64, u64, usize)> {
         let mut rings = BTreeSet::new();
         for node in self.all() {

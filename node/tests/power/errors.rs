@@ -1,4 +1,4 @@
-//! Disks that say that they failed, or are full.
+//! Tests of disks that return I/O errors or are full.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,8 +28,8 @@ fn numbers(store: &dyn Store) -> BTreeMap<u8, u64> {
     states.iter().map(|(key, state)| (*key, number(state))).collect()
 }
 
-/// D34, rule 6 of `Store`: after a failed write or sync nothing is ever acknowledged again, though the disk be well
-/// again; the next start finds what was acknowledged.
+/// Rule 6 of the `Store` contract: after a failed write or sync, the writer acknowledges nothing more, even
+/// if the disk recovers. The next start finds all acknowledged writes.
 #[test]
 fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
     let cases = [
@@ -94,7 +94,7 @@ fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
     }
 }
 
-/// D42: in mode interval writes are acknowledged without a sync; when the timer's sync fails that ends.
+/// With durability `interval`, writes are acknowledged without a sync, until a periodic sync fails.
 #[test]
 fn in_interval_mode_a_failed_sync_of_the_timer_ends_the_writer() {
     let machine = Machine::new();
@@ -105,7 +105,7 @@ fn in_interval_mode_a_failed_sync_of_the_timer_ends_the_writer() {
         let (writer, mut failure) =
             Writer::start(Arc::clone(&store), started.minter(), options(durability)).unwrap();
         machine.fs.fail(Fault::Syncs);
-        // Acknowledged as not durable, unless its sync was due already.
+        // The put is acknowledged as not durable, unless its sync was already due.
         assert_ne!(put(&writer, 1).await, Ok(Committed { durable: true }));
         failure.failed().await;
         machine.fs.heal();
@@ -116,8 +116,8 @@ fn in_interval_mode_a_failed_sync_of_the_timer_ends_the_writer() {
     assert_eq!(numbers(&machine.open().unwrap()), BTreeMap::new());
 }
 
-/// Guarantee 13: a node on a full disk ends instead of going on half; it starts as soon as there is room, and takes
-/// writes again.
+/// Guarantee 13: on a full disk the writer stops instead of continuing in a degraded state. Once space is
+/// freed, it restarts and accepts writes again.
 #[test]
 fn a_full_disk_ends_the_writer_and_room_lets_it_start_again() {
     let machine = Machine::new();

@@ -1,4 +1,4 @@
-//! A machine with a disk that fails, and a node's storage on it.
+//! Test harness: a node's storage on a fault-injecting file system.
 
 use std::{
     collections::BTreeMap,
@@ -23,10 +23,10 @@ use dynamo_node::storage::{
 };
 use tokio::{runtime::Runtime, task::JoinHandle};
 
-/// The sync of the interval modes is never due by itself.
+/// A sync interval so long that the periodic sync never runs during a test.
 pub(crate) const HOUR: Duration = Duration::from_hours(1);
 
-/// So small that a hundred writes are flushed once or twice, and now and then compacted.
+/// Options small enough that a hundred writes cause one or two flushes and an occasional compaction.
 pub(crate) const SMALL: RocksOptions = RocksOptions {
     record_cache_bytes: 1 << 20,
     block_cache_bytes: 1 << 20,
@@ -52,8 +52,8 @@ impl Machine {
         RocksStore::open_on(&self.fs.env(), &self.path(), SMALL)
     }
 
-    /// The power goes, if it has not gone yet, and comes back. All stores have to be closed, as far as one can close
-    /// anything without power.
+    /// Cuts the power, unless it is already off, and restores it. All stores must be closed, as far as that
+    /// is possible without power.
     pub(crate) fn lose_power(&self, unsynced: Unsynced) -> Loss {
         self.fs.fail(Fault::PowerOff);
         self.fs.lose_power(unsynced)
@@ -64,7 +64,8 @@ impl Machine {
     }
 }
 
-/// In memory if there is a place: what survives is decided above the real disk, so its syncs would only take time.
+/// Creates a temporary directory, in memory if possible. Data loss is simulated above the real disk, so real
+/// syncs would only cost time.
 pub(crate) fn scratch() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempfile::tempdir().unwrap())
 }
@@ -92,7 +93,7 @@ pub(crate) fn key(number: u8) -> DataKey {
     DataKey::new("bucket", &[number]).unwrap()
 }
 
-/// A write that supersedes what its author has seen.
+/// Returns an update that supersedes the versions in `context`.
 pub(crate) fn update(number: u64, length: usize, context: Seen) -> Update {
     Update {
         content: Content::Value(value(number, length)),
@@ -103,7 +104,7 @@ pub(crate) fn update(number: u64, length: usize, context: Seen) -> Update {
     }
 }
 
-/// What another node sends: its write to a record that it knows.
+/// Applies a write to `state` as a remote coordinator would, and returns the delta that it would send.
 pub(crate) fn delta(
     state: &mut Option<KeyState>,
     minter: &mut Minter,
@@ -120,14 +121,14 @@ pub(crate) fn delta(
     made.delta
 }
 
-/// The number, and bytes that follow from it.
+/// Returns `number` followed by `length` bytes derived from it.
 fn value(number: u64, length: usize) -> Bytes {
     let mut bytes = number.to_be_bytes().to_vec();
     bytes.extend((0..length as u64).map(|place| (number.wrapping_mul(31) + place * 7) as u8));
     bytes.into()
 }
 
-/// The number of a record's only value; panics on any byte that was not written.
+/// Returns the number encoded in a record's only value. Panics if any byte is corrupt.
 pub(crate) fn number(state: &KeyState) -> u64 {
     let live = state.live(0);
     assert_eq!(live.len(), 1, "one author at a time leaves one sibling: {live:?}");
@@ -137,7 +138,7 @@ pub(crate) fn number(state: &KeyState) -> u64 {
     number
 }
 
-/// What the store holds of the keys below a number.
+/// Reads the records of keys `0..keys` from the store.
 pub(crate) fn states(store: &dyn Store, keys: u8) -> BTreeMap<u8, KeyState> {
     let read = |number| records::read(store, &key(number)).unwrap();
     (0..keys)
@@ -145,7 +146,7 @@ pub(crate) fn states(store: &dyn Store, keys: u8) -> BTreeMap<u8, KeyState> {
         .collect()
 }
 
-/// Submits now, and leaves the answer for later.
+/// Polls `future` once to submit its operation now, and returns a handle for the result.
 pub(crate) async fn submit<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
@@ -157,7 +158,7 @@ pub(crate) async fn submit<T: Send + 'static>(
     }
 }
 
-/// Waits for the writer's thread to let go of the store, and closes it.
+/// Waits for the writer thread to release the store, then closes it.
 pub(crate) fn close(store: Arc<dyn Store>) {
     let started = Instant::now();
     while Arc::strong_count(&store) > 1 {
@@ -170,12 +171,12 @@ pub(crate) fn close(store: Arc<dyn Store>) {
     drop(store);
 }
 
-/// How often the power goes.
+/// Returns the number of power losses to simulate.
 pub(crate) fn losses() -> u64 {
     setting("DYNAMO_POWER_LOSSES", dynamo_history::explored(200, 60))
 }
 
-/// A number from the environment.
+/// Reads a number from the environment variable `name`, or returns `default`.
 pub(crate) fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }

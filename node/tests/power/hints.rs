@@ -1,4 +1,4 @@
-//! Hints count toward W like data: they survive a loss of power like data, and once removed they stay so.
+//! Hints count towards W, so they must survive a power loss like data does. Removed hints must not reappear.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,8 +22,8 @@ const OWNERS: [&str; 2] = ["node-a", "node-b"];
 const KEYS: u8 = 10;
 const ROOM: u64 = 64 << 20;
 
-/// D36, D39: a hint that was acknowledged as durable is there after a loss of power, unless its removal was; a hint whose
-/// removal was is not. The count of hints is that of the ones that are there.
+/// A hint acknowledged as durable survives a power loss unless it was removed, and a durably removed hint
+/// stays removed. The hint count matches the stored hints.
 #[test]
 fn a_loss_of_power_takes_no_durable_hint_and_brings_none_back() {
     let seed = setting("DYNAMO_TEST_SEED", 1);
@@ -101,7 +101,7 @@ fn a_loss_of_power_takes_no_durable_hint_and_brings_none_back() {
     assert!(lost > 0 && removed > 0, "lost {lost}, removed {removed}");
 }
 
-/// All hints, as they are delivered; they have to agree with their count.
+/// Scans all hints as handoff would, and asserts that they match the reported counts.
 async fn listed(hints: &HintStore) -> BTreeMap<Place, Hint> {
     let mut found = BTreeMap::new();
     let limit = ScanLimit {

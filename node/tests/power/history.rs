@@ -1,19 +1,19 @@
-//! What was written, in order, and what of it may be there after a loss of power.
+//! An oracle that records writes in order and checks which states are valid after a power loss.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
-/// What a read gave; the error is for people.
+/// The result of a read. The error is a human-readable message.
 pub(crate) type Found = Result<Option<u64>, String>;
 
-/// Whether a read failed or gave this.
+/// Returns true if the read failed or returned `expected`.
 pub(crate) fn is_right(read: &Found, expected: Option<&u64>) -> bool {
     read.as_ref().map_or(true, |number| number.as_ref() == expected)
 }
 
-/// Writes in the order in which they were submitted, since the last loss; each sets a place to a number or removes it.
+/// The writes submitted since the last power loss, in order. Each sets a key to a number or removes the key.
 ///
-/// What a loss leaves has to be what the first so many of them come to, and so many include all that were acknowledged as
-/// durable: nothing lost, no hole.
+/// The state after a power loss must equal the result of a prefix of these writes, and that prefix must
+/// include every write acknowledged as durable.
 #[derive(Debug, Default)]
 pub(crate) struct History<P> {
     base: BTreeMap<P, u64>,
@@ -30,23 +30,24 @@ impl<P: Ord + Clone + Debug> History<P> {
         }
     }
 
-    /// Notes a write as submitted; the answer names it in [`History::acknowledged`].
+    /// Records a submitted write. Returns its id for [`History::acknowledged`].
     pub(crate) fn submitted(&mut self, place: P, number: Option<u64>) -> usize {
         self.log.push((place, number));
         self.log.len()
     }
 
-    /// A write was acknowledged as durable, and with it all before it.
+    /// Marks `write` and all earlier writes as durable.
     pub(crate) fn acknowledged(&mut self, write: usize) {
         self.durable = self.durable.max(write);
     }
 
-    /// As after a clean stop.
+    /// Marks all writes as durable, as after a clean stop.
     pub(crate) fn all_durable(&mut self) {
         self.durable = self.log.len();
     }
 
-    /// Takes what was found as the new beginning, and says how many writes are gone; panics if it is not allowed to be.
+    /// Makes `found` the new base state and returns the number of lost writes. Panics if `found` is not a
+    /// valid state.
     pub(crate) fn recovered(&mut self, found: &BTreeMap<P, u64>, context: &str) -> usize {
         let kept = self.matching(|place, number| found.get(place) == number, found.len());
         let Some(kept) = kept else {
@@ -64,8 +65,8 @@ impl<P: Ord + Clone + Debug> History<P> {
         lost
     }
 
-    /// The longest prefix that leaves nothing but what `is_there` confirms, and `places` of them at most; none if it is
-    /// shorter than what was acknowledged as durable.
+    /// Returns the length of the longest prefix whose result has at most `places` keys and satisfies
+    /// `is_there` for every key. Returns `None` if no such prefix includes all durable writes.
     fn matching(&self, is_there: impl Fn(&P, Option<&u64>) -> bool, places: usize) -> Option<usize> {
         (self.durable..=self.log.len()).rev().find(|&kept| {
             let state = self.after(kept);
@@ -73,7 +74,7 @@ impl<P: Ord + Clone + Debug> History<P> {
         })
     }
 
-    /// Whether the places that could be read hold what some prefix comes to, however short.
+    /// Returns true if the readable keys match the result of some prefix, of any length.
     pub(crate) fn is_some_prefix(&self, found: &BTreeMap<P, Found>) -> bool {
         (0..=self.log.len()).rev().any(|kept| {
             let state = self.after(kept);
@@ -81,7 +82,7 @@ impl<P: Ord + Clone + Debug> History<P> {
         })
     }
 
-    /// What the first so many writes come to.
+    /// Returns the state after the first `kept` writes.
     pub(crate) fn after(&self, kept: usize) -> BTreeMap<P, u64> {
         let mut state = self.base.clone();
         for (place, number) in &self.log[..kept] {
@@ -93,7 +94,7 @@ impl<P: Ord + Clone + Debug> History<P> {
         state
     }
 
-    /// What all of them come to.
+    /// Returns the state after all writes.
     pub(crate) fn now(&self) -> BTreeMap<P, u64> {
         self.after(self.log.len())
     }

@@ -1,4 +1,4 @@
-//! The power goes at random moments: during writes, syncs, flushes, compactions and starts.
+//! Tests of power loss at random points during writes, syncs, flushes, compactions and startup.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,16 +27,16 @@ use crate::{
     history::History,
 };
 
-/// Keys in use; on even ones this node coordinates, to odd ones it merges what others send.
+/// The number of keys. This node coordinates writes to even keys and merges remote writes to odd keys.
 const KEYS: u8 = 24;
-/// Losses of one store after another.
+/// The number of consecutive power losses per store.
 const LIVES: u64 = 10;
 
-/// What all rounds came to.
+/// Totals over all rounds.
 #[derive(Debug, Default)]
 struct Totals {
     losses: u64,
-    /// Losses during a start.
+    /// Power losses during startup.
     interrupted_starts: u64,
     clean_stops: u64,
     torn_files: u64,
@@ -44,9 +44,9 @@ struct Totals {
     durable_writes: usize,
 }
 
-/// D34, D39: whatever was acknowledged as durable is there after a loss of power, and what is there is what a first so
-/// many writes came to. D42: so it is in the interval modes, whose loss is the unsynced tail. §4.8.1: a start after a loss
-/// is another life of the data, and no dot is given twice.
+/// After a power loss, every write acknowledged as durable is present, and the state equals the result of a
+/// prefix of the writes. This also holds in the interval modes, which lose only the unsynced tail. A start
+/// after a power loss is a new incarnation (§4.8.1), and no dot is issued twice.
 #[test]
 fn the_loss_of_power_takes_nothing_durable_and_leaves_no_hole() {
     let wanted = losses();
@@ -73,26 +73,27 @@ fn the_loss_of_power_takes_nothing_durable_and_leaves_no_hole() {
 struct Node {
     machine: Machine,
     random: StdRng,
-    /// For messages.
+    /// Identifies the run in assertion messages.
     name: String,
     life: u64,
     durability: Durability,
-    /// Whether unsynced writes wait in memory.
+    /// Whether unsynced writes are buffered in memory.
     buffered: bool,
     history: History<u8>,
-    /// Every dot that ever left, by its key.
+    /// Every dot ever issued, with its key, mapped to the number written.
     dots: BTreeMap<(u8, Dot), u64>,
     numbers: u64,
     synced: u64,
     stop: Stop,
 }
 
-/// How the last life ended.
+/// How the previous run of the store ended.
 enum Stop {
     Unclean,
-    /// Cleanly, and this was the life.
+    /// A clean stop of this incarnation.
     Clean(Incarnation),
-    /// As `Clean`, and then came a start that was interrupted, before or after it used up the mark of the stop.
+    /// A clean stop followed by an interrupted start, which may or may not have consumed the clean-shutdown
+    /// marker.
     Used(Incarnation),
 }
 
@@ -122,7 +123,7 @@ impl Node {
         }
     }
 
-    /// From a start to the next loss of power.
+    /// Runs the store from a start to the next power loss.
     fn live(&mut self, totals: &mut Totals) {
         self.life += 1;
         let (store, started, found) = self.start(totals);
@@ -157,7 +158,7 @@ impl Node {
         totals.torn_files += loss.torn_files;
     }
 
-    /// Starts, also if the power goes again and again meanwhile.
+    /// Starts the store, retrying when the power fails during startup.
     fn start(&mut self, totals: &mut Totals) -> (RocksStore, Started, BTreeMap<u8, KeyState>) {
         for attempt in 0u64.. {
             if attempt < 3 && self.random.random_ratio(1, 3) {
@@ -197,7 +198,8 @@ impl Node {
         (found, lost)
     }
 
-    /// D32: a start after a loss never goes on with the life before it, and one after a clean stop does.
+    /// Asserts that a start after a power loss begins a new incarnation, and that a start after a clean stop
+    /// does not.
     fn check_life(&mut self, started: &Started, lost: usize) {
         let name = &self.name;
         assert!(
@@ -265,7 +267,7 @@ impl Node {
         }
     }
 
-    /// False: the store has failed.
+    /// Coordinates a write to the key `place`. Returns false if the store has failed.
     async fn coordinate(
         &mut self,
         writer: &Writer,
@@ -285,7 +287,7 @@ impl Node {
             assert!(self.machine.fs.is_failing(), "{}", self.name);
             return false;
         };
-        // It may leave now, before its own sync.
+        // The dot may be sent to other replicas now, before the write is synced.
         let given = self.dots.insert((place, prepared.dot), number);
         assert_eq!(given, None, "{}: {:?} was given twice", self.name, prepared.dot);
         known.entry(place).or_default().merge(&prepared.delta);

@@ -1,8 +1,8 @@
-//! The real writer on the real RocksDB, on a disk that loses power, fails, fills up and corrupts data.
+//! Tests of the real writer and RocksDB on a disk that loses power, fails, fills up and corrupts data.
 //!
-//! `DYNAMO_POWER_LOSSES` and `DYNAMO_BIT_FLIPS` say how often; `DYNAMO_TEST_SEED` says
-//! which. A failure names the seed and the round. The same ones do the same again, except for the timing of
-//! flushes in the background.
+//! `DYNAMO_POWER_LOSSES` and `DYNAMO_BIT_FLIPS` set the number of faults, and `DYNAMO_TEST_SEED` selects
+//! them. A failure reports its seed and round. Runs with the same seed are reproducible, except for the
+//! timing of background flushes.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod errors;

@@ -1,4 +1,4 @@
-//! Bits that flip in the files of a store.
+//! Tests of bit flips in a store's files.
 
 use std::{
     collections::BTreeMap,
@@ -28,18 +28,18 @@ use crate::{
 const KEYS: u8 = 150;
 const THREADS: usize = 8;
 
-/// What became of the flips.
+/// The number of bit flips per outcome.
 #[derive(Debug, Default)]
 struct Totals {
-    /// The store does not open, or takes no write, and is left as it is, for a person to see.
+    /// The store fails to open or rejects writes, and is left in place for an administrator.
     refused: u64,
-    /// It does not open and is set aside.
+    /// The store fails to open and is quarantined.
     set_aside: u64,
-    /// It opens, and reads of some records fail.
+    /// The store opens, but some reads fail.
     failed_reads: u64,
-    /// It opens, and the end is missing, as its sequence number shows.
+    /// The store opens without its latest writes, which its sequence number reveals.
     shorter: u64,
-    /// Nothing is read from there.
+    /// The flipped bit is never read.
     unnoticed: u64,
 }
 
@@ -55,14 +55,15 @@ impl Totals {
     }
 }
 
-/// Guarantee 11: a flipped bit is found, never served. A store with one gives the right bytes or an error, is set aside, or
-/// has less than peers know that it had synced: then it knows, or is told, that it is suspect.
+/// Guarantee 11: a flipped bit is never served. A corrupt store returns correct data or an error, is
+/// quarantined, or recovers less than peers know it had synced. In the last two cases the node detects, or
+/// learns from a peer, that the store is suspect.
 #[test]
 fn a_flipped_bit_is_never_served() {
     let flips = setting("DYNAMO_BIT_FLIPS", explored(500, 150));
     let seed = setting("DYNAMO_TEST_SEED", 1);
     let images = [Image::new(1, 60), Image::new(1, 60), Image::new(2, 300)];
-    // Closing a store whose compaction failed takes RocksDB a second.
+    // Use several threads, because RocksDB takes a second to close a store whose compaction failed.
     let totals = std::thread::scope(|scope| {
         let images = &images;
         let share = |first: u64| {
@@ -113,7 +114,7 @@ fn judge(directory: &Path, history: &History<u8>, synced: u64, what: &str, total
         totals.refused += 1;
         return;
     };
-    // A compaction in the background may have met the flip already, and then nothing is written any more.
+    // A background compaction may already have hit the corruption, after which all writes fail.
     let Ok(started) = durable::start(&store, 99, "") else {
         totals.refused += 1;
         return;
@@ -138,7 +139,7 @@ fn judge(directory: &Path, history: &History<u8>, synced: u64, what: &str, total
     let right = found.iter().all(|(key, read)| is_right(read, expected.get(key)));
     let failed = found.values().any(Result::is_err);
     if !right {
-        // Peers remember what it had announced as synced; see `Started::recovered`.
+        // Peers remember the position that the node announced as synced; see `Started::recovered`.
         assert!(
             started.recovered < synced,
             "{what}: {} of {synced} recovered",
@@ -154,7 +155,7 @@ fn judge(directory: &Path, history: &History<u8>, synced: u64, what: &str, total
     check_listing(&store, &found, what);
 }
 
-/// A listing shows what single reads show, or fails.
+/// Asserts that a scan either fails or agrees with the point reads in `found`.
 fn check_listing(store: &RocksStore, found: &BTreeMap<u8, Found>, what: &str) {
     let limit = ScanLimit {
         entries: 1000,
@@ -173,7 +174,8 @@ fn check_listing(store: &RocksStore, found: &BTreeMap<u8, Found>, what: &str) {
     }
 }
 
-/// The files of a store with tables, a log and a manifest that was killed; and what was synced.
+/// The files (SST files, write-ahead log, manifest) of a killed store, with its write history and synced
+/// position.
 struct Image {
     files: Vec<(String, Vec<u8>)>,
     history: History<u8>,
@@ -181,8 +183,8 @@ struct Image {
 }
 
 impl Image {
-    /// With so many starts after the first, and so many writes in each life. Few leave one table for a space, many as many
-    /// as are compacted at the next start.
+    /// Builds an image with `restarts` restarts and `writes` writes per run. Few writes leave one SST file
+    /// per key space, and many leave enough to trigger a compaction at the next start.
     fn new(restarts: u64, writes: u64) -> Self {
         let directory = scratch();
         let mut random = StdRng::seed_from_u64(writes);
@@ -219,7 +221,7 @@ impl Image {
     }
 }
 
-/// The files that hold data or say which do.
+/// Returns the non-empty data and metadata files, as (name, contents).
 fn files(data: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(data).unwrap() {

@@ -1,4 +1,4 @@
-//! Ways to nodes.
+//! gRPC channels to nodes.
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -6,7 +6,8 @@ use dynamo_client::Dial;
 use dynamo_tls::Credentials;
 use tonic::transport::Channel;
 
-/// In plaintext, or with the TLS of a folder of credentials; its token stays where it is.
+/// Opens a plaintext channel, or a TLS channel if a `credentials` directory is given. The directory's token
+/// is not sent.
 pub(crate) fn channel(address: SocketAddr, credentials: Option<&Path>) -> Channel {
     let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
     let Some(folder) = credentials else {

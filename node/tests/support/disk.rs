@@ -1,4 +1,5 @@
-//! This computer, with stores whose disk seems to behave otherwise. Everything else is as users have it.
+//! A host that wraps the real stores to simulate different disk behavior. Everything else is as in
+//! production.
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc};
 
@@ -16,9 +17,9 @@ use tokio::net::TcpStream;
 pub(crate) struct Disk {
     /// See [`Store::blocks`].
     pub(crate) blocks: bool,
-    /// Whether the record with this key is in no cache.
+    /// Returns true if the record with this key is not cached.
     pub(crate) is_cold: fn(&[u8]) -> bool,
-    /// What a read of such a record waits for.
+    /// Called to block a read of an uncached record.
     pub(crate) wait: fn(),
 }
 

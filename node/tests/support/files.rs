@@ -1,4 +1,4 @@
-//! Copies of data folders.
+//! Helpers for copying data directories.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Signs tokens of service accounts, as an API server does.
+//! Signs service account tokens, as the Kubernetes API server does.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::{
@@ -9,11 +9,11 @@ use ring::{
 };
 use serde_json::{Value, json};
 
-/// With the curve of its key.
+/// A token issuer: an ECDSA key pair and the name of its curve.
 pub(crate) struct Issuer(EcdsaKeyPair, &'static str);
 
 impl Issuer {
-    /// `curve`: P-256 or P-384.
+    /// Generates a key on `curve`, which is `P-256` or `P-384`.
     pub(crate) fn new(curve: &'static str) -> Self {
         let random = SystemRandom::new();
         let algorithm = match curve {
@@ -27,7 +27,7 @@ impl Issuer {
         )
     }
 
-    /// The public key, as it is published (RFC 7517).
+    /// Returns the public key as a JWK (RFC 7517).
     pub(crate) fn jwk(&self, id: &str) -> Value {
         let point = self.0.public_key().as_ref();
         let (x, y) = point[1..].split_at(point.len() / 2);

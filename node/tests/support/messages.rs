@@ -1,4 +1,4 @@
-//! What is said to nodes, and what their answers say.
+//! Helpers for building requests and inspecting responses.
 
 use bytes::Bytes;
 use dynamo_proto::v1;
@@ -21,7 +21,7 @@ pub(crate) fn put(key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
     }
 }
 
-/// As a request's field.
+/// Returns `count` as the value of a request's quorum field.
 #[allow(clippy::unnecessary_wraps, reason = "the field is optional")]
 pub(crate) fn count(count: u32) -> Option<v1::Replicas> {
     Some(v1::Replicas {
@@ -29,7 +29,7 @@ pub(crate) fn count(count: u32) -> Option<v1::Replicas> {
     })
 }
 
-/// The values that were found, ascending.
+/// Returns the values in a get response, sorted.
 pub(crate) fn values(response: &v1::GetResponse) -> Vec<String> {
     let versions = response.versions.iter();
     let mut values: Vec<_> = versions
@@ -39,13 +39,13 @@ pub(crate) fn values(response: &v1::GetResponse) -> Vec<String> {
     values
 }
 
-/// The code and the reason of a failure; no reason if it is not the node's own word.
+/// Returns an error's status code and reason. The reason is empty if the error did not come from the node.
 pub(crate) fn why(status: &Status) -> (Code, String) {
     let info: Option<tonic_types::pb::ErrorInfo> = detail(status, "google.rpc.ErrorInfo");
     (status.code(), info.unwrap_or_default().reason)
 }
 
-/// A typed detail of a failure.
+/// Decodes the error detail with the protobuf type `name`, if present.
 pub(crate) fn detail<M: prost::Message + Default>(status: &Status, name: &str) -> Option<M> {
     let rich = tonic_types::pb::Status::decode(status.details()).unwrap();
     let any = rich

@@ -1,17 +1,17 @@
-//! Waits for what is to come true, with a deadline.
+//! Helpers that poll for a condition with a deadline.
 
 use std::time::Duration;
 
 use tonic::Status;
 
-/// For whatever is waited for. A node that starts elsewhere and finds nobody asks for a minute before it goes
-/// on. `DYNAMO_TEST_DEADLINE_S` allows more where there are more keys than usual.
+/// Returns the timeout for all waits. The default exceeds the minute for which a node at a new address probes
+/// for peers before it proceeds. Set `DYNAMO_TEST_DEADLINE_S` to allow more time for runs with more keys.
 pub(crate) fn deadline() -> Duration {
     let seconds = std::env::var("DYNAMO_TEST_DEADLINE_S");
     Duration::from_secs(seconds.map_or(90, |seconds| seconds.parse().unwrap()))
 }
 
-/// Waits for a condition; fails with its name after the deadline.
+/// Polls until `condition` is true. Panics with `what` after the deadline.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let met = async {
         while !condition().await {
@@ -25,7 +25,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: i
     );
 }
 
-/// Waits until a request is answered; fails with what it was for and the last refusal after the deadline.
+/// Retries `request` until it succeeds. Panics with `what` and the last error after the deadline.
 pub(crate) async fn until_ok<T, F: Future<Output = Result<T, Status>>>(
     what: &str,
     mut request: impl FnMut() -> F,

@@ -1,8 +1,8 @@
-//! Disruption budgets, as Kubernetes' controller counts them and its evictions heed them.
+//! PodDisruptionBudgets, as the Kubernetes disruption controller computes them and evictions enforce them.
 
 use serde_json::{Value, json};
 
-/// A selector chooses an object with these labels.
+/// Returns true if the label selector matches `labels`.
 pub(crate) fn selects(selector: &Value, labels: &Value) -> bool {
     let wanted = selector["matchLabels"].as_object().into_iter().flatten();
     let rules = selector["matchExpressions"].as_array().into_iter().flatten();
@@ -14,13 +14,13 @@ pub(crate) fn selects(selector: &Value, labels: &Value) -> bool {
         })
 }
 
-/// The readiness probe of a pod succeeds.
+/// Returns true if the pod's Ready condition is true.
 pub(crate) fn ready(pod: &Value) -> bool {
     let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
     conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// What the controller says about a budget.
+/// Computes a budget's status, as the disruption controller does.
 pub(crate) fn status(budget: &Value, pods: &[Value], sets: &[Value]) -> Value {
     let spec = &budget["spec"];
     let chosen = |pod: &&Value| selects(&spec["selector"], &pod["metadata"]["labels"]);
@@ -34,7 +34,7 @@ pub(crate) fn status(budget: &Value, pods: &[Value], sets: &[Value]) -> Value {
     let (expected, desired) = if let Some(available) = spec["minAvailable"].as_i64() {
         (number(chosen.len()), available)
     } else {
-        // Replicas of all that control a chosen pod, whether they are chosen or not.
+        // Sum the replicas of every StatefulSet that controls a selected pod, including its unselected pods.
         let controls = |set: &&Value| {
             let uid = &set["metadata"]["uid"];
             let mut pods = chosen.iter();

@@ -1,5 +1,5 @@
-//! What the fake nodes have of their data. An emptied volume is filled again from those of others: that takes time, and enough
-//! others that are whole. Where too few are left, they wait for each other, until somebody accepts the loss.
+//! Data loss and recovery on the fake nodes. An emptied volume is rebuilt from other replicas, which takes
+//! time and requires enough intact replicas. If too few remain, recovery blocks until the loss is accepted.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -14,20 +14,21 @@ use crate::{
     rings::read,
 };
 
-/// Turns of Kubernetes in which a member gets all of its data back: more than a pod needs to start.
+/// Kubelet turns that a member needs to recover all its data. This is longer than a pod takes to start.
 pub const REBUILD_TURNS: u32 = 4;
 
-/// W, which the clusters of these tests leave at a majority.
+/// Returns the write quorum W, which these tests leave at a majority.
 fn quorum(factor: u32) -> usize {
     (factor / 2 + 1) as usize
 }
 
-/// Of how many others a member needs everything: any W replicas include one of them.
+/// Returns the number of other replicas that a member must recover from, so that every write quorum includes
+/// one of them.
 fn sources(factor: u32) -> usize {
     (factor as usize + 1 - quorum(factor)).min(factor as usize - 1)
 }
 
-/// The members that have a replica of each partition.
+/// Returns the primaries of each partition.
 fn holders(placement: &Placement) -> impl Iterator<Item = Vec<&str>> {
     let members = placement.ring().members();
     (0..placement.ring().partitions()).map(|partition| {
@@ -39,18 +40,18 @@ fn holders(placement: &Placement) -> impl Iterator<Item = Vec<&str>> {
 }
 
 impl Nodes {
-    /// Members take longer to get their data back, as with much of it.
+    /// Sets the number of kubelet turns that a rebuild takes, to simulate a large data set.
     pub fn rebuild_takes(&self, turns: u32) {
         self.0.lock().unwrap().rebuild_turns = turns;
     }
 
-    /// Nodes of a release that says nothing of other members' data.
+    /// Simulates nodes of an older release, which do not report cluster-wide availability.
     pub fn are_older(&self) {
         self.0.lock().unwrap().older = true;
     }
 
-    /// Claims with these UIDs are all that there are: what was on others is gone. Panics if that was the last whole copy of
-    /// anything.
+    /// Destroys all volumes except those of the PVCs with these UIDs. Panics if that destroys the last intact
+    /// replica of any partition.
     pub fn keep_volumes(&self, claims: &BTreeSet<String>) {
         let mut state = self.0.lock().unwrap();
         let Some(placement) = state.newest().and_then(|ring| read(&ring).ok()) else {
@@ -69,12 +70,12 @@ impl Nodes {
         }
     }
 
-    /// Members whose volumes have all that they should.
+    /// Returns the members whose volumes have all their data.
     pub fn whole(&self) -> BTreeSet<String> {
         self.0.lock().unwrap().whole()
     }
 
-    /// Somebody has accepted a loss, so many times.
+    /// Returns how many times a data loss has been accepted.
     pub fn losses_accepted(&self) -> u32 {
         self.0.lock().unwrap().losses_accepted
     }
@@ -93,7 +94,7 @@ impl State {
             .collect()
     }
 
-    /// Partitions that a member holds and lacks.
+    /// Returns the number of partitions that the member replicates but has not recovered yet.
     pub(super) fn suspect(volume: &Volume) -> u32 {
         let (Some(ring), Some((_, member, _))) = (&volume.ring, &volume.identity) else {
             return 0;
@@ -106,7 +107,7 @@ impl State {
         u32::try_from(held.count()).unwrap()
     }
 
-    /// A turn passes for those who get their data back from others.
+    /// Advances all rebuilds by one turn.
     pub(super) fn rebuild(&mut self) {
         let Some(placement) = self.newest().and_then(|ring| read(&ring).ok()) else {
             return;
@@ -127,7 +128,7 @@ impl State {
         }
     }
 
-    /// What a node says of the whole cluster, as it sees all members.
+    /// Returns the cluster-wide availability that a node reports, or `None` for an older release.
     pub(super) fn availability(&self, ring: &Arc<Ring>) -> Option<pb::Availability> {
         if self.older {
             return None;

@@ -1,5 +1,5 @@
-//! What may happen to the calls of an operator, to the API server and to nodes: a layer under its client, and a word for
-//! every call to a node. Calls are counted, so that a test can name one.
+//! Fault injection for an operator's calls. API server calls pass through a tower layer, and calls to nodes
+//! use [`Faults::fate`] directly. Calls are numbered, so that a test can target a specific one.
 
 use std::{
     fmt,
@@ -15,41 +15,41 @@ use tower::{BoxError, Layer, Service};
 
 use crate::api_server::VERSIONS_OLD;
 
-/// What becomes of a call.
+/// The outcome of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fate {
-    /// It is answered.
+    /// The call is executed and its response is delivered.
     #[default]
     Answered,
-    /// The operator dies before it arrives. From then on nothing gets through.
+    /// The operator crashes before the call arrives. All later calls fail too.
     DiesBefore,
-    /// It is done, and the operator dies before it hears of it.
+    /// The call is executed, but the operator crashes before it receives the response.
     DiesAfter,
-    /// It is done, and the answer is lost: a time-out.
+    /// The call is executed, but the response is lost and the call times out.
     AnswerLost,
-    /// It is not done, with this HTTP status; a node is silent then.
+    /// The call is rejected with this HTTP status. For a call to a node, the node does not respond.
     Refused(u16),
-    /// A read is answered as so many versions ago. Only the simulated API server knows them.
+    /// The read is stale by this many versions. Only the simulated API server supports this.
     Old(u8),
 }
 
-/// When an operator dies.
+/// When an operator crashes, relative to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
-    /// Before a call arrives.
+    /// Before the call arrives.
     Before,
-    /// After it is done.
+    /// After the call is executed.
     After,
 }
 
 /// One call of an operator.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Its number among all, from 0.
+    /// The index among all calls, from 0.
     pub number: usize,
-    /// Its number among those that change something, if it is one.
+    /// The index among writes, or `None` for a read.
     pub write: Option<usize>,
-    /// Method and path, or what is asked of which node.
+    /// The HTTP method and path, or the node operation and the node's address.
     pub what: String,
 }
 
@@ -63,11 +63,11 @@ struct State {
     dead: bool,
 }
 
-/// The calls of one operator, and what becomes of them; clones are the same.
+/// The call log and fault schedule of one operator. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Faults(Arc<Mutex<State>>);
 
-/// Nothing gets through.
+/// The error for all calls of an operator that has crashed.
 #[derive(Debug)]
 pub struct Dead;
 
@@ -80,7 +80,7 @@ impl fmt::Display for Dead {
 impl std::error::Error for Dead {}
 
 impl Faults {
-    /// Calls end as `fates` says.
+    /// Creates a schedule in which `fates` decides each call's outcome.
     pub fn new(fates: impl FnMut(&Call) -> Fate + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(State {
             fates: Some(Box::new(fates)),
@@ -88,7 +88,7 @@ impl Faults {
         })))
     }
 
-    /// This becomes of the nth write, counted from 0.
+    /// Applies `fate` to the nth write, counted from 0.
     pub fn at_write(write: usize, fate: Fate) -> Self {
         Self::new(move |call| {
             if call.write == Some(write) {
@@ -99,7 +99,7 @@ impl Faults {
         })
     }
 
-    /// This becomes of the nth call, counted from 0.
+    /// Applies `fate` to the nth call, counted from 0.
     pub fn at_call(number: usize, fate: Fate) -> Self {
         Self::new(move |call| {
             if call.number == number {
@@ -110,7 +110,7 @@ impl Faults {
         })
     }
 
-    /// Dies at the nth write, counted from 0.
+    /// Crashes the operator at the nth write, counted from 0.
     pub fn dying_at(write: usize, when: When) -> Self {
         Self::at_write(
             write,
@@ -121,30 +121,30 @@ impl Faults {
         )
     }
 
-    /// The operator is no more.
+    /// Returns true if the operator has crashed.
     pub fn dead(&self) -> bool {
         self.0.lock().unwrap().dead
     }
 
-    /// All calls until now.
+    /// Returns all calls so far.
     pub fn calls(&self) -> Vec<Call> {
         self.0.lock().unwrap().calls.clone()
     }
 
-    /// Those that change something.
+    /// Returns the descriptions of all writes so far.
     pub fn writes(&self) -> Vec<String> {
         self.0.lock().unwrap().writes.clone()
     }
 
-    /// Nothing goes wrong any more. The dead stay dead.
+    /// Stops injecting faults. A crashed operator stays dead.
     pub fn end(&self) {
         self.0.lock().unwrap().fates = None;
     }
 
-    /// Counts a call, and says what becomes of it.
+    /// Records a call and returns its outcome.
     ///
     /// # Errors
-    /// If the operator is dead, or dies before it.
+    /// If the operator has already crashed, or crashes before this call.
     pub fn fate(&self, what: String, writes: bool) -> Result<Fate, Dead> {
         let mut state = self.0.lock().unwrap();
         if state.dead {
@@ -167,7 +167,7 @@ impl Faults {
         Ok(fate)
     }
 
-    /// The operator dies now.
+    /// Crashes the operator now.
     pub fn die(&self) {
         self.0.lock().unwrap().dead = true;
     }
@@ -184,7 +184,7 @@ impl<S> Layer<S> for Faults {
     }
 }
 
-/// See [`Faults`].
+/// The service that the [`Faults`] layer wraps around an API client.
 #[derive(Clone)]
 pub struct Faulty<S> {
     inner: S,

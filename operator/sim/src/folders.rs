@@ -1,4 +1,5 @@
-//! The folders of certificates of fake nodes: read as real nodes read them, and tried out on each other.
+//! The TLS directories of the fake nodes. They are loaded with the real node's code, and verified with real
+//! handshakes between nodes.
 
 use std::{collections::BTreeMap, fmt, io, net::IpAddr, sync::Arc};
 
@@ -14,17 +15,17 @@ use dynamo_tls::{
 
 use crate::world::{Operator, World, now};
 
-/// What a node has read, and what it goes by.
+/// A node's TLS directory: the files last read, and the configuration in effect.
 #[derive(Clone, Default)]
 pub struct Folder {
     files: Files,
     loaded: Option<Arc<Loaded>>,
     rejected: String,
-    /// Who comes to the node without TLS.
+    /// Clients that connect to the node without TLS.
     pub(crate) plaintext_clients: Vec<PlaintextClient>,
 }
 
-/// The clock of tests.
+/// The simulated clock, for certificate validation.
 #[derive(Debug)]
 struct Clock;
 
@@ -44,7 +45,7 @@ impl fmt::Debug for Folder {
 }
 
 impl Folder {
-    /// It holds something else now. A bad folder changes nothing.
+    /// Loads new directory contents. Invalid contents leave the previous configuration in effect.
     pub(crate) fn read(&mut self, files: &Files) {
         self.files.clone_from(files);
         match Loaded::new(files, &(Arc::new(Clock) as Arc<dyn TimeProvider>)) {
@@ -53,7 +54,7 @@ impl Folder {
         }
     }
 
-    /// It holds this.
+    /// Returns true if the directory contains exactly these files.
     pub(crate) fn holds(&self, files: &Files) -> bool {
         self.files == *files
     }
@@ -74,7 +75,7 @@ impl Folder {
         }
     }
 
-    /// The step that it goes by; `None` while it never had a good folder.
+    /// Returns the TLS rollout step in effect, or `None` if the directory has never been valid.
     pub(crate) fn step(&self) -> Option<TlsStep> {
         self.loaded.as_ref().map(|loaded| loaded.policy.step)
     }
@@ -84,7 +85,7 @@ impl Folder {
     }
 }
 
-/// A handshake, with a certificate at both ends.
+/// Performs a mutual TLS handshake.
 async fn shake(dial: &Arc<ClientConfig>, node: &Loaded) -> io::Result<()> {
     let (here, there) = tokio::io::duplex(1 << 16);
     let accept = TlsAcceptor::from(node.peers.clone()).accept(there);
@@ -93,7 +94,7 @@ async fn shake(dial: &Arc<ClientConfig>, node: &Loaded) -> io::Result<()> {
     accepted.map(drop)
 }
 
-/// The operator reaches a node with this folder, or none.
+/// Checks whether the operator can connect to a node. `folder` is `None` if the node has no TLS directory.
 pub(crate) async fn admits(
     ip: IpAddr,
     folder: Option<&Folder>,
@@ -120,8 +121,8 @@ pub(crate) async fn admits(
 }
 
 impl World {
-    /// Passes and turns of Kubernetes until all nodes go by this step and by the newest content, and nothing
-    /// is left to do; or the operator is dead. `None` is plaintext.
+    /// Alternates reconcile passes and kubelet turns until all nodes have reached `step` with the latest
+    /// certificates and no work remains, or until the operator crashes. `None` means plaintext.
     pub async fn reach(&self, operator: &Operator, step: Option<TlsStep>) {
         for _ in 0..80 {
             let writes = operator.faults.writes().len();
@@ -143,15 +144,15 @@ impl World {
     }
 }
 
-/// What becomes of a call.
+/// The result of a connection attempt.
 pub(crate) enum Admitted {
     Yes,
     No(String),
-    /// The node speaks no TLS, and would have to.
+    /// The operator requires TLS, but the node does not have it configured.
     NoTls,
 }
 
-/// Who of these nodes could not speak to whom; empty if all can.
+/// Describes each pair of nodes that cannot connect. Returns an empty list if all can.
 pub(crate) async fn misunderstandings(folders: &BTreeMap<String, Option<Folder>>) -> Vec<String> {
     let mut found = Vec::new();
     for (caller, from) in folders {

@@ -1,5 +1,5 @@
-//! What StatefulSet controller, scheduler, kubelet and garbage collector do, as far as the operator sees it: one turn
-//! after the other, no time of its own.
+//! Simulates the StatefulSet controller, scheduler, kubelet and garbage collector, as far as the operator can
+//! observe them. The simulation has no clock and advances in explicit steps, called turns.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,36 +26,37 @@ use crate::{api_server::merge, budgets, nodes::Nodes, resize};
 
 type Claims = BTreeMap<String, PersistentVolumeClaim>;
 
-/// Kubernetes, but for its API server, in one namespace.
+/// The simulated Kubernetes components other than the API server, for one namespace.
 #[derive(Clone)]
 pub struct Kubelet {
-    /// With all rights.
+    /// A client with full permissions.
     pub client: Client,
-    /// Where.
+    /// The simulated namespace.
     pub namespace: String,
-    /// What runs in the pods.
+    /// The fake Dynamo nodes that run in the pods.
     pub nodes: Nodes,
-    /// Pods for which the scheduler finds no k8s node, though their claims exist.
+    /// Pods that cannot be scheduled, although their PVCs exist.
     pub unschedulable: Names,
-    /// Pods on k8s nodes of which nobody hears any more: those that are deleted end never.
+    /// Pods on unreachable Kubernetes nodes. If deleted, they never finish terminating.
     pub unheard: Names,
-    /// Pods that a quota, an admission webhook or a security policy is against.
+    /// Pods that a quota, an admission webhook or a security policy rejects.
     pub refused: Names,
     /// Pods whose Kubernetes node has no spare CPU, so that the kubelet defers a resize.
     pub on_full_hosts: Names,
-    /// Storage classes that nobody provides.
+    /// Storage classes that have no provisioner.
     pub unknown_classes: Names,
-    /// Claims that a person has deleted, rightly or not: their volumes go though a ring lists the members.
+    /// PVCs that a user has deleted, possibly by mistake. Their volumes may be removed although a ring lists
+    /// their members.
     pub given_up: Names,
-    /// A running pod has got another content of its Secret in this turn. Others wait for the next one: nobody
-    /// gets it at the same time.
+    /// Whether a running pod has received a Secret update in this turn. At most one does per turn, so that
+    /// updates reach pods at different times.
     brought: Arc<AtomicBool>,
 }
 
 type Names = Arc<Mutex<BTreeSet<String>>>;
 
 impl Kubelet {
-    /// Of a namespace in which nothing runs yet.
+    /// Creates the simulation for an empty namespace.
     pub fn new(client: Client, namespace: String, nodes: Nodes) -> Self {
         Self {
             client,
@@ -88,7 +89,7 @@ impl Kubelet {
         self.api().list(&ListParams::default()).await.unwrap().items
     }
 
-    /// Ends pods that are being deleted, makes missing ones, and reports on all.
+    /// Runs one turn: removes terminating pods, creates missing ones, and updates all statuses.
     pub async fn turn(&self) {
         self.nodes.tick();
         self.brought.store(false, Ordering::Relaxed);
@@ -126,7 +127,7 @@ impl Kubelet {
         assert!(misunderstandings.is_empty(), "{misunderstandings:#?}");
     }
 
-    /// What belonged to a StatefulSet that was to go without its pods is nobody's now.
+    /// Orphans the pods of StatefulSets that were deleted with the `Orphan` propagation policy.
     async fn free_orphans(&self) {
         let params = PatchParams::default();
         for set in self.list::<StatefulSet>().await {
@@ -154,7 +155,7 @@ impl Kubelet {
         }
     }
 
-    /// A StatefulSet takes pods that have its labels and are nobody's.
+    /// Makes the StatefulSet adopt a matching pod that has no owner.
     async fn adopted(&self, set: &StatefulSet, pod: Pod) -> Pod {
         if !pod.owner_references().is_empty() {
             return pod;
@@ -176,7 +177,8 @@ impl Kubelet {
         }
     }
 
-    /// Its StatefulSet has fewer pods now, or is gone. K6: then no ring may list its member.
+    /// Returns true if the pod's StatefulSet was scaled in below its ordinal or deleted. Asserts that no ring
+    /// lists the pod's member, unless the cluster is stopped.
     fn surplus(&self, pod: &Pod, sets: &[StatefulSet], stopped: bool) -> bool {
         let name = pod.name_any();
         let Some(owner) = pod
@@ -200,8 +202,8 @@ impl Kubelet {
         true
     }
 
-    /// Claims that are being deleted go once no pod uses them. K9, K10: then no ring may list the member, or its volume is
-    /// lost. Returns those that are left.
+    /// Removes terminating PVCs that no pod uses, and returns the remaining PVCs. Asserts that no ring lists
+    /// a removed PVC's member, unless the PVC is unbound, lost or deleted by a user.
     async fn end_claims(&self, pods: &BTreeMap<String, Pod>) -> Claims {
         let mut left = Claims::new();
         for claim in self.list::<PersistentVolumeClaim>().await {
@@ -229,7 +231,7 @@ impl Kubelet {
         left
     }
 
-    /// The pod is gone at once.
+    /// Removes a pod immediately.
     pub async fn end(&self, pod: &Pod) {
         if let Some(ip) = ip_of(pod) {
             self.nodes.stop(ip);
@@ -252,7 +254,7 @@ impl Kubelet {
         if refused {
             return None;
         }
-        // A volume that is made anew is made where its pod can run.
+        // A new volume is provisioned where its pod can be scheduled.
         if found.is_none() {
             self.unschedulable.lock().unwrap().remove(name);
             let mut claim = spec["volumeClaimTemplates"][0].clone();
@@ -281,7 +283,7 @@ impl Kubelet {
         Some(pods.create(&PostParams::default(), &pod).await.unwrap())
     }
 
-    /// The word of the controller about a pod that it was to create.
+    /// Emits the StatefulSet controller's event about the creation of a pod.
     async fn tell(&self, set: &StatefulSet, pod: &str, refused: bool) {
         let set_name = set.name_any();
         let end = if refused {
@@ -306,7 +308,7 @@ impl Kubelet {
         events.create(&PostParams::default(), &event).await.unwrap();
     }
 
-    /// A claim has a volume, if somebody provides its class: of the size that it asks for, then and later.
+    /// Binds or expands a PVC to its requested size. Returns false if its storage class has no provisioner.
     async fn provided(&self, claim: &PersistentVolumeClaim) -> bool {
         let spec = claim.spec.as_ref().unwrap();
         let unknown = self.unknown_classes.lock().unwrap().clone();
@@ -350,7 +352,7 @@ impl Kubelet {
         }
         let waited = condition(pod, "SchedulingGated");
         if spec.node_name.is_none() && waited {
-            // Only the simulated API server lets anybody but the scheduler do that.
+            // Only the simulated API server allows setting `nodeName` with a patch.
             let selector = serde_json::to_value(&spec.node_selector).unwrap();
             let host = self.schedule(&selector).await;
             let placed = Patch::Merge(json!({"spec": {"nodeName": host}, "status": {"conditions": null}}));
@@ -405,8 +407,8 @@ impl Kubelet {
         self.say(pod, status).await;
     }
 
-    /// The pod's folder holds what its Secret does: at its start, and later when it is its turn. False if the
-    /// pod cannot start, because there is no such Secret.
+    /// Syncs the pod's TLS directory with its Secret: at pod start, and afterwards for one running pod per
+    /// turn. Returns false if the pod cannot start because the Secret is missing.
     async fn bring_secret(&self, pod: &Pod, ip: IpAddr, known: bool) -> bool {
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let Some(secret) = volumes.find_map(|volume| volume.secret.as_ref()?.secret_name.as_ref()) else {
@@ -426,7 +428,7 @@ impl Kubelet {
         true
     }
 
-    /// Writes a status, unless it says so already.
+    /// Patches an object's status, unless that would change nothing.
     async fn say<K>(&self, object: &K, status: Value)
     where
         K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
@@ -450,7 +452,7 @@ impl Kubelet {
             .unwrap();
     }
 
-    /// Deletes what a DynamoCluster that is gone owned, as the garbage collector does.
+    /// Deletes the dependents of a deleted DynamoCluster, as the garbage collector does.
     pub async fn collect_garbage(&self, owner_uid: &str) {
         let now = DeleteParams::default().grace_period(0);
         for set in self.list::<StatefulSet>().await {
@@ -494,7 +496,7 @@ impl Kubelet {
                     .delete(&object.name_any(), &DeleteParams::default())
                     .await
                     .unwrap();
-                // No pod uses a claim any more: its protection ends.
+                // No pod uses the PVC any more, so remove its protection finalizer.
                 let free = Patch::Merge(json!({"metadata": {"finalizers": null}}));
                 if self
                     .api::<K>()
@@ -514,12 +516,12 @@ impl Kubelet {
     }
 }
 
-/// Its address, once it has one.
+/// Returns the pod's IP address, if it has one.
 pub fn ip_of(pod: &Pod) -> Option<IpAddr> {
     pod.status.as_ref()?.pod_ip.as_deref()?.parse().ok()
 }
 
-/// The scheduler's last word about a pod has this reason.
+/// Returns true if one of the pod's conditions has this reason.
 fn condition(pod: &Pod, reason: &str) -> bool {
     let status = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     status
@@ -533,7 +535,7 @@ fn owner(set: &StatefulSet) -> Value {
     })
 }
 
-/// Another number each time.
+/// Returns a number that is unique within the process.
 fn next() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)

@@ -1,11 +1,16 @@
-//! Kubernetes and Dynamo nodes in memory, for tests of the operator: one thread, no time of its own, thousands of runs a minute.
+//! An in-memory simulation of Kubernetes and Dynamo nodes for operator tests. It is single-threaded, has no
+//! clock of its own, and does thousands of runs per minute.
 //!
-//! Modules in reading order: [`api_server`], which answers a `kube::Client` as the real one does, as far as
-//! the operator and [`kubelet`] ask it; [`kubelet`], what Kubernetes does with StatefulSets; [`nodes`],
-//! [`rings`] and [`folders`], Dynamo nodes that keep their volumes; [`faults`], what may happen to any of an
-//! operator's calls; [`world`], a namespace with all of them.
+//! Modules in reading order:
 //!
-//! All but [`api_server`] work on a real API server just as well: the operator's tests do both.
+//! - [`api_server`] serves a `kube::Client` like the real API server, for the requests of the operator and
+//!   [`kubelet`].
+//! - [`kubelet`] simulates how Kubernetes runs StatefulSets.
+//! - [`nodes`], [`rings`] and [`folders`] are fake Dynamo nodes with persistent volumes.
+//! - [`faults`] injects faults into the operator's calls.
+//! - [`world`] combines all of these in one namespace.
+//!
+//! Everything except [`api_server`] also works against a real API server. The operator's tests use both.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! Fake Dynamo nodes: what a node keeps is in its volume, known by the claim's UID, and outlives pods and addresses.
+//! Fake Dynamo nodes. A node's persistent state is in its volume, which is keyed by the PVC's UID and
+//! outlives pods and addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,36 +22,37 @@ use crate::{
     rings::{self, Changes},
 };
 
-/// What a node keeps.
+/// A node's persistent state.
 #[derive(Clone, Debug, Default)]
 pub struct Volume {
     /// Cluster, member and zone.
     pub identity: Option<(ClusterId, String, String)>,
-    /// The ring that serves, as far as it knows.
+    /// The node's view of the current ring.
     pub ring: Option<Arc<Ring>>,
-    /// Kept for others.
+    /// Number of hints stored for other members.
     pub hints: u64,
-    /// Live data.
+    /// Size of the live data.
     pub data_bytes: u64,
-    /// Turns until it has got back what it lacks; 0: it is whole.
+    /// Kubelet turns left until the data is recovered; 0 if it is intact.
     pub lacks: u32,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) volumes: BTreeMap<String, Volume>,
-    /// Address of a running pod -> UID of its claim.
+    /// The PVC UID of each running pod, by pod address.
     running: BTreeMap<IpAddr, String>,
-    /// Of running nodes that have a folder of certificates and know what it is.
+    /// The TLS directories of the running nodes that have one mounted and support it.
     folders: BTreeMap<IpAddr, Folder>,
     cut_off: BTreeSet<IpAddr>,
     rings_minted: BTreeSet<(ClusterId, u64)>,
     bootstraps: u32,
-    /// Changes of the ring that are under way, and what the test wants of them.
+    /// Ring transitions in progress, and the test's controls for them.
     pub(super) changes: Changes,
-    /// Policies of buckets, by name.
+    /// Bucket policies, by name.
     buckets: BTreeMap<String, pb::Bucket>,
-    /// Members that have had data once: who joins again, and is in the ring, has lost them.
+    /// Members that have had data. If such a member joins again while it is in the ring, it has lost its
+    /// data.
     known: BTreeSet<(ClusterId, String)>,
     /// See [`Nodes::rebuild_takes`].
     pub(super) rebuild_turns: u32,
@@ -78,26 +80,26 @@ impl Default for State {
     }
 }
 
-/// All nodes of a world; clones are the same.
+/// All fake nodes of a simulation. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Nodes(pub(super) Arc<Mutex<State>>);
 
 impl Nodes {
-    /// A pod runs with this claim.
+    /// Starts a node at `ip` on the volume of this PVC.
     pub fn start(&self, ip: IpAddr, claim_uid: &str) {
         let mut state = self.0.lock().unwrap();
         state.volumes.entry(claim_uid.into()).or_default();
         state.running.insert(ip, claim_uid.into());
     }
 
-    /// It runs no more.
+    /// Stops the node at `ip`.
     pub fn stop(&self, ip: IpAddr) {
         let mut state = self.0.lock().unwrap();
         state.running.remove(&ip);
         state.folders.remove(&ip);
     }
 
-    /// Its folder of certificates holds this. True if that is new.
+    /// Sets the contents of the node's TLS directory. Returns true if they changed.
     pub fn read_folder(&self, ip: IpAddr, files: &Files) -> bool {
         let mut state = self.0.lock().unwrap();
         let folder = state.folders.entry(ip).or_default();
@@ -108,14 +110,14 @@ impl Nodes {
         new
     }
 
-    /// The steps that nodes go by, one for each that runs; `None` for those without certificates.
+    /// Returns each running node's TLS rollout step, or `None` for a node without certificates.
     pub fn steps(&self) -> Vec<Option<TlsStep>> {
         let state = self.0.lock().unwrap();
         let folders = state.running.keys().map(|ip| state.folders.get(ip));
         folders.map(|folder| folder.and_then(Folder::step)).collect()
     }
 
-    /// These clients come without TLS, to every node that knows what that is.
+    /// Makes every node with a TLS directory report plaintext clients at these addresses.
     pub fn come_without_tls(&self, addresses: &[&str]) {
         let clients: Vec<pb::PlaintextClient> = addresses
             .iter()
@@ -129,7 +131,7 @@ impl Nodes {
         }
     }
 
-    /// Who of the running nodes could not speak to whom; empty if all can.
+    /// Describes each pair of running nodes that cannot connect. Returns an empty list if all can.
     pub async fn misunderstandings(&self) -> Vec<String> {
         let folders: BTreeMap<String, Option<Folder>> = {
             let state = self.0.lock().unwrap();
@@ -141,53 +143,53 @@ impl Nodes {
         misunderstandings(&folders).await
     }
 
-    /// A node that nobody reaches, though it runs.
+    /// Makes a running node unreachable.
     pub fn cut_off(&self, ip: IpAddr) {
         self.0.lock().unwrap().cut_off.insert(ip);
     }
 
-    /// Everybody is reached again.
+    /// Makes all nodes reachable again.
     pub fn heal(&self) {
         self.0.lock().unwrap().cut_off.clear();
     }
 
-    /// Puts something else on a volume.
+    /// Replaces the contents of a volume.
     pub fn set_volume(&self, claim_uid: &str, volume: Volume) {
         self.0.lock().unwrap().volumes.insert(claim_uid.into(), volume);
     }
 
-    /// What is on a volume.
+    /// Returns the contents of a volume.
     pub fn volume(&self, claim_uid: &str) -> Option<Volume> {
         self.0.lock().unwrap().volumes.get(claim_uid).cloned()
     }
 
-    /// Its readiness probe succeeds.
+    /// Returns true if the node's readiness probe succeeds.
     pub fn ready(&self, ip: IpAddr) -> bool {
         let report = self.0.lock().unwrap().report(ip);
         report.is_ok_and(|report| report.not_ready_reason.is_empty())
     }
 
-    /// What holds for a bucket.
+    /// Returns a bucket's policy.
     pub fn bucket(&self, name: &str) -> Option<pb::Bucket> {
         self.0.lock().unwrap().buckets.get(name).cloned()
     }
 
-    /// `dynamoctl bucket set`.
+    /// Sets a bucket's policy, like `dynamoctl bucket set`.
     pub fn set_bucket(&self, bucket: pb::Bucket) {
         self.0.lock().unwrap().set_bucket(bucket);
     }
 
-    /// First rings, of all clusters.
+    /// Returns the number of distinct initial rings created, across all clusters.
     pub fn rings_minted(&self) -> usize {
         self.0.lock().unwrap().rings_minted.len()
     }
 
-    /// How often one was asked for.
+    /// Returns the number of bootstrap requests.
     pub fn bootstraps(&self) -> u32 {
         self.0.lock().unwrap().bootstraps
     }
 
-    /// Another set of nodes that keep the same, and go their own way from here.
+    /// Returns an independent copy of the nodes and their state.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self(Arc::new(Mutex::new(self.0.lock().unwrap().clone())))
@@ -304,7 +306,8 @@ impl State {
         self.volumes.get_mut(claim).ok_or_else(silent)
     }
 
-    /// Nodes that run and know their cluster learn its newest ring from any other.
+    /// Gives every running node that has an identity the latest ring that any running node of its cluster
+    /// has.
     fn gossip(&mut self) {
         let running: BTreeSet<String> = self.running.values().cloned().collect();
         let mut rings = BTreeMap::<ClusterId, Arc<Ring>>::new();
@@ -323,7 +326,7 @@ impl State {
         }
     }
 
-    /// Members whose nodes run and can be reached.
+    /// Returns the members whose nodes are running and reachable.
     pub(super) fn reachable(&self) -> BTreeSet<String> {
         let up = self.running.iter().filter(|(ip, _)| !self.cut_off.contains(*ip));
         up.filter_map(|(_, uid)| Some(self.volumes.get(uid)?.identity.as_ref()?.1.clone()))
@@ -331,19 +334,20 @@ impl State {
     }
 }
 
-/// The nodes as one operator reaches them: with it, its calls die.
+/// One operator's admin client for the fake nodes, subject to that operator's injected faults.
 #[derive(Clone)]
 pub struct Reached {
-    /// Who is asked.
+    /// The nodes that receive the calls.
     pub nodes: Nodes,
-    /// What becomes of it.
+    /// The operator's fault schedule.
     pub faults: Faults,
-    /// How the operator proves who it is.
+    /// The operator's TLS credentials.
     pub credentials: Option<Arc<Credentials>>,
 }
 
 impl Reached {
-    /// A call, whose answer may be lost, of an operator that may die before or after it.
+    /// Calls a node with fault injection: the response may be lost, or the operator may crash before or after
+    /// the call.
     pub(super) async fn call<T>(
         &self,
         ip: IpAddr,
@@ -351,7 +355,7 @@ impl Reached {
         writes: bool,
         call: impl FnOnce(&mut State) -> Result<T, AdminError>,
     ) -> Result<T, AdminError> {
-        // Others run between the calls of one operator.
+        // Let other tasks interleave between one operator's calls.
         tokio::task::yield_now().await;
         let silent = |why: &str| AdminError::Silent {
             address: ip,

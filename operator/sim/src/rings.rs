@@ -1,4 +1,5 @@
-//! How the fake nodes change their ring: the same three steps as real ones, each taken when the test lets them.
+//! Ring transitions on the fake nodes. They have the same three steps as on real nodes, and the test controls
+//! when each step happens.
 
 use std::{
     cell::RefCell,
@@ -16,7 +17,7 @@ use crate::nodes::{Nodes, State, Volume};
 
 const STEPS: [&str; 3] = ["known", "synced", "reading"];
 
-/// A proposal beside the ring that serves.
+/// A proposed ring, with the ring that it is to replace.
 #[derive(Clone, Debug)]
 pub struct Proposal {
     base: Arc<Ring>,
@@ -24,35 +25,35 @@ pub struct Proposal {
     step: usize,
 }
 
-/// Changes under way, and what the test wants of them.
+/// The ring transition in progress, and the test's controls for it.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     proposal: Option<Proposal>,
-    /// No step is taken.
+    /// If true, transitions do not advance automatically.
     held: bool,
-    /// So many proposals are refused before one is taken.
+    /// Number of proposals to reject before accepting one.
     refusals: u32,
-    /// Members of every ring that was proposed, in order.
+    /// The members of every proposed ring, in order.
     proposed: Vec<Vec<String>>,
 }
 
 impl Nodes {
-    /// Steps of changes wait for [`Nodes::step`].
+    /// Pauses or resumes transitions. While paused, they advance only on [`Nodes::step`].
     pub fn hold(&self, held: bool) {
         self.0.lock().unwrap().changes.held = held;
     }
 
-    /// So many proposals are refused before one is taken.
+    /// Rejects this many proposals before accepting one.
     pub fn refuse(&self, proposals: u32) {
         self.0.lock().unwrap().changes.refusals = proposals;
     }
 
-    /// Members of every ring that was proposed.
+    /// Returns the members of every proposed ring, in order.
     pub fn proposed(&self) -> Vec<Vec<String>> {
         self.0.lock().unwrap().changes.proposed.clone()
     }
 
-    /// What passes without a word of the test.
+    /// Advances rebuilds and, unless it is paused, the ring transition.
     pub fn tick(&self) {
         self.0.lock().unwrap().rebuild();
         if !self.0.lock().unwrap().changes.held {
@@ -60,7 +61,8 @@ impl Nodes {
         }
     }
 
-    /// All members take the step that is due, if all of them can be reached. True if a change is under way still.
+    /// Advances the transition by one step if all members are reachable. Returns true if it is still in
+    /// progress.
     pub fn step(&self) -> bool {
         let mut state = self.0.lock().unwrap();
         let reachable = state.reachable();
@@ -78,7 +80,7 @@ impl Nodes {
         state.changes.proposal = None;
         let listed = ids(&ring);
         for volume in state.volumes.values_mut() {
-            // Whoever leaves has handed over its hints, too.
+            // A member that leaves has also handed off its hints.
             if let Some((cluster, member, _)) = &volume.identity
                 && *cluster == ring.cluster_id()
                 && reachable.contains(member)
@@ -92,7 +94,7 @@ impl Nodes {
         false
     }
 
-    /// A ring lists this member: the one that serves or the one that is proposed.
+    /// Returns true if the current or the proposed ring lists this member.
     pub fn lists(&self, member: &str) -> bool {
         let state = self.0.lock().unwrap();
         let proposed = state.changes.proposal.as_ref();
@@ -102,7 +104,7 @@ impl Nodes {
             || newest.is_some_and(|ring| ids(ring).contains(member))
     }
 
-    /// Changes what is on the volume of every member.
+    /// Applies `change` to every member's volume.
     pub fn on_volumes(&self, change: impl Fn(&str, &mut Volume)) {
         let mut state = self.0.lock().unwrap();
         for volume in state.volumes.values_mut() {
@@ -126,7 +128,7 @@ fn ids(ring: &Ring) -> BTreeSet<String> {
         .collect()
 }
 
-/// What is asked for, in the core's words.
+/// Converts a requested ring to the core's representation.
 pub fn target_of(base: &Ring, target: &pb::RingTarget) -> DesiredRing {
     let member = |member: &pb::TargetMember| Member {
         id: MemberId::new(member.member_id.clone()).unwrap(),
@@ -143,13 +145,13 @@ pub fn target_of(base: &Ring, target: &pb::RingTarget) -> DesiredRing {
     }
 }
 
-/// The ring as an operator reads it. The same rings are read in thousands of runs.
+/// Decodes a ring as the operator does. The result is cached, because thousands of runs use the same rings.
 pub(super) fn read(ring: &Arc<Ring>) -> Result<Arc<Placement>, String> {
     let read = || dynamo_operator::ring::read(dynamo_operator::ring::write(ring)).map_err(|e| e.to_string());
     READ.with_borrow_mut(|known| known.entry(name(ring)).or_insert_with(read).clone())
 }
 
-/// The plan of a change. The same changes are planned in thousands of runs.
+/// Plans a ring change. The result is cached, because thousands of runs plan the same changes.
 fn worked_out(base: &Arc<Ring>, epoch: u64, target: &DesiredRing) -> Result<Arc<Plan>, String> {
     let plan = || {
         let plan = plan(&Placement::new(base.clone()), epoch, target);
@@ -165,7 +167,7 @@ fn name(ring: &Ring) -> Name {
     (ring.cluster_id(), ring.version())
 }
 
-/// A base, the next epoch, and what is wanted.
+/// The key of the plan cache: base ring, next epoch and target.
 type Wanted = (Name, u64, String);
 type Known<K, V> = RefCell<BTreeMap<K, Result<Arc<V>, String>>>;
 
@@ -174,7 +176,7 @@ thread_local! {
     static PLANNED: Known<Wanted, Plan> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// What a node answers about a plan, but for what it knows of the newest ring and of bytes.
+/// Builds a node's response for a plan, without the fields about the latest ring and data sizes.
 pub fn plan_response(plan: &Plan) -> pb::PlanResponse {
     let members = plan.shares.iter().map(|(id, share)| pb::MemberChange {
         member_id: id.as_str().into(),

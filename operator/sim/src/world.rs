@@ -1,4 +1,4 @@
-//! A namespace with one DynamoCluster, its nodes, and operators that can be killed.
+//! The test fixture: a namespace with one DynamoCluster, its fake nodes, and operators that can be killed.
 
 use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -40,57 +40,57 @@ thread_local! {
     static LATER_S: Cell<i64> = const { Cell::new(0) };
 }
 
-/// The clock of operators and nodes, which [`later`] sets on.
+/// Returns the simulated time of operators and nodes, which [`later`] advances.
 pub fn now() -> Timestamp {
     Timestamp::now() + SignedDuration::from_secs(LATER_S.get())
 }
 
-/// Time passes for the operators and nodes of this test.
+/// Advances the simulated time for this test's operators and nodes.
 pub fn later(time: Duration) {
     LATER_S.set(LATER_S.get() + i64::try_from(time.as_secs()).unwrap());
 }
 
-/// Makes the client of an operator.
+/// Creates an operator's API client.
 type Clients = Arc<dyn Fn(&Faults) -> Client + Send + Sync>;
 
-/// See above. The DynamoCluster is called `demo`.
+/// A namespace with its fake nodes and simulated kubelet. The DynamoCluster is named `demo`.
 pub struct World {
-    /// With all rights.
+    /// A client with full permissions.
     pub client: Client,
-    /// Where.
+    /// The test's namespace.
     pub namespace: String,
-    /// What runs in pods.
+    /// The fake Dynamo nodes that run in the pods.
     pub nodes: Nodes,
-    /// The rest of Kubernetes.
+    /// The simulated Kubernetes components other than the API server.
     pub kubelet: Kubelet,
     clients: Clients,
 }
 
-/// One life of an operator.
+/// One operator process, from its start until it crashes.
 pub struct Operator {
-    /// What it is made of.
+    /// The controller's context.
     pub context: Arc<Context<Reached>>,
-    /// What becomes of its calls.
+    /// The fault schedule for the operator's calls.
     pub faults: Faults,
 }
 
-/// A k8s node, in a zone of its own.
+/// Returns a Kubernetes node in the given zone.
 pub fn k8s_node(zone: &str) -> Node {
     let name = format!("worker-{zone}");
     let labels = json!({names::TOPOLOGY_ZONE: zone, names::HOSTNAME: name});
     serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
 }
 
-/// A simulated Kubernetes, with a k8s node in each of three zones.
+/// A simulated Kubernetes cluster with one node in each of three zones.
 pub struct Simulated {
-    /// Its API server.
+    /// The in-memory API server.
     pub server: ApiServer,
-    /// All the rest.
+    /// The namespace, kubelet and Dynamo nodes.
     pub world: World,
 }
 
 impl Simulated {
-    /// Nothing runs yet.
+    /// Creates a Kubernetes cluster without a DynamoCluster.
     pub async fn new() -> Self {
         let simulated = Self::on(ApiServer::default(), Nodes::default());
         let nodes = Api::<Node>::all(simulated.world.client.clone());
@@ -100,19 +100,20 @@ impl Simulated {
                 .await
                 .unwrap();
         }
-        // An operator that sees fewer k8s nodes finds fewer zones, rightly.
+        // A stale read must not return fewer Kubernetes nodes, or the operator would correctly find fewer
+        // zones.
         simulated.server.forget();
         simulated
     }
 
-    /// The DynamoCluster serves.
+    /// Creates a Kubernetes cluster with a serving DynamoCluster.
     pub async fn serving(spec: Value) -> Self {
         let simulated = Self::new().await;
         simulated.world.serve(spec).await;
         simulated
     }
 
-    /// Another Kubernetes where everything is the same, and which goes its own way from here.
+    /// Returns an independent copy of the whole simulation.
     #[must_use]
     pub fn fork(&self) -> Self {
         let fork = Self::on(self.server.fork(), self.world.nodes.fork());
@@ -138,9 +139,9 @@ impl Simulated {
 }
 
 impl World {
-    /// A namespace of an API server, for which `clients` makes those of operators.
+    /// Creates a namespace on an API server. `clients` creates the operators' API clients.
     pub async fn new(client: Client, namespace: String, clients: Clients) -> Self {
-        // Pods that break the restricted profile would be refused (K32).
+        // With this label, a real API server rejects pods that violate the restricted profile.
         let object = json!({"metadata": {
             "name": namespace, "labels": {"pod-security.kubernetes.io/enforce": "restricted"},
         }});
@@ -160,7 +161,7 @@ impl World {
         }
     }
 
-    /// Has the DynamoCluster come to serve, by an operator that goes on from there.
+    /// Creates the DynamoCluster and reconciles it until it serves. Returns the operator for further use.
     pub async fn serve(&self, spec: Value) -> Operator {
         self.create("demo", spec).await.unwrap();
         let operator = self.operator();
@@ -168,7 +169,7 @@ impl World {
         operator
     }
 
-    /// Objects of the namespace.
+    /// Returns the API for a kind in this namespace.
     pub fn api<K>(&self) -> Api<K>
     where
         K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
@@ -176,13 +177,13 @@ impl World {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// A DynamoCluster.
+    /// Creates a DynamoCluster.
     pub async fn create(&self, name: &str, spec: Value) -> kube::Result<DynamoCluster> {
         let object = json!({
             "apiVersion": "dynamo.rs/v1alpha1", "kind": "DynamoCluster",
             "metadata": {"name": name, "namespace": self.namespace}, "spec": spec,
         });
-        // As kubectl does: only what the user wrote, and unknown fields are refused.
+        // Like kubectl, send only the fields that the user wrote, and have unknown fields rejected.
         let path = format!(
             "/apis/dynamo.rs/v1alpha1/namespaces/{}/dynamoclusters?fieldValidation=Strict",
             self.namespace
@@ -194,7 +195,7 @@ impl World {
         self.client.request(request.unwrap()).await
     }
 
-    /// Other words in a spec.
+    /// Applies a merge patch to a DynamoCluster's spec.
     pub async fn change(&self, name: &str, spec: Value) -> kube::Result<DynamoCluster> {
         let patch = Patch::Merge(json!({"spec": spec}));
         self.api::<DynamoCluster>()
@@ -202,7 +203,8 @@ impl World {
             .await
     }
 
-    /// `kubectl delete pvc`, of somebody who may be wrong. The volume lasts as long as its pod.
+    /// Deletes a member's PVC, as a user might by mistake with `kubectl delete pvc`. The volume remains until
+    /// its pod is gone.
     pub async fn delete_claim(&self, member: &str) {
         let claim = names::claim(member);
         self.kubelet.given_up.lock().unwrap().insert(claim.clone());
@@ -210,41 +212,41 @@ impl World {
         claims.delete(&claim, &DeleteParams::default()).await.unwrap();
     }
 
-    /// `kubectl delete pod`.
+    /// Deletes a pod, like `kubectl delete pod`.
     pub async fn delete_pod(&self, pod: &str) {
         let now = DeleteParams::default();
         self.api::<Pod>().delete(pod, &now).await.unwrap();
     }
 
-    /// So many members are wanted.
+    /// Sets `spec.members`.
     pub async fn members(&self, members: u32) {
         self.change("demo", json!({"members": members})).await.unwrap();
     }
 
-    /// Somebody wants its data away from this pod.
+    /// Annotates a pod to request the evacuation of its data.
     pub async fn evacuate(&self, pod: &str) {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {names::EVACUATE: "true"}}}));
         let pods = self.api::<Pod>();
         pods.patch(pod, &PatchParams::default(), &patch).await.unwrap();
     }
 
-    /// One for which nothing goes wrong.
+    /// Returns an operator without faults.
     pub fn operator(&self) -> Operator {
         self.operator_with(Faults::default())
     }
 
-    /// One with these faults.
+    /// Returns an operator with these faults.
     pub fn operator_with(&self, faults: Faults) -> Operator {
         self.operator_on((self.clients)(&faults), faults)
     }
 
-    /// One of another release, which brings this image of the nodes.
+    /// Returns an operator of another release, whose default node image is `image`.
     pub fn operator_with_image(&self, image: &str) -> Operator {
         let faults = Faults::default();
         self.operator_of((self.clients)(&faults), faults, image)
     }
 
-    /// One that has this client.
+    /// Returns an operator that uses this API client.
     pub fn operator_on(&self, client: Client, faults: Faults) -> Operator {
         self.operator_of(client, faults, "dynamo-node:test")
     }
@@ -277,17 +279,18 @@ impl World {
         }
     }
 
-    /// A DynamoCluster as it is.
+    /// Fetches a DynamoCluster.
     pub async fn get(&self, name: &str) -> DynamoCluster {
         self.api::<DynamoCluster>().get(name).await.unwrap()
     }
 
-    /// What is said about it.
+    /// Fetches a DynamoCluster's status.
     pub async fn status(&self, name: &str) -> DynamoClusterStatus {
         self.get(name).await.status.unwrap_or_default()
     }
 
-    /// Passes and turns of Kubernetes until Ready has this reason.
+    /// Alternates reconcile passes and kubelet turns until the Ready condition has this reason, or the
+    /// operator crashes.
     pub async fn drive(&self, operator: &Operator, name: &str, reason: &str) {
         for _ in 0..60 {
             let _ = operator.pass(&self.get(name).await).await;
@@ -302,13 +305,14 @@ impl World {
         panic!("{name} did not come to {reason}: {:#?}", self.status(name).await);
     }
 
-    /// Everything is as the newest spec asks.
+    /// Returns true if the status and the number of pods match the latest spec.
     pub async fn settled(&self) -> bool {
         let cluster = self.get("demo").await;
         settled(&cluster) && self.pods().await.len() == usize::try_from(cluster.spec.members).unwrap()
     }
 
-    /// Passes and turns of Kubernetes until everything is as the spec asks, or the operator is dead.
+    /// Alternates reconcile passes and kubelet turns until the cluster matches its spec, or the operator
+    /// crashes.
     pub async fn settle(&self, operator: &Operator) {
         for _ in 0..60 {
             let _ = operator.pass(&self.get("demo").await).await;
@@ -320,7 +324,7 @@ impl World {
         panic!("the cluster did not settle: {:#?}", self.status("demo").await);
     }
 
-    /// So many passes, and a turn of Kubernetes after each.
+    /// Runs `count` reconcile passes, each followed by a kubelet turn.
     pub async fn rounds(&self, operator: &Operator, count: u32) {
         for _ in 0..count {
             let _ = operator.pass(&self.get("demo").await).await;
@@ -328,30 +332,30 @@ impl World {
         }
     }
 
-    /// Those of all members.
+    /// Returns the pods of all members.
     pub async fn pods(&self) -> Vec<Pod> {
         let nodes = ListParams::default().labels("app.kubernetes.io/component=node");
         let pods = self.api::<Pod>().list(&nodes).await;
         pods.unwrap().items
     }
 
-    /// Their names.
+    /// Returns the names of all members' pods.
     pub async fn pod_names(&self) -> Vec<String> {
         let pods = self.pods().await;
         pods.iter().map(kube::ResourceExt::name_any).collect()
     }
 
-    /// One.
+    /// Fetches a pod.
     pub async fn pod(&self, name: &str) -> Pod {
         self.api::<Pod>().get(name).await.unwrap()
     }
 
-    /// Its address.
+    /// Returns a pod's IP address.
     pub async fn ip(&self, pod: &str) -> std::net::IpAddr {
         ip_of(&self.pod(pod).await).unwrap()
     }
 
-    /// Name and UID of every claim, and whether it is noted that its member left.
+    /// Returns each PVC's name and UID, and whether it is annotated as belonging to a removed member.
     pub async fn claims(&self) -> Vec<(String, String, bool)> {
         let claims = self.api::<PersistentVolumeClaim>();
         let claims = claims.list(&ListParams::default()).await.unwrap();
@@ -362,13 +366,13 @@ impl World {
         claims.iter().map(facts).collect()
     }
 
-    /// Which claim of this name.
+    /// Returns a PVC's UID.
     pub async fn claim_uid(&self, claim: &str) -> String {
         let claims = self.api::<PersistentVolumeClaim>();
         claims.get(claim).await.unwrap().uid().unwrap()
     }
 
-    /// `type reason` of every event, oldest first.
+    /// Returns every event as `type reason`, oldest first.
     pub async fn events(&self) -> Vec<String> {
         let mut events = self
             .api::<Event>()
@@ -387,7 +391,7 @@ impl World {
         events.iter().map(text).collect()
     }
 
-    /// All of these have happened.
+    /// Asserts that all of these events were recorded.
     pub async fn happened(&self, expected: &[&str]) {
         let events = self.events().await;
         for event in expected {
@@ -398,7 +402,7 @@ impl World {
         }
     }
 
-    /// Name and version of every object of the namespace that an operator could write.
+    /// Returns the name and resource version of every object in the namespace that an operator could write.
     pub async fn versions(&self) -> Vec<(String, String)> {
         let mut versions = Vec::new();
         for (group, version, kind) in [
@@ -429,7 +433,7 @@ impl World {
         versions
     }
 
-    /// What has come about, without what differs from run to run.
+    /// Returns the final state for comparison between runs, without values that vary from run to run.
     pub async fn end_state(&self) -> Value {
         let cluster = self.get("demo").await;
         let status = cluster.status.clone().unwrap_or_default();
@@ -455,7 +459,7 @@ impl World {
 }
 
 impl Operator {
-    /// One pass.
+    /// Runs one reconcile pass.
     pub async fn pass(&self, cluster: &DynamoCluster) -> Result<Action, ReconcileError> {
         let pass = reconcile(Arc::new(cluster.clone()), self.context.clone());
         tokio::time::timeout(Duration::from_secs(30), pass)
@@ -464,7 +468,7 @@ impl Operator {
     }
 }
 
-/// Everything is said to be as the newest spec asks.
+/// Returns true if the status reports that the cluster matches its latest spec.
 pub fn settled(cluster: &DynamoCluster) -> bool {
     let status = cluster.status.clone().unwrap_or_default();
     let wanted = cluster.spec.members;
@@ -473,17 +477,17 @@ pub fn settled(cluster: &DynamoCluster) -> bool {
         && (status.members, status.ready_members) == (wanted, wanted)
 }
 
-/// Why it is Ready or not.
+/// Returns the reason of the Ready condition.
 pub fn ready_reason(status: &DynamoClusterStatus) -> &str {
     find(&status.conditions, "Ready").map_or("", |ready| ready.reason.as_str())
 }
 
-/// `True`, `False` or `Unknown`.
+/// Returns a condition's status: `True`, `False` or `Unknown`.
 pub fn truth<'a>(status: &'a DynamoClusterStatus, type_: &str) -> &'a str {
     find(&status.conditions, type_).map_or("", |condition| condition.status.as_str())
 }
 
-/// What a condition says to people.
+/// Returns a condition's message.
 pub fn message<'a>(status: &'a DynamoClusterStatus, type_: &str) -> &'a str {
     find(&status.conditions, type_).map_or("", |condition| condition.message.as_str())
 }

@@ -1,4 +1,4 @@
-//! How the operator proves to nodes who it is, and knows that they are the cluster's.
+//! Mutual TLS between the operator and the nodes of a cluster.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -9,15 +9,15 @@ use tonic::transport::{Channel, Endpoint, Error};
 
 use super::ADMIN_PORT;
 
-/// The operator's certificate, whom it trusts, and which nodes ask for that.
+/// The operator's TLS credentials, and the nodes that expect them.
 #[derive(Debug)]
 pub struct Credentials {
     /// Certificate, key and CA.
     pub own: dynamo_tls::Credentials,
-    /// Addresses of the nodes that have certificates. All others speak plaintext.
+    /// Addresses of the nodes that have certificates. All other nodes are contacted in plaintext.
     pub nodes: BTreeSet<IpAddr>,
-    /// Not all members need to speak TLS yet. So one that cannot, since its image is older, is asked in
-    /// plaintext.
+    /// Whether to fall back to plaintext if a TLS connection fails. True while TLS is not yet required of all
+    /// members, because a member with an older image may not support TLS.
     pub plaintext_too: bool,
 }
 

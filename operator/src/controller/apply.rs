@@ -1,6 +1,7 @@
-//! I/O: writes what differs, takes the planned step, patches the status. Safe to be killed between any two
-//! writes: every write is idempotent and the next pass decides again from what it reads. What is refused
-//! stops nothing else.
+//! The apply stage (I/O): writes the objects that differ, executes the planned step and patches the status.
+//!
+//! The operator can be killed between any two writes, because every write is idempotent and the next pass
+//! decides again from freshly read state. A rejected write does not block the others.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::{
@@ -38,37 +39,38 @@ pub(super) use {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done {
-    /// Id and zones are written down.
+    /// The cluster ID and zones were recorded in annotations.
     Founded,
-    /// This member minted the first ring.
+    /// This member created the first ring.
     Bootstrapped(String),
-    /// This member, in this zone, got its identity.
+    /// A member was assigned its identity: (member, zone).
     Joined(String, String),
-    /// This pod was evicted, for this reason.
+    /// A pod was evicted: (pod, reason).
     Restarted(String, String),
-    /// This pod got other CPU and memory, for this reason.
+    /// A pod's CPU and memory were changed: (pod, reason).
     Resized(String, String),
-    /// A claim asks for this size now.
+    /// A PVC was expanded: (PVC, requested size).
     Grown(String, String),
-    /// This member proposed a ring, of this epoch, which comes to this.
+    /// A ring was proposed: (proposing member, epoch, description of the change).
     Committed(String, u64, String),
-    /// The number of a StatefulSet's pods was changed.
+    /// A StatefulSet was scaled: (name, old replicas, new replicas).
     Scaled(String, u32, u32),
-    /// This member's claim and pod were deleted: its volume was lost, or it was evacuated. With the reason.
+    /// A member's PVC and pod were deleted: (member, lost, reason). `lost` is true if the volume was lost,
+    /// and false if the member was evacuated.
     Replaced(String, bool, String),
-    /// This StatefulSet, of a zone that is no more, was deleted.
+    /// The StatefulSet of a removed zone was deleted.
     ZoneRemoved(String),
-    /// This member had all go on without what may be lost: what that is.
+    /// Possible data loss was accepted cluster-wide: (member that took the request, description of the loss).
     LossAccepted(String, String),
-    /// Certificates or steps: a word for programs, and a sentence for people.
+    /// A certificate or TLS step changed: (event reason, message).
     Secured(&'static str, String),
 }
 
-/// What came of a pass.
+/// The result of the apply stage.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub done: Vec<Done>,
-    /// What was not. Nothing else waited for it.
+    /// The actions that failed. They did not block the other actions.
     pub errors: Vec<ApplyError>,
 }
 
@@ -78,18 +80,18 @@ impl Outcome {
     }
 }
 
-/// What a pass has decided upon.
+/// The inputs of the apply stage.
 #[derive(Clone, Copy)]
 pub struct Work<'a> {
     /// The DynamoCluster as read.
     pub source: &'a DynamoCluster,
-    /// The same, checked.
+    /// The validated DynamoCluster.
     pub cluster: &'a ValidatedCluster,
     pub observed: &'a Observed,
     pub plan: &'a Plan<'a>,
 }
 
-/// Writes objects if the plan lets it, and takes its step.
+/// Writes the desired objects if the plan allows it, and executes the plan's step.
 pub async fn apply<A: Admin>(client: &Client, admin: &A, work: Work<'_>, desired: Desired) -> Outcome {
     let Work {
         cluster,
@@ -99,7 +101,7 @@ pub async fn apply<A: Admin>(client: &Client, admin: &A, work: Work<'_>, desired
     } = work;
     let mut outcome = Outcome::default();
     let mut secured = true;
-    // Also of a paused cluster, and while somebody has to look after it: certificates end in any case.
+    // Certificates expire regardless, so renew them even if the cluster is paused or stalled.
     if let (Some(vault), true) = (&observed.vault, cluster.founded) {
         secured = match &desired.renewal {
             Some(renewal) => secrets::write_all(client, cluster, vault, renewal, &mut outcome).await,
@@ -210,7 +212,8 @@ async fn take<A: Admin>(client: &Client, admin: &A, work: Work<'_>, outcome: &mu
     }
 }
 
-/// A pod that would be missed without a successor: not one that does not run, nor one that somebody wants to be away.
+/// Returns true if the pod should be evicted only if its replacement would be admitted: it is running, and
+/// the user has not marked its PVC for repair.
 fn goes_on(observed: &Observed, pod: &str) -> bool {
     let runs = |pod: &PodFacts| !matches!(pod.container, Container::Stopped(_));
     let claim = observed.claims.get(&names::claim(pod));
@@ -229,8 +232,8 @@ fn ordered<T, R>(
     })
 }
 
-/// Writes id and zones on the DynamoCluster, on the very version that they were decided upon: of two operators one loses
-/// here, and reads what the other wrote.
+/// Records the cluster ID and zones in annotations of the DynamoCluster. The write is conditional on the
+/// observed resource version, so if two operators race, one fails and reads the other's values.
 async fn found(client: &Client, work: Work<'_>) -> Result<(), ApplyError> {
     let (source, cluster) = (work.source, work.cluster);
     let layout: Vec<_> = cluster.zones.iter().map(|zone| &zone.layout).collect();
@@ -255,10 +258,11 @@ async fn found(client: &Client, work: Work<'_>) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Writes the status if it differs, and the DynamoCluster is still the one that it is about. True if it did.
+/// Writes the status if it has changed and the DynamoCluster still has the same UID. Returns true if it was
+/// written.
 ///
 /// # Errors
-/// If the API server refuses.
+/// Fails if the API request fails.
 pub async fn patch_status(
     client: &Client,
     source: &DynamoCluster,
@@ -270,7 +274,8 @@ pub async fn patch_status(
     let (name, namespace) = (source.name_any(), source.namespace().unwrap_or_default());
     let api = Api::<DynamoCluster>::namespaced(client.clone(), &namespace);
     let failed = |source| ApplyError::Status(Box::new(source));
-    // In writes of a status the API server heeds no uid, but it does heed the version.
+    // The API server ignores the UID in status writes but checks the resource version, so compare the UID
+    // here.
     let live = api.get_opt(&name).await.map_err(failed)?;
     let Some(live) = live.filter(|live| live.uid() == source.uid()) else {
         return Ok(false);
@@ -293,8 +298,11 @@ pub async fn patch_status(
     Ok(true)
 }
 
-/// Takes out what the CRD of an earlier release does not have: for its sake the API server refuses all of a status, and names it.
-/// <https://github.com/kubernetes/kubernetes/issues/139253>. False if there is nothing to take out.
+/// Removes from `patch` the fields that the error message `refusal` reports as undeclared. Returns false if
+/// there are none.
+///
+/// With the CRD of an earlier release, the API server rejects the whole status because of such fields.
+/// <https://github.com/kubernetes/kubernetes/issues/139253>
 fn leave_out_unknown(patch: &mut Value, refusal: &str) -> bool {
     let mut found = false;
     for line in refusal.lines() {
@@ -311,7 +319,8 @@ fn leave_out_unknown(patch: &mut Value, refusal: &str) -> bool {
     found
 }
 
-/// Of patches that change a part of an object, and leave the rest to its owner.
+/// Returns the parameters for patches that change part of an object and leave the other fields to their
+/// managers.
 fn patch_params() -> PatchParams {
     PatchParams {
         field_manager: Some(names::FIELD_MANAGER.into()),

@@ -1,8 +1,8 @@
-//! `DynamoBackup` objects: each becomes a CronJob, or a Job, that runs `dynamoctl backup create`. The operator reads
-//! what came of it, and has what failed go on. It never touches a backup itself.
+//! The `DynamoBackup` controller. Each object becomes a CronJob or a Job that runs `dynamoctl backup create`.
+//! The operator reports the results and resumes failed backups, but never accesses backup data itself.
 //!
-//! In reading order: [`schedule`], when turns are; [`runs`], what became of Jobs and which one is due; [`jobs`],
-//! [`pods`] and [`credentials`], how they are made; [`restore`], the backup that a new cluster begins with.
+//! Modules in reading order: [`schedule`] (cron evaluation); [`runs`] (Job results and retries); [`jobs`],
+//! [`pods`] and [`credentials`] (building the Jobs); [`restore`] (restoring a backup into a new cluster).
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,17 +48,18 @@ pub mod restore;
 pub mod runs;
 pub mod schedule;
 
-/// How soon to look again: while nothing is due, and while a Job runs or something is missing.
+/// Requeue intervals: `WHILE_STEADY` when nothing is due, and `WHILE_WAITING` while a Job runs or a
+/// prerequisite is missing.
 const WHILE_STEADY: Duration = Duration::from_mins(1);
 const WHILE_WAITING: Duration = Duration::from_secs(5);
-/// Of a log: what `dynamoctl` says at last is one line.
+/// Limits for reading the tail of a pod's log. The final result of `dynamoctl` is a single line.
 const LOG_LINES: i64 = 5;
 const LOG_BYTES: i64 = 64 << 10;
 
-/// One pass over one DynamoBackup.
+/// Reconciles one DynamoBackup.
 ///
 /// # Errors
-/// If the API server does not answer. What it refuses is in the status.
+/// Fails on transient API server errors. Permanent rejections are reported in the status instead.
 pub async fn reconcile<A: Admin>(
     cached: Arc<DynamoBackup>,
     context: Arc<Context<A>>,
@@ -110,7 +111,7 @@ pub async fn reconcile<A: Admin>(
     Ok(Action::requeue(if waits { WHILE_WAITING } else { WHILE_STEADY }))
 }
 
-/// What follows a failed pass.
+/// Logs a failed reconcile pass and schedules a retry.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "the signature that Controller::run asks for"
@@ -120,7 +121,8 @@ pub fn on_error<A: Admin>(backup: Arc<DynamoBackup>, error: &kube::Error, _: Arc
     Action::requeue(WHILE_WAITING)
 }
 
-/// Turns since the last complete backup ended, or since there is a schedule.
+/// Counts the scheduled runs since the last complete backup finished or the schedule became active, whichever
+/// is later.
 fn missed(backup: &DynamoBackup, schedule: &Schedule, now: Timestamp) -> u32 {
     let status = backup.status.as_ref();
     let known = status.and_then(|status| status.last_complete.as_ref().max(status.since.as_ref()));
@@ -132,7 +134,8 @@ fn no(reason: &'static str, message: impl Into<String>) -> Finding {
     Finding::new(conditions::READY, Truth::False, reason, message)
 }
 
-/// Reads what there is, makes what is due, and says how it stands.
+/// Records finished Jobs in `status`, creates the CronJob or Job that is due, and returns the Ready
+/// condition.
 async fn pass<A: Admin>(
     context: &Context<A>,
     backup: &DynamoBackup,
@@ -163,7 +166,8 @@ async fn pass<A: Admin>(
     let founded = cluster.filter(has_ring);
     let cluster = match founded {
         Some(cluster) if restore::state(&cluster) != Some(restore::State::Pending) => cluster,
-        // Of a cluster that is still empty, the newest complete backup would be an empty one: what is to be restored.
+        // Do not back up a cluster whose restore is pending. Its empty backup would become the latest
+        // complete one, which is the one to be restored.
         other => {
             write_cron_job(client, backup, None).await?;
             let name = &backup.spec.cluster;
@@ -215,7 +219,7 @@ async fn pass<A: Admin>(
     Ok(finding(backup, status, &runs, &next))
 }
 
-/// How it stands, once all that is due was done.
+/// Returns the Ready condition after all due actions have been taken.
 fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], next: &Next) -> Finding {
     let yes = |reason, message: String| Finding::new(conditions::READY, Truth::True, reason, message);
     let made = status.last_backup.as_ref();
@@ -225,7 +229,7 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
         let run = runs.iter().find(|run| run.name == *job);
         return match run.and_then(|run| run.waits.as_ref()) {
             Some(why) => no("Waiting", format!("Job {job} does not run yet: {why}")),
-            // A user who waits for one backup waits for its end.
+            // A one-off backup is not Ready until it finishes, so that users can wait for the condition.
             None if failed.is_some() || backup.spec.schedule.is_none() => {
                 no("Running", format!("Job {job} makes a backup"))
             }
@@ -286,7 +290,7 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
     }
 }
 
-/// All Jobs of a DynamoBackup, including those that users made.
+/// Lists all Jobs of a DynamoBackup, including those created manually.
 async fn runs(client: &Client, backup: &DynamoBackup) -> Result<Vec<Run>, kube::Error> {
     let namespace = backup.namespace().unwrap_or_default();
     let own = ListParams::default().labels(&format!("{}={}", names::BACKUP, backup.name_any()));
@@ -308,7 +312,7 @@ async fn runs(client: &Client, backup: &DynamoBackup) -> Result<Vec<Run>, kube::
     Ok(runs.into_iter().map(|(_, run)| run).collect())
 }
 
-/// Why a Job has no pod.
+/// Explains why a Job has no pod, based on the Job's events.
 async fn without_pod(client: &Client, job: &Job) -> String {
     let (namespace, uid) = (job.namespace().unwrap_or_default(), job.uid().unwrap_or_default());
     let events = observe::events_about(client, &namespace, &uid).await;
@@ -318,8 +322,11 @@ async fn without_pod(client: &Client, job: &Job) -> String {
     }
 }
 
-/// What a container said at last. Kubernetes keeps it only for those that fail; else it is in the log, which is gone with
-/// the pod, or which the operator may not read.
+/// Returns the container's final output: the termination message `said` if there is one, otherwise the tail
+/// of the pod's log.
+///
+/// Kubernetes records a termination message only for failed containers. Returns an empty string if the pod is
+/// gone or the operator may not read its log.
 async fn last_words(
     client: &Client,
     namespace: &str,
@@ -348,7 +355,8 @@ async fn last_words(
     }
 }
 
-/// Makes the CronJob as it is wanted, or deletes it. Gives why not, if there is one of somebody else's.
+/// Applies the `wanted` CronJob, or deletes the existing one if `wanted` is `None`. Returns an error message
+/// if the name is taken by a CronJob that this DynamoBackup does not own.
 async fn write_cron_job(
     client: &Client,
     backup: &DynamoBackup,
@@ -382,7 +390,8 @@ async fn write_cron_job(
     Ok(None)
 }
 
-/// Makes a Job, unless it is there. Gives why not, if there is one of somebody else's.
+/// Creates a Job unless it already exists. Returns an error message if the name is taken by a Job with a
+/// different owner. `for_` is the owner's kind, for that message.
 async fn make(client: &Client, job: &Job, for_: &str) -> Result<Option<String>, kube::Error> {
     let (name, namespace) = (job.name_any(), job.namespace().unwrap_or_default());
     let api = Api::<Job>::namespaced(client.clone(), &namespace);
@@ -413,7 +422,7 @@ async fn delete_job(client: &Client, namespace: &str, name: &str) -> Result<(), 
     }
 }
 
-/// Deletes exactly this one, and what it owns.
+/// Deletes the object with this name and UID, and its dependents.
 async fn delete<K>(api: &Api<K>, name: &str, uid: Option<String>) -> Result<(), kube::Error>
 where
     K: Clone + serde::de::DeserializeOwned + std::fmt::Debug,
@@ -429,7 +438,8 @@ where
     }
 }
 
-/// Makes the ServiceAccount of backups, unless it is there: the user may have made it, to give it an identity elsewhere.
+/// Creates the backup ServiceAccount unless it already exists. The user may have created it to attach a cloud
+/// workload identity.
 async fn add_account(client: &Client, cluster: &DynamoCluster) -> Result<(), kube::Error> {
     let account = jobs::account(cluster);
     let api = Api::<ServiceAccount>::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
@@ -442,10 +452,11 @@ async fn add_account(client: &Client, cluster: &DynamoCluster) -> Result<(), kub
     }
 }
 
-/// Whether anybody makes backups of a cluster with TLS, or is to restore one.
+/// Returns true if the cluster's backup ServiceAccount exists, which indicates that a backup or restore is
+/// configured. Only needed for clusters with TLS.
 ///
 /// # Errors
-/// If the API server does not answer.
+/// Fails if the API request fails.
 pub async fn has_account(client: &Client, cluster: &DynamoCluster) -> Result<bool, kube::Error> {
     let api = Api::<ServiceAccount>::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let account = api.get_opt(&names::backup_account(&cluster.name_any())).await?;

@@ -1,6 +1,8 @@
-//! `DynamoBucket` objects: a change of one sets the policy of its bucket, as `dynamoctl bucket set` does.
-//! What somebody sets later stands, and the object says that it differs. A deleted object takes nothing
-//! along.
+//! The controller for `DynamoBucket` objects.
+//!
+//! Creating or changing an object sets its bucket's policy, as `dynamoctl bucket set` does. A later manual
+//! change to the policy is kept, unless `spec.enforce` is set, and the object's status reports the drift.
+//! Deleting an object changes neither the policy nor the data.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -29,25 +31,25 @@ use crate::{
     },
 };
 
-/// How soon to look again while all is well, and while something is missing.
+/// Requeue delays, in order: after the policy has been applied, and while it cannot be applied.
 const WHILE_STEADY: Duration = Duration::from_mins(1);
 const WHILE_WAITING: Duration = Duration::from_secs(5);
-/// This many nodes are asked before giving up for now.
+/// Maximum number of nodes that are tried in one pass.
 const TRIES: usize = 3;
 
-/// What is to become of a policy.
+/// The action to take for a bucket's policy.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
-    /// It is as the object asks.
+    /// The policy matches the spec.
     Holds,
-    /// The object has changed, or the cluster is another one.
+    /// Set this policy, because the spec has changed, the cluster was replaced or the bucket has no policy.
     Set(pb::Bucket),
-    /// Somebody has changed it since: these fields.
+    /// The policy was changed after the operator had set it. Lists the fields that differ.
     Differs(Vec<&'static str>),
 }
 
-/// Decides upon the policy that the cluster has, if it has one. `written`: the operator has set it for this
-/// spec before.
+/// Compares the bucket's current policy, if any, with the spec. `written` is true if the operator has already
+/// applied this version of the spec.
 pub fn decide(object: &DynamoBucket, present: Option<&pb::Bucket>, written: bool) -> Decision {
     let spec = &object.spec;
     let mut wanted = present.cloned().unwrap_or_default();
@@ -100,10 +102,10 @@ fn differences(a: &pb::Bucket, b: &pb::Bucket) -> Vec<&'static str> {
     other.map(|(field, _)| field).collect()
 }
 
-/// One pass over one bucket.
+/// Runs one reconciliation pass for a `DynamoBucket`.
 ///
 /// # Errors
-/// If the API server refuses something. What a node refuses is in the status.
+/// Fails if a request to the API server fails. Errors from nodes are reported in the status instead.
 pub async fn reconcile<A: Admin>(
     object: Arc<DynamoBucket>,
     context: Arc<Context<A>>,
@@ -181,7 +183,7 @@ pub async fn reconcile<A: Admin>(
     }))
 }
 
-/// Looks at the policy, and sets it if that is due, at the first member that answers.
+/// Reads the bucket's policy and sets it if necessary, through the first ready member that responds.
 async fn bring<A: Admin>(
     object: &DynamoBucket,
     context: &Context<A>,
@@ -228,7 +230,7 @@ async fn bring_to<A: Admin>(
     Ok(decision)
 }
 
-/// What follows a failed pass.
+/// Logs a failed pass and requeues the object.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "the signature that Controller::run asks for"

@@ -1,4 +1,5 @@
-//! Pure: which members Kubernetes may evict, as when k8s nodes are drained.
+//! Computes the PodDisruptionBudget, which limits evictions such as those of a Kubernetes node drain.
+//! Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +11,24 @@ use super::{
 };
 use crate::ring;
 
-/// Which members Kubernetes may evict.
+/// The members that Kubernetes may evict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
-    /// All of this zone, and none of another one. Without: one after the other, of any zone.
+    /// If set, all members of this zone may be evicted, and no others. If `None`, one member of any zone may
+    /// be evicted at a time.
     pub zone: Option<String>,
-    /// Pods of members that serve nothing: they may always go, and do not count for the others.
+    /// Pods of members that are not in the base ring. They can always be evicted and do not count against the
+    /// budget.
     pub idle: Vec<String>,
-    /// How many serve, while some do not.
+    /// The number of members in the base ring, which determines the budget while there are `idle` pods.
     pub serving: u32,
-    /// With a pod may go its volume: not even pods that are not ready may go while another one is away.
+    /// True if an eviction could destroy a volume, because a PVC was deleted. Even unready pods then cannot
+    /// be evicted while another pod is down.
     pub guarded: bool,
 }
 
-/// One member may go at any time. Once one is away, all others of its zone may follow if every partition
-/// keeps its quorum without the whole zone.
+/// Computes the disruption budget. Any single member may be evicted. Once a member is down, the rest of its
+/// zone may be evicted too, if every partition keeps its quorum without that zone.
 pub fn budget(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: Option<&Placement>) -> Budget {
     let serving = || members.iter().filter(|member| member.in_ring);
     let count = u32::try_from(serving().count()).unwrap_or(u32::MAX);
@@ -44,7 +48,8 @@ pub fn budget(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: Opti
         let stays = |id: &str| serving().any(|member| member.id == id && member.zone != **zone);
         ring::partitions_without_quorum(ring, cluster.quorum_needed(), stays) == 0
     };
-    // With such a pod goes its volume: these go one by one in any case.
+    // Evicting a pod whose PVC was deleted destroys its volume, so such a zone is always drained one pod at a
+    // time.
     let loses_volumes = |zone: &&str| {
         let mut here = members.iter().filter(|member| member.zone == *zone);
         here.any(|member| cluster.terminating.contains(&member.id))

@@ -1,11 +1,11 @@
-//! Pure but for chance: which certificates and keys a cluster needs next, from what there is, what its
-//! members say, and the time. Nothing is remembered between passes but what stands in the cluster's Secrets,
-//! so that an operator can end at any moment.
+//! Decides which certificates and keys a cluster needs, from its Secrets, its members' reports and the
+//! current time. Pure except for random key generation. All state between passes is in the cluster's Secrets,
+//! so the operator can be killed at any point.
 //!
-//! In reading order: [`asked`], what is wanted; [`steps`], the way from plaintext to TLS and back; [`authority`], how one CA gives way
-//! to the next; [`issue`], which makes keys and certificates; [`tokens`], the keys that tokens are signed
-//! with; [`renewal`], which makes all of it Secrets; `public`, what users bring themselves; [`network`], when an
-//! older protection can go.
+//! Modules in reading order: [`asked`] (the effective security settings); [`steps`] (migration between
+//! plaintext and TLS); [`authority`] (CA rotation); [`issue`] (key and certificate generation); [`tokens`]
+//! (token verification keys); [`renewal`] (the resulting Secrets); `public` (user-provided certificates and
+//! CAs); [`network`] (removal of the legacy NetworkPolicy).
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
@@ -26,20 +26,21 @@ pub mod steps;
 pub mod tokens;
 
 const DAY_S: i64 = 86_400;
-/// How long a certificate lasts: for eleven months, nodes know each other without an operator.
+/// Validity period of a certificate. With monthly renewal, nodes can authenticate each other for eleven
+/// months without an operator.
 const LASTS_S: i64 = 365 * DAY_S;
-/// When it is renewed, at the latest.
+/// Maximum age of a certificate before it is renewed.
 const RENEWED_AFTER_S: i64 = 30 * DAY_S;
 
-/// A certificate, with those between it and its root, and its key: both as PEM.
+/// A certificate with its intermediates, and its private key, both in PEM format.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Pair {
     pub certificate: String,
-    /// Its key; empty if that is lost.
+    /// The private key. Empty if it was lost.
     pub key: String,
 }
 
-/// No key gets into a log.
+/// Omits the contents so that private keys are never logged.
 impl fmt::Debug for Pair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pair")
@@ -47,10 +48,10 @@ impl fmt::Debug for Pair {
 }
 
 impl Pair {
-    /// Checks that nodes could show it.
+    /// Checks that nodes could use the pair for TLS.
     ///
     /// # Errors
-    /// If one of the two cannot be read, or they do not belong together: why, for people.
+    /// Returns a user-facing message if the certificate or key cannot be parsed, or if they do not match.
     pub fn checked(&self) -> Result<CertifiedKey, String> {
         let chain: Result<Vec<CertificateDer<'static>>, _> =
             CertificateDer::pem_slice_iter(self.certificate.as_bytes()).collect();
@@ -62,21 +63,21 @@ impl Pair {
     }
 }
 
-/// What the first certificate of a PEM text says.
+/// The relevant fields of the first certificate in a PEM string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// From when it counts, in seconds since 1970.
+    /// Start of the validity period, in Unix seconds.
     pub not_before_s: i64,
-    /// Until when.
+    /// End of the validity period, in Unix seconds.
     pub not_after_s: i64,
-    /// DNS names and addresses.
+    /// Subject alternative names: DNS names and IP addresses.
     pub names: BTreeSet<String>,
-    /// It may sign others.
+    /// True for a CA certificate.
     pub authority: bool,
 }
 
 impl Facts {
-    /// `None` if there is no certificate.
+    /// Parses the first certificate in `pem`. Returns `None` if there is no valid certificate.
     pub fn of(pem: &str) -> Option<Self> {
         let der = first(pem)?;
         let (_, certificate) = X509Certificate::from_der(&der).ok()?;
@@ -94,13 +95,14 @@ impl Facts {
         self.not_after_s.saturating_sub(self.not_before_s)
     }
 
-    /// It is time for the next one: after a month, or after two thirds of the time that it lasts.
+    /// Returns true if renewal is due: after 30 days or two thirds of the validity period, whichever comes
+    /// first.
     pub fn due(&self, now_s: i64) -> bool {
         now_s >= self.not_before_s + RENEWED_AFTER_S.min(self.lasts_s() / 3 * 2)
     }
 
-    /// Somebody should have renewed it: thirty days are left, or a quarter of the time that it lasts. An
-    /// issuer that renews in time has done so after two thirds.
+    /// Returns true if renewal is overdue: the remaining time is at most 30 days or a quarter of the validity
+    /// period, whichever is shorter. A working issuer renews after two thirds.
     pub fn ends_soon(&self, now_s: i64) -> bool {
         now_s >= self.not_after_s - (30 * DAY_S).min(self.lasts_s() / 4)
     }
@@ -122,7 +124,7 @@ fn first(pem: &str) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok()
 }
 
-/// One of `authorities` has signed the first certificate of `pem`.
+/// Returns true if one of the CAs in `authorities` signed the first certificate in `pem`.
 pub fn signed_by(pem: &str, authorities: &str) -> bool {
     let Some(der) = first(pem) else { return false };
     let Ok((_, certificate)) = X509Certificate::from_der(&der) else {

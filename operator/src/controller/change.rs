@@ -1,6 +1,7 @@
-//! Pure: which change of the ring is wanted, if any, and what forbids it. Computed again on every pass from
-//! the spec and from what was observed, so that a spec that changes in the middle of a change is followed at
-//! once.
+//! Determines which ring change the spec requires, if any, and whether anything blocks it. Performs no I/O.
+//!
+//! The result is recomputed from the spec and the observed state on every pass, so a spec change during a
+//! ring transition takes effect immediately.
 
 use std::collections::BTreeSet;
 
@@ -15,25 +16,27 @@ use super::{
 };
 use crate::crd::{Rebalance, ZonePolicy, conditions::shortened};
 
-/// What is to become of the ring.
+/// The decision about the next ring.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NextRing {
-    /// Nothing: it is as wanted, or there is none yet.
+    /// No change: the ring matches the spec, or there is no ring yet.
     None,
-    /// Something, but not yet: a reason for programs, and for people what is waited for.
+    /// A change is needed, but has to wait. Holds a condition's reason and message.
     Wait(&'static str, String),
-    /// Something that would do harm: nothing moves until a person does something.
+    /// A change is needed, but would be unsafe. No data moves until an administrator intervenes. Holds a
+    /// condition's reason and message.
     Blocked(&'static str, String),
-    /// This, by the word of a node on what it comes to.
+    /// Propose this ring, once a node has previewed the data movement.
     Ask(pb::RingTarget),
 }
 
-/// Part of a volume that data may fill, in hundredths: the rest is for what a store needs besides, and for growth.
+/// Maximum percentage of a volume that data may fill. The rest is reserved for storage engine overhead and
+/// for growth.
 const FILL_MAX: u128 = 80;
-/// A message names at most this many members.
+/// Maximum number of entries listed in a message.
 const NAMED_MAX: usize = 5;
 
-/// What is wanted of the ring.
+/// Returns the ring change that the spec requires, or the reason why it cannot start.
 pub fn change(
     cluster: &ValidatedCluster,
     observed: &Observed,
@@ -52,7 +55,7 @@ pub fn change(
     wish.change()
 }
 
-/// Members whose data somebody wants away from them, and whose pod is still the one that was named.
+/// Returns the desired members whose pods have the evacuate annotation and are not being deleted.
 pub fn evacuating<'a>(
     members: &'a [MemberView<'_>],
     observed: &Observed,
@@ -95,7 +98,8 @@ impl Wish<'_> {
         })
     }
 
-    /// What keeps a change from being asked for: what passes by itself first, then what a person has to settle.
+    /// Returns the reason why the change cannot be proposed yet, if any. Checks transient causes first, then
+    /// those that need manual intervention.
     fn held(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
         let rings = &self.cluster.rings;
         let Some(base) = rings.base.as_ref() else {
@@ -119,7 +123,8 @@ impl Wish<'_> {
         }
         let ids: BTreeSet<&str> = target.iter().map(|member| member.member_id.as_str()).collect();
         let newest = rings.newest().into_iter().flatten().map(String::as_str);
-        // What has been looked at when it began is not looked at again: data move meanwhile. And going back is always right.
+        // Skip the checks if this transition has already started: they passed at its start, and data has been
+        // moving since. Reverting to the base ring is always allowed.
         let begun = rings.change.is_some()
             && (newest.eq(ids.iter().copied()) || base.members.iter().map(String::as_str).eq(ids));
         if begun {
@@ -130,8 +135,8 @@ impl Wish<'_> {
             .or_else(|| self.somebody_down(target))
     }
 
-    /// Everybody who is wanted, but for those whose data are wanted away as far as enough others are left; and whom that
-    /// leaves out.
+    /// Returns the members of the target ring: all desired members except those being evacuated, as long as
+    /// at least N remain. Also returns a message that lists the members that cannot be evacuated, if any.
     fn target(&self) -> (Vec<pb::TargetMember>, Option<String>) {
         let factor = usize::try_from(self.cluster.spec.replication.factor).unwrap_or(0);
         let wanted: Vec<&MemberView> = self.members.iter().filter(|member| member.wanted).collect();
@@ -181,14 +186,16 @@ impl Wish<'_> {
             .collect()
     }
 
-    /// Q is doubled, and doubled again, while the members stay the same.
+    /// Returns the partition count (Q) for the next ring, or 0 to keep the current count. Q is doubled once
+    /// per transition, and only if the membership does not change.
     fn partitions(&self, as_base: bool) -> u32 {
         let now = self.ring.ring().partitions();
         let wanted = u32::try_from(self.cluster.spec.ring.partitions).unwrap_or(0);
         if as_base && wanted >= now * 2 { now * 2 } else { 0 }
     }
 
-    /// New members have to run and to know who they are, all of them: one change moves less than several.
+    /// Delays the change until all new members are running and have joined, because a single transition moves
+    /// less data than several.
     fn newcomers(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
         let ready = |member: &MemberView| {
             let ready = [MemberState::Joining, MemberState::Recovering, MemberState::Valid];
@@ -227,7 +234,7 @@ impl Wish<'_> {
         })
     }
 
-    /// Those that stay must have room for what those that go hold.
+    /// Blocks the change if the remaining members lack the disk space for the data of the leaving members.
     fn too_small_volumes(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
         let stays = |id: &str| target.iter().any(|member| member.member_id == id);
         let ring = self.ring.ring();
@@ -259,7 +266,8 @@ impl Wish<'_> {
         Some(NextRing::Blocked("ScaleDownBlocked", message))
     }
 
-    /// Bytes of a member's volume: what it has, not what its claim asks for.
+    /// Returns the capacity of a member's volume, in bytes. Falls back to the requested size if the capacity
+    /// is unknown.
     fn volume(&self, member: &str) -> u64 {
         let claim = self.observed.claims.get(&names::claim(member));
         let size = claim.and_then(|claim| claim.capacity.as_ref().or(claim.size.as_ref()));
@@ -267,8 +275,9 @@ impl Wish<'_> {
         u64::try_from(size.milli().unwrap_or(0) / 1000).unwrap_or(u64::MAX)
     }
 
-    /// A change that begins while a member is down would only wait for it, with every write going to two rings. One that gets
-    /// its data back holds up nobody who comes, but everybody else who goes.
+    /// Delays a new transition while a ring member is down, because the transition would only wait for that
+    /// member while every write goes to both rings. A recovering member does not delay joins, but does delay
+    /// the removal of any other member.
     fn somebody_down(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
         if self.cluster.rings.change.is_some() {
             return None;
@@ -300,12 +309,13 @@ impl Wish<'_> {
     }
 }
 
-/// Bytes of a volume that data may fill.
+/// Returns the number of bytes that data may fill on a volume of the given size.
 fn room(volume: u64) -> u64 {
     u64::try_from(u128::from(volume) * FILL_MAX / 100).unwrap_or(u64::MAX)
 }
 
-/// What stands against a change, now that it is known what it comes to.
+/// Returns the reason and message if a previewed change must not be proposed, because it would worsen a
+/// required zone spread or lacks manual approval.
 pub fn objection(cluster: &ValidatedCluster, preview: &Preview) -> Option<(&'static str, String)> {
     let plan = &preview.plan;
     let (before, after) = (plan.zone_violations_before, plan.zone_violations_after);
@@ -328,13 +338,14 @@ pub fn objection(cluster: &ValidatedCluster, preview: &Preview) -> Option<(&'sta
     None
 }
 
-/// What an administrator approves: the hash of the planned ring.
+/// Returns the hash of the planned ring in hexadecimal. An administrator approves the plan by setting
+/// `spec.approvedPlan` to this value.
 pub fn plan_hash(plan: &pb::PlanResponse) -> String {
     let hash = plan.ring.as_ref().map_or(0, |ring| ring.hash);
     format!("{hash:016x}")
 }
 
-/// What a change comes to, in a sentence.
+/// Summarizes a plan's member counts and data movement in one sentence.
 pub fn summary(plan: &pb::PlanResponse) -> String {
     let epoch = plan.ring.as_ref().map_or(0, |ring| ring.epoch);
     let count =
@@ -349,7 +360,7 @@ pub fn summary(plan: &pb::PlanResponse) -> String {
     )
 }
 
-/// The first few of them.
+/// Joins the first `NAMED_MAX` texts with semicolons, and appends the number of omitted texts.
 pub fn named<'a>(texts: impl Iterator<Item = &'a str>) -> String {
     let all: Vec<&str> = texts.collect();
     let first = all.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join("; ");
@@ -359,7 +370,7 @@ pub fn named<'a>(texts: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// `1.5 GiB`.
+/// Formats a byte count with a binary unit, as in `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut unit = 0;

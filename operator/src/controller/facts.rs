@@ -1,4 +1,5 @@
-//! Pure: what the operator needs to know of Kubernetes' objects.
+//! Extracts the fields that the operator needs from Kubernetes nodes, StatefulSets, pods and
+//! PersistentVolumeClaims (PVCs). Performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -22,146 +23,147 @@ use crate::crd::Quantity;
 pub struct K8sNode {
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// `kubectl cordon` was here.
+    /// True if the node is marked unschedulable, as by `kubectl cordon`.
     pub cordoned: bool,
-    /// Taints that keep pods away (NoSchedule, NoExecute): key, value, effect.
+    /// The node's `NoSchedule` and `NoExecute` taints, as (key, value, effect).
     pub taints: Vec<(String, String, String)>,
 }
 
-/// A StatefulSet of the cluster.
+/// The observed state of one of the cluster's StatefulSets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatefulSetFacts {
-    /// Which StatefulSet of this name.
+    /// Distinguishes the StatefulSet from others with the same name.
     pub uid: String,
     pub resource_version: String,
     pub created: Option<Timestamp>,
     pub deleting: bool,
-    /// Its zone; empty without zones.
+    /// The StatefulSet's zone. Empty in a cluster without zones.
     pub zone: String,
     pub members: u32,
-    /// Weight of each.
+    /// The ring weight of each member.
     pub weight: u32,
-    /// The cluster id it was made for.
+    /// The id of the cluster that the StatefulSet was created for.
     pub cluster_id: Option<String>,
-    /// Size in its claim template, which cannot be changed.
+    /// The size in the volume claim template, which is immutable.
     pub claim_size: Option<Quantity>,
-    /// Storage class in its claim template, which cannot be changed.
+    /// The storage class in the volume claim template, which is immutable.
     pub claim_class: Option<String>,
     pub image: Option<String>,
-    /// Hash of its pod template, as the operator noted it.
+    /// Hash of the pod template, from the operator's annotation.
     pub template_hash: Option<String>,
-    /// Hash of the CPU and memory in its pod template. Templates of the first release have none.
+    /// Hash of the CPU and memory in the pod template. Templates from the first release have none.
     pub resources_hash: Option<String>,
-    /// When somebody asked for a restart of its pods with `kubectl rollout restart`.
+    /// Timestamp of the last `kubectl rollout restart`.
     pub restarted_at: Option<String>,
-    /// New pods wait until the operator lets them start.
+    /// True if new pods get a scheduling gate, which the operator has to remove.
     pub gated: bool,
-    /// Kubernetes' controller has seen the newest template.
+    /// True if the StatefulSet controller has observed the latest generation.
     pub current: bool,
-    /// Labels of the k8s nodes that its pods may run on.
+    /// Labels of the Kubernetes nodes that the pods may run on.
     pub node_selector: BTreeMap<String, String>,
-    /// Its new pods get the folder of certificates.
+    /// True if new pods mount the certificate directory.
     pub mounted: bool,
 }
 
-/// A pod of the cluster.
+/// The observed state of one of the cluster's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodFacts {
-    /// Which pod of this name.
+    /// Distinguishes the pod from others with the same name.
     pub uid: String,
     pub resource_version: String,
-    /// Its address, once it has one.
+    /// The pod's IP address, once assigned.
     pub ip: Option<IpAddr>,
-    /// Where it runs, once that is decided.
+    /// The name of the pod's Kubernetes node, once scheduled.
     pub k8s_node: Option<String>,
-    /// What its k8s node or the scheduler says about its container.
+    /// The state of the Dynamo container, as reported by the kubelet or the scheduler.
     pub container: Container,
-    /// Its readiness probe succeeds.
+    /// True if the pod's `Ready` condition is true.
     pub ready: bool,
-    /// Since when it is ready or not.
+    /// The last transition time of the `Ready` condition, in either direction.
     pub ready_since: Option<Timestamp>,
     pub deleting: bool,
     pub image: Option<String>,
-    /// Hash of the template that it was made from.
+    /// Hash of the template that the pod was created from.
     pub template_hash: Option<String>,
-    /// Hash of the CPU and memory that it was made with, or that it was given since.
+    /// Hash of the CPU and memory that the pod was created with or last resized to.
     pub resources_hash: Option<String>,
     /// The in-place resize that the kubelet has not completed.
     pub resize: Option<Resize>,
     /// The memory limit in effect for the node's container.
     pub memory_limit: Option<Quantity>,
-    /// The `kubectl rollout restart` that it was made after.
+    /// Timestamp of the last `kubectl rollout restart` before the pod was created.
     pub restarted_at: Option<String>,
-    /// It waits until the operator lets it start.
+    /// True if the pod has a scheduling gate, which the operator has to remove.
     pub gated: bool,
-    /// Somebody wants its data away from it.
+    /// True if the pod is annotated for evacuation, which moves its data to other members.
     pub evacuate: bool,
-    /// Since when the scheduler has found no k8s node for it.
+    /// The time since which the pod has been unschedulable.
     pub unscheduled_since: Option<Timestamp>,
-    /// It has the folder of certificates.
+    /// True if the pod mounts the certificate directory.
     pub mounted: bool,
 }
 
-/// What Kubernetes says about a container.
+/// A container's state, as reported by Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Container {
     Running,
-    /// It does not, positively; with the reason.
+    /// The container is known not to be running, for the given reason.
     Stopped(String),
-    /// Nobody said.
+    /// Kubernetes has not reported a state.
     #[default]
     Unknown,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClaimFacts {
-    /// Which claim of this name.
+    /// Distinguishes the PVC from others with the same name.
     pub uid: String,
     pub resource_version: String,
     pub created: Option<Timestamp>,
-    /// The cluster id it was made for.
+    /// The id of the cluster that the PVC was created for.
     pub cluster_id: Option<String>,
-    /// The StatefulSet it was made for.
+    /// The name of the StatefulSet that the PVC was created for.
     pub stateful_set: Option<String>,
-    /// Its zone; empty without zones.
+    /// The PVC's zone. Empty in a cluster without zones.
     pub zone: String,
-    /// Size asked for.
+    /// The requested size.
     pub size: Option<Quantity>,
-    /// Size that its volume has.
+    /// The actual size of the bound volume.
     pub capacity: Option<Quantity>,
     pub class: Option<String>,
-    /// It waits for its first volume, so that nothing was ever written on it.
+    /// True if the PVC has never been bound, and so has never held data.
     pub pending: bool,
-    /// It has a volume.
+    /// True if the PVC is bound to a volume.
     pub bound: bool,
-    /// Why its volume could not grow.
+    /// The error message of a failed volume expansion.
     pub resize_error: Option<String>,
     pub owners: Vec<OwnerReference>,
-    /// Somebody repairs what is on it, and no pod may use it.
+    /// True if the PVC is annotated for repair. No pod may use it then.
     pub repair: bool,
-    /// Its annotations keep tools from deleting it that prune what is in no manifest.
+    /// True if the PVC has the annotations that keep Argo CD from pruning it.
     pub kept: bool,
     pub deleting: bool,
-    /// Its member left the ring: the data on it are nobody's any more.
+    /// True if the PVC's member has left the ring, so that its data is obsolete.
     pub left: bool,
-    /// It has what a new cluster was to begin with, and what came later.
+    /// True if the volume holds the backup that the cluster was restored from, plus any later writes.
     pub restored: bool,
     pub volume: Option<String>,
-    /// Its volume is lost, positively.
+    /// Set if the volume is confirmed lost.
     pub lost: Option<Loss>,
 }
 
-/// Why a volume counts as lost.
+/// The reason why a volume is considered lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// For people.
+    /// Human-readable cause.
     pub why: String,
-    /// The volume is still there, on a k8s node that is not. Both may return, with all data.
+    /// True if the volume still exists but its Kubernetes node does not. The node may return with the data
+    /// intact.
     pub may_return: bool,
 }
 
 impl Loss {
-    /// Nothing is left that could return.
+    /// Creates a permanent loss: the volume cannot return.
     pub fn gone(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -171,14 +173,15 @@ impl Loss {
 }
 
 impl PodFacts {
-    /// It keeps the volume of a claim that somebody has deleted, until it ends itself.
+    /// Returns true if the pod keeps Kubernetes from removing a deleted PVC and its volume. The protection
+    /// lasts until the pod terminates.
     /// <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#storage-object-in-use-protection>
     pub fn protects_volume(&self) -> bool {
         !self.deleting && self.k8s_node.is_some()
     }
 }
 
-/// UID of the object that controls another.
+/// Returns the UID of the object's controlling owner.
 pub fn controller<K: Resource>(object: &K) -> Option<&str> {
     let owners = object.meta().owner_references.as_deref().unwrap_or_default();
     owners
@@ -240,12 +243,12 @@ impl From<&StatefulSet> for StatefulSetFacts {
     }
 }
 
-/// Hash of a StatefulSet's pod template, as the operator noted it.
+/// Returns the hash of a StatefulSet's pod template, from the operator's annotation.
 pub fn template_hash(set: &StatefulSet) -> Option<String> {
     template_annotation(set, names::TEMPLATE_HASH)
 }
 
-/// An annotation of a StatefulSet's pods.
+/// Returns an annotation of a StatefulSet's pod template.
 pub fn template_annotation(set: &StatefulSet, key: &str) -> Option<String> {
     let metadata = set.spec.as_ref()?.template.metadata.as_ref()?;
     metadata.annotations.as_ref()?.get(key).cloned()
@@ -277,8 +280,8 @@ impl From<&PersistentVolumeClaim> for ClaimFacts {
             class: spec.storage_class_name,
             pending: phase("Pending") && volume.is_none(),
             bound: phase("Bound"),
-            // As the resizer and the kubelet say it: "Recovering from Failure when Expanding Volumes" in
-            // https://kubernetes.io/docs/concepts/storage/persistent-volumes/
+            // The external resizer and the kubelet set these conditions. See "Recovering from Failure when
+            // Expanding Volumes" in https://kubernetes.io/docs/concepts/storage/persistent-volumes/
             resize_error: status
                 .conditions
                 .iter()
@@ -295,7 +298,8 @@ impl From<&PersistentVolumeClaim> for ClaimFacts {
             left: claim.annotations().contains_key(names::LEFT),
             restored: claim.annotations().contains_key(names::RESTORE),
             volume,
-            // The controller of volumes says so permanently, once the volume of a bound claim is gone.
+            // The PersistentVolume controller sets this phase permanently once the volume of a bound PVC is
+            // gone.
             lost: phase("Lost").then(|| Loss::gone("Kubernetes says that its claim is Lost")),
         }
     }
@@ -355,12 +359,12 @@ pub(super) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodConditio
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
-/// What the scheduler says about a pod for which it finds no k8s node.
+/// Returns the pod's `PodScheduled` condition if the pod cannot be scheduled.
 fn unscheduled(pod: &Pod) -> Option<&PodCondition> {
     condition(pod, "PodScheduled").filter(|condition| condition.status == "False")
 }
 
-/// What Kubernetes says about one container of a pod.
+/// Returns the state of the pod's container with the given name.
 pub fn container(pod: &Pod, name: &str) -> Container {
     let Some(status) = &pod.status else {
         return Container::Unknown;
@@ -390,7 +394,8 @@ pub fn container(pod: &Pod, name: &str) -> Container {
             return Container::Stopped(format!("exit code {}: {why}", ended.exit_code));
         }
     }
-    // Before the kubelet has it, the scheduler speaks: which k8s nodes do not fit, which claim is not bound.
+    // Until the kubelet has the pod, use the scheduler's message, which explains why no Kubernetes node fits
+    // or that a PVC is unbound.
     match unscheduled(pod) {
         Some(condition) => Container::Stopped(with(condition.reason.as_ref(), condition.message.as_ref())),
         None => Container::Unknown,

@@ -1,4 +1,4 @@
-//! I/O: the k8s nodes, watched once for all clusters.
+//! A cache of the Kubernetes nodes, maintained by a single watch that all clusters share.
 
 use std::{
     collections::BTreeMap,
@@ -18,19 +18,19 @@ use kube::{
 
 use super::{facts::K8sNode, observe::ObserveError};
 
-/// Between a watch that failed and the next one.
+/// Delay before a failed watch is restarted.
 const PAUSE: Duration = Duration::from_secs(30);
 
 type Known = BTreeMap<String, K8sNode>;
 
-/// What a watch has told, while there is one that does not fail.
+/// A shared cache of the Kubernetes nodes. It is populated only while the watch is healthy.
 #[derive(Clone, Debug, Default)]
 pub struct K8sNodes(Arc<Mutex<Told>>);
 
 #[derive(Debug, Default)]
 struct Told {
     known: Option<Known>,
-    /// Grows with every change that matters to clusters.
+    /// Incremented on every change that is relevant to clusters.
     version: u64,
 }
 
@@ -39,13 +39,15 @@ impl K8sNodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another one after each change; `None` while no watch tells of changes.
+    /// Returns a version number that changes whenever the cache does, or `None` while the watch is not
+    /// running.
     pub(super) fn version(&self) -> Option<u64> {
         let told = self.told();
         told.known.as_ref().map(|_| told.version)
     }
 
-    /// All of them, asked for if no watch tells them; `None` if the operator may not read them.
+    /// Returns all Kubernetes nodes, from the cache or else with a list request. Returns `None` if the
+    /// operator is not allowed to list them.
     pub(super) async fn all(&self, client: &Client) -> Result<Option<Vec<K8sNode>>, ObserveError> {
         if let Some(known) = &self.told().known {
             return Ok(Some(known.values().cloned().collect()));
@@ -63,7 +65,8 @@ impl K8sNodes {
         }
     }
 
-    /// Watches them forever. An operator that may list them, but not watch, is left with lists.
+    /// Watches the Kubernetes nodes forever. If the operator may list nodes but not watch them, `all` falls
+    /// back to list requests.
     pub async fn watch(&self, client: &Client) {
         loop {
             let mut events = pin!(watcher(
@@ -96,7 +99,8 @@ impl Told {
         self.version += 1;
     }
 
-    /// Most events are of things that no cluster cares about, such as the images on a k8s node.
+    /// Updates or removes a cached node. Ignores changes to fields that no cluster uses, such as a node's
+    /// images, which cause most events.
     fn has(&mut self, name: String, node: Option<K8sNode>) {
         let Some(known) = &mut self.known else { return };
         if known.get(&name) == node.as_ref() {

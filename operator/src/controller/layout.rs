@@ -1,6 +1,8 @@
-//! Pure: which zones a cluster has, and how many members in each. Discovered zones are decided once, remembered, and never
-//! decided again because a k8s node went away; named ones are as the spec says, and a zone that it no longer names stays
-//! until all that is in it has gone.
+//! Determines a cluster's zones and the number of members in each. Performs no I/O.
+//!
+//! Discovered zones are chosen once and persisted, so losing a Kubernetes node never changes them. Explicit
+//! zones follow `spec.zones`. A zone that is removed from the spec stays in the layout until its members,
+//! pods and StatefulSet are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +16,21 @@ use super::{
 };
 use crate::crd::{DynamoCluster, TaintEffect, Toleration, TolerationOperator, defaults};
 
-/// One zone of a cluster and its StatefulSet. Written as JSON into an annotation.
+/// One zone of a cluster and its StatefulSet. Persisted as JSON in the layout annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ZoneLayout {
-    /// Its name; empty for the one zone of a cluster without zones.
+    /// The zone's name. Empty for the single implicit zone of a cluster without zones.
     pub zone: String,
-    /// The StatefulSet of its members.
+    /// The name of the zone's StatefulSet.
     pub stateful_set: String,
-    /// How many members it shall have.
+    /// The desired number of members.
     #[serde(skip)]
     pub members: u32,
-    /// Weight of each.
+    /// The ring weight of each member.
     #[serde(skip)]
     pub weight: u32,
-    /// It is to go, once its members have left the ring.
+    /// True if the zone is to be removed once its members have left the ring.
     #[serde(skip)]
     pub leaving: bool,
 }
@@ -36,65 +38,68 @@ pub struct ZoneLayout {
 /// The zones of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// In order; those that are to go come last.
+    /// The zones in order, with leaving zones last.
     pub zones: Vec<ZoneLayout>,
-    /// The same zones and StatefulSets are written on the DynamoCluster.
+    /// True if the layout annotation already records the same zones and StatefulSets.
     pub remembered: bool,
 }
 
-/// Why there is no layout.
+/// The reason why the zone layout cannot be determined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// The annotation is not what the operator writes.
+    /// The layout annotation is malformed.
     #[error(
         "annotation {annotation} of the DynamoCluster cannot be read ({why}): restore it, or remove it, and the operator rebuilds it from the StatefulSets",
         annotation = names::LAYOUT
     )]
     Annotation { why: String },
-    /// Zones have to be discovered, and the operator may not look.
+    /// Zones have to be discovered, but the operator is not allowed to list Kubernetes nodes.
     #[error(
         "cannot find the zones, because the operator may not list k8s nodes: name the zones in spec.zones, or install the chart with rbac.nodes=true"
     )]
     Forbidden,
-    /// Nothing a member could run on.
+    /// No Kubernetes node is eligible to run a member.
     #[error("no k8s node can run a member: {why}")]
     NoNode {
-        /// What excludes them.
+        /// The reason why the nodes are ineligible.
         why: String,
     },
-    /// Volumes of an earlier cluster of the same name do not fit.
+    /// The retained volumes of an earlier cluster with the same name do not match the spec.
     #[error(
         "there are volumes of an earlier cluster of this name. It had {found}, but the spec asks for {wanted}. Ask for the same to take the volumes over, or delete the claims ({claims}) to start with empty ones"
     )]
     Volumes {
-        /// Of the volumes.
+        /// The member count and zones of the volumes.
         found: String,
-        /// Of the spec.
+        /// The member count and zones of the spec.
         wanted: String,
-        /// Names, the first few.
+        /// The names of the first few PVCs.
         claims: String,
     },
 }
 
-/// The zones that are written on a DynamoCluster are another one's: it was made from a copy of that one's
-/// manifest.
+/// Returns true if the layout annotation belongs to another DynamoCluster, because this object was created
+/// from a copy of that cluster's manifest.
 pub fn copied(cluster: &DynamoCluster) -> bool {
     let founded_for = cluster.annotations().get(names::FOUNDED_FOR);
     if let Some(uid) = founded_for {
         return cluster.uid().as_ref() != Some(uid);
     }
-    // Written by a release that did not say for whom.
+    // Earlier releases did not record the UID, so compare the StatefulSet names instead.
     let zones = remembered(cluster).ok().flatten().unwrap_or_default();
     zones
         .iter()
         .any(|zone| zone.stateful_set != names::stateful_set(&cluster.name_any(), &zone.zone))
 }
 
-/// Finds the layout: the zones that are remembered, or those of the StatefulSets, or of volumes left by an earlier cluster
-/// of the same name, or as the spec or the k8s nodes say; and over them the members that the spec asks for.
+/// Determines the zones and distributes the desired members across them.
+///
+/// Existing zones come from the layout annotation, or else the StatefulSets, or else the retained volumes of
+/// an earlier cluster with the same name. New zones come from the spec or from Kubernetes node labels.
 ///
 /// # Errors
-/// If what was found cannot be used, or there is nothing to decide upon.
+/// Fails if the annotation is malformed, the retained volumes do not match the spec, or zones cannot be
+/// discovered.
 pub fn layout(cluster: &DynamoCluster, observed: &Observed, rings: &Rings) -> Result<Layout, LayoutError> {
     let remembered = if copied(cluster) {
         None
@@ -144,7 +149,8 @@ fn remembered(cluster: &DynamoCluster) -> Result<Option<Vec<ZoneLayout>>, Layout
     Ok(Some(zones))
 }
 
-/// The zones that the spec names, or else those that are known, or else those that are found; with their members.
+/// Returns the desired zones with their member counts. Uses `spec.zones`, or else the `known` zones, or else
+/// discovers them.
 fn wanted(
     cluster: &DynamoCluster,
     observed: &Observed,
@@ -169,7 +175,7 @@ fn wanted(
         None => {
             let nodes = observed.k8s_nodes.as_deref().ok_or(LayoutError::Forbidden)?;
             let zones = discover(cluster, nodes)?.into_iter();
-            // Members that are fewer than zones leave the last ones out.
+            // If there are fewer members than zones, the last zones are unused.
             let members = usize::try_from(cluster.spec.members).unwrap_or(0);
             zones.take(members.max(1)).map(|zone| (zone, 1)).collect()
         }
@@ -186,8 +192,8 @@ fn wanted(
     Ok(layout)
 }
 
-/// Members over zones as evenly as can be. What is left over goes to zones that have one more already, and then to the first
-/// ones: zones that change places in a list move no data.
+/// Distributes members across zones as evenly as possible. The remainder goes first to zones that already
+/// have an extra member, then to the first zones, so that reordering the zone list moves no data.
 fn spread(zones: &mut [ZoneLayout], members: i32, observed: &Observed) {
     let members = u32::try_from(members).unwrap_or(0);
     let count = u32::try_from(zones.len()).unwrap_or(1).max(1);
@@ -199,7 +205,8 @@ fn spread(zones: &mut [ZoneLayout], members: i32, observed: &Observed) {
     }
 }
 
-/// Something of a zone is still there, or could be: nobody said that it is not.
+/// Returns true if the zone still has a StatefulSet, a pod or a ring member, or if the members' reports do
+/// not rule that out.
 fn in_use(zone: &ZoneLayout, observed: &Observed, rings: &Rings) -> bool {
     let own = |member: &String| names::ordinal(&zone.stateful_set, member).is_some();
     observed.stateful_sets.contains_key(&zone.stateful_set)
@@ -217,13 +224,13 @@ fn of_stateful_sets(observed: &Observed) -> Vec<ZoneLayout> {
         leaving: false,
     };
     let mut zones: Vec<ZoneLayout> = observed.stateful_sets.iter().map(zone).collect();
-    // As zones are discovered: the first ones have more members.
+    // Use the same order as zone discovery, in which the first zones get the extra members.
     zones.sort_by(|a, b| a.zone.cmp(&b.zone));
     zones
 }
 
-/// Zones of volumes. Not counted are those of members that left, for nobody wants what is on them, and claims
-/// that never had a volume.
+/// Derives the zones from existing PVCs. Ignores PVCs that are being deleted or were never bound, and those
+/// of members that have left the ring, whose data is obsolete.
 fn of_claims(observed: &Observed) -> Vec<ZoneLayout> {
     let mut zones = BTreeMap::<String, ZoneLayout>::new();
     let claims = observed
@@ -248,7 +255,8 @@ fn of_claims(observed: &Observed) -> Vec<ZoneLayout> {
     zones.into_values().collect()
 }
 
-/// Volumes are taken over only by a spec that asks for the same members in the same zones.
+/// Checks that the spec has the same member count and zones as the retained volumes, which is required to
+/// adopt them.
 fn fits(cluster: &DynamoCluster, found: &[ZoneLayout], observed: &Observed) -> Result<(), LayoutError> {
     let count: u32 = found.iter().map(|zone| zone.members).sum();
     let zones: BTreeSet<&str> = found.iter().map(|zone| zone.zone.as_str()).collect();
@@ -280,7 +288,8 @@ fn fits(cluster: &DynamoCluster, found: &[ZoneLayout], observed: &Observed) -> R
     })
 }
 
-/// The zones in the labels of the k8s nodes that could run a member, in order; the empty one alone if none has a label.
+/// Returns the sorted zone labels of the eligible Kubernetes nodes, or a single empty zone if no node has the
+/// label.
 fn discover(cluster: &DynamoCluster, nodes: &[K8sNode]) -> Result<Vec<String>, LayoutError> {
     let eligible = eligible(cluster, nodes);
     if eligible.is_empty() {
@@ -306,8 +315,8 @@ fn discover(cluster: &DynamoCluster, nodes: &[K8sNode]) -> Result<Vec<String>, L
     })
 }
 
-/// The k8s nodes that could run a member, whether they are ready at the moment or not: a zone that reboots is a zone.
-/// Those of the control plane count only if there are no others.
+/// Returns the Kubernetes nodes that are eligible to run a member. Readiness is ignored, so that a zone still
+/// counts while its nodes reboot. Control plane nodes are returned only if no other node is eligible.
 pub fn eligible<'a>(cluster: &DynamoCluster, nodes: &'a [K8sNode]) -> Vec<&'a K8sNode> {
     let placement = &cluster.spec.placement;
     let fits = |node: &&K8sNode| {
@@ -330,7 +339,7 @@ pub fn eligible<'a>(cluster: &DynamoCluster, nodes: &'a [K8sNode]) -> Vec<&'a K8
     if workers.is_empty() { control } else { workers }
 }
 
-/// Taints that Kubernetes itself puts on a k8s node in trouble, and takes off again.
+/// Returns true for transient taints, which Kubernetes itself adds to an unhealthy node and later removes.
 fn passing(key: &str) -> bool {
     key.starts_with("node.kubernetes.io/") && key != "node.kubernetes.io/unschedulable"
 }

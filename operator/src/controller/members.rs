@@ -1,4 +1,4 @@
-//! Pure: how each planned member is, from its pod and from what its node said.
+//! Derives each planned member's state from its pod and its node's status report. Performs no I/O.
 
 use dynamo_proto::admin as pb;
 
@@ -9,34 +9,34 @@ use super::{
 };
 use crate::admin::{NodeReport, NodeState};
 
-/// How a member is. Only `Valid` is a statement that it serves: that it lacks nothing, and that the others can do
-/// without somebody else. Everything that is not known is not that.
+/// A member's state. Only `Valid` confirms that the member is serving with complete data, and so can be
+/// relied on while another member is down. A member whose state is unknown is never `Valid`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// It has no pod.
+    /// The member has no pod.
     Absent,
-    /// Its container does not run.
+    /// The member's container is not running.
     Pending,
-    /// Its node did not answer, or its address answers for somebody else.
+    /// The node did not respond, or a different member responded at its address.
     Silent,
-    /// Its node has no identity.
+    /// The node has not been assigned an identity.
     Unassigned,
-    /// Its node waits for a ring, or to be whole.
+    /// The node has an identity, and is waiting for a ring or for its data.
     Joining,
-    /// The ring lists it, but it lacks something: data that it gets back from others, or it is not ready.
+    /// The ring lists the member, but it is recovering data from its peers or is not ready.
     Recovering,
-    /// It serves all of its ranges, from a store that is whole.
+    /// The member serves all of its partitions from an intact store.
     Valid,
-    /// Its node or pod is stopping.
+    /// The node is shutting down, or its pod is being deleted.
     Draining,
-    /// Its volume belongs to another cluster.
+    /// The member's volume belongs to another cluster.
     Foreign,
-    /// Its volume has another zone.
+    /// The member's volume belongs to a different zone than its StatefulSet.
     Misplaced,
 }
 
 impl MemberState {
-    /// As status shows it.
+    /// Returns the name shown in the status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Absent => "Absent",
@@ -55,38 +55,41 @@ impl MemberState {
 
 #[derive(Clone, Debug)]
 pub struct MemberView<'a> {
-    /// Its identity and its pod's name.
+    /// The member id, which is also the pod's name.
     pub id: String,
     pub zone: &'a str,
     pub stateful_set: &'a str,
     pub state: MemberState,
-    /// Why it is not Valid.
+    /// The reason why the member is not `Valid`.
     pub message: String,
     pub pod: Option<&'a PodFacts>,
-    /// What its node said, if it is this member's and this cluster's, or unassigned.
+    /// The node's status report, if the node is unassigned or has this member's identity in this cluster.
     pub report: Option<&'a NodeReport>,
-    /// The spec asks for it; else it is to leave.
+    /// True if the spec includes the member, false if the member is to leave.
     pub wanted: bool,
-    /// The base ring lists it. Whether it has the data is another matter: see [`MemberState::Valid`].
+    /// True if the base ring lists the member. This does not imply that it has its data: see
+    /// [`MemberState::Valid`].
     pub in_ring: bool,
-    /// The base ring or a proposed one lists it.
+    /// True if the base ring or a proposed ring lists the member, or if the rings are unknown.
     pub listed: bool,
 }
 
 impl MemberView<'_> {
-    /// Epoch and hash of its ring, if it has one.
+    /// Returns the epoch and hash of the node's ring, if it has one.
     pub fn ring(&self) -> Option<(u64, u64)> {
         self.report
             .filter(|report| report.ring_epoch > 0)
             .map(|report| (report.ring_epoch, report.ring_hash))
     }
 
-    /// The cluster is not what it should be without it: it is wanted, or has not left yet.
+    /// Returns true if the member counts towards the cluster's health: it is desired, or has not left the
+    /// ring yet.
     pub fn counts(&self) -> bool {
         self.wanted || self.listed
     }
 
-    /// Its state in one word, for people.
+    /// Returns the state shown in the status, which is `Leaving` or `Left` for a running member that the spec
+    /// no longer includes.
     pub fn word(&self) -> &'static str {
         match self.state {
             MemberState::Valid | MemberState::Recovering if !self.wanted => "Leaving",
@@ -96,7 +99,7 @@ impl MemberView<'_> {
         }
     }
 
-    /// `demo-a-0 (zone a)`.
+    /// Returns the member's id and zone for messages, as in `demo-a-0 (zone a)`.
     pub fn label(&self) -> String {
         if self.zone.is_empty() {
             self.id.clone()
@@ -106,7 +109,8 @@ impl MemberView<'_> {
     }
 }
 
-/// What the members say of the whole cluster: the worst of it. `None`: they are of a release that says nothing.
+/// Returns the worst cluster-wide availability that a ring member reports. Returns `None` if there is no such
+/// report, as with older releases.
 pub fn told<'a>(members: &[MemberView<'a>]) -> Option<&'a pb::Availability> {
     let listed = members.iter().filter(|member| member.in_ring);
     let words = listed.filter_map(|member| member.report?.availability.as_ref());
@@ -135,7 +139,7 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
                 stateful_set: &planned.zone.layout.stateful_set,
                 wanted: planned.wanted,
                 in_ring: in_ring(cluster, observed, &id),
-                // While nobody says whom the ring lists, everybody may be.
+                // If no member has reported the rings, assume that every member is listed.
                 listed: cluster.rings.may_hold(&id),
                 id,
                 zone,
@@ -148,8 +152,8 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
         .collect()
 }
 
-/// By the word of the members; or by the ring itself, while none of them tells where changes stand, as those of a release that
-/// knows of none.
+/// Returns true if the base ring lists the member. Uses the reported transition state, and falls back to the
+/// fetched ring if no member reports that state, as with releases that do not support ring changes.
 fn in_ring(cluster: &ValidatedCluster, observed: &Observed, id: &str) -> bool {
     if cluster.rings.base.is_some() {
         return cluster.rings.in_base(id);
@@ -158,8 +162,8 @@ fn in_ring(cluster: &ValidatedCluster, observed: &Observed, id: &str) -> bool {
     ring.is_some_and(|ring| ring.members().iter().any(|member| member.id.as_str() == id))
 }
 
-/// The k8s node of a pod, if the control plane hears of it no more. Kubernetes does not end the pod then, nor
-/// free its volume, until somebody says that nothing runs there.
+/// Returns the name of the pod's Kubernetes node if that node is tainted as unreachable. Kubernetes then
+/// neither terminates the pod nor detaches its volume until an administrator confirms that the node is down.
 /// <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#non-graceful-node-shutdown>
 fn unreachable<'a>(observed: &Observed, pod: &'a PodFacts) -> Option<&'a str> {
     let name = pod.k8s_node.as_deref()?;
@@ -257,11 +261,12 @@ fn said<'a>(
     }
 }
 
-/// What a member lacks that the ring lists; none if it serves all that it has to. A node calls itself valid as soon as the ring
-/// lists it, whatever its store has.
+/// Returns the reason why a ring member is not fully serving, or `None` if it is. A node reports itself as
+/// valid as soon as the ring lists it, regardless of the state of its store.
 fn lacks(cluster: &ValidatedCluster, pod: &PodFacts, report: &NodeReport) -> Option<String> {
     let (suspect, why) = (report.partitions_suspect, report.not_ready_reason.as_str());
-    // A leaving member lets its clients go first, and has all of its data until the next ring serves.
+    // A leaving member becomes unready early to drain its clients, but keeps all of its data until the next
+    // ring serves.
     let change = cluster.rings.change.as_ref();
     let leaves = change.is_some_and(|change| !change.ring.members.contains(&report.member_id));
     match (suspect, why) {

@@ -1,4 +1,7 @@
-//! The loop: observe (I/O) -> validate -> preview (I/O) -> build -> plan -> apply (I/O) -> status.
+//! The reconciliation loop for DynamoCluster objects.
+//!
+//! Each pass runs these stages: observe (I/O) -> validate -> preview (I/O) -> build -> plan -> apply (I/O) ->
+//! status. No progress is kept in memory between passes, so the operator can be killed at any point.
 
 use std::{
     collections::HashMap,
@@ -64,31 +67,31 @@ pub mod steady;
 #[cfg(test)]
 mod tests;
 
-/// What every pass needs.
+/// Clients, configuration and caches shared by all reconciliation passes.
 pub struct Context<A> {
     pub client: Client,
     pub admin: A,
-    /// What clusters get that say nothing.
+    /// Defaults for fields that a cluster's spec omits.
     pub defaults: validate::Defaults,
-    /// Image of the Jobs that make and restore backups.
+    /// Image of the backup and restore Jobs.
     pub dynamoctl_image: String,
     pub recorder: Recorder,
     pub metrics: Metrics,
     pub k8s_nodes: k8s_nodes::K8sNodes,
-    /// What the API server signs tokens with.
+    /// Cached public keys that verify the API server's service account tokens.
     pub tokens: vault::TokenKeys,
-    /// The clock; tests replace it.
+    /// The clock. Tests replace it.
     pub now: fn() -> Timestamp,
-    /// Failures in a row, for longer and longer pauses.
+    /// Number of consecutive failed passes per cluster, for exponential backoff.
     pub failures: Mutex<HashMap<ObjectRef<DynamoCluster>, u32>>,
-    /// What need not be read again.
+    /// Cached state of steady clusters, which lets the operator skip a full pass.
     pub looks: steady::Looks,
 }
 
-/// Why a pass failed, by the step that did.
+/// The error of a failed reconciliation pass, by stage.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
-    /// The DynamoCluster itself cannot be read.
+    /// Reading the DynamoCluster itself failed.
     #[error("cannot read the DynamoCluster: {0}")]
     Read(Box<kube::Error>),
     #[error(transparent)]
@@ -102,7 +105,7 @@ pub enum ReconcileError {
 }
 
 impl ReconcileError {
-    /// The step, for a metric's label.
+    /// Returns the name of the failed stage, for use as a metric label.
     pub fn step(&self) -> &'static str {
         match self {
             Self::Read(_) | Self::Observe(_) => "observe",
@@ -112,18 +115,20 @@ impl ReconcileError {
     }
 }
 
-/// How soon to look again while a step was taken, while waiting, while all is well, and while a person is needed.
+/// Requeue delays, in order: after a step was taken, while waiting for progress, while the cluster is steady,
+/// and while it is stalled, paused or stopped.
 const AFTER_STEP: Duration = Duration::from_secs(1);
 const WHILE_WAITING: Duration = Duration::from_secs(2);
 const WHILE_STEADY: Duration = Duration::from_secs(10);
 const WHILE_STALLED: Duration = Duration::from_secs(20);
-/// However long passes have failed, they succeed again soon after the cause is gone.
+/// Maximum backoff after failed passes, so that reconciliation resumes soon after the cause is fixed.
 const WHILE_FAILING_MAX: Duration = Duration::from_secs(30);
 
-/// One pass over one cluster.
+/// Runs one reconciliation pass for a cluster and records its metrics.
 ///
 /// # Errors
-/// If the API server or a node refused something; the status then says so where it could be written.
+/// Fails if the API server or a node rejected a request. The error is also reported in the cluster's status,
+/// if the status could be written.
 pub async fn reconcile<A: Admin>(
     cached: Arc<DynamoCluster>,
     context: Arc<Context<A>>,
@@ -140,7 +145,7 @@ pub async fn reconcile<A: Admin>(
     result
 }
 
-/// What follows a failed pass: another one, later and later, at most every half minute.
+/// Logs a failed pass and requeues the cluster with exponential backoff, capped at 30 seconds.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "the signature that Controller::run asks for"
@@ -167,7 +172,7 @@ pub fn on_error<A: Admin>(
 
 async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<Action, ReconcileError> {
     let (events, k8s_nodes) = (context.looks.events(cached), context.k8s_nodes.version());
-    // The cache may be minutes behind: what is decided is decided upon the live object, or not at all.
+    // The cache can be minutes stale, so decisions are based only on the live object.
     let Some(source) = live(cached, context).await? else {
         return Ok(Action::await_change());
     };
@@ -219,8 +224,8 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
     if let Some(error) = unissued {
         return Err(error.into());
     }
-    // An error that needs a person slows nothing else down. What may work in a moment is tried again later
-    // and later.
+    // Errors that need manual intervention are only reported in the status, so that they do not delay other
+    // work. Transient errors fail the pass, which is retried with backoff.
     let mut passing = errors.into_iter().filter(|error| error.stalls().is_none());
     match passing.next() {
         Some(error) => Err(error.into()),
@@ -238,7 +243,8 @@ async fn pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Result<
     }
 }
 
-/// What the change that is wanted would come to, if one is.
+/// Requests a preview of the desired ring change from a node. Returns `None` if no change is ready to be
+/// proposed, or if the cluster is paused, stopping or not yet initialized.
 async fn preview<A: Admin>(
     admin: &A,
     cluster: &validate::ValidatedCluster,
@@ -255,7 +261,8 @@ async fn preview<A: Admin>(
     }
 }
 
-/// The object as the API server has it now; `None` if it is gone, another one of the same name, or being deleted.
+/// Reads the DynamoCluster from the API server, bypassing the cache. Returns `None` if the object is gone, is
+/// being deleted, or was replaced by another object with the same name.
 async fn live<A: Admin>(
     cached: &DynamoCluster,
     context: &Context<A>,
@@ -267,7 +274,7 @@ async fn live<A: Admin>(
     Ok(live.filter(|live| live.uid() == cached.uid() && live.metadata.deletion_timestamp.is_none()))
 }
 
-/// Events are news, not state: one that cannot be written is logged and never told again.
+/// Logs and publishes Kubernetes events. Publishing is best effort: a failure is logged and not retried.
 async fn publish<A: Admin>(context: &Context<A>, source: &DynamoCluster, notes: Vec<status::Note>) {
     for note in notes {
         tracing::info!(
@@ -280,8 +287,8 @@ async fn publish<A: Admin>(context: &Context<A>, source: &DynamoCluster, notes: 
         let event = Event {
             type_: note.type_,
             reason: note.reason.into(),
-            // Events that agree in all but their note are merged, and keep the first note: one would stand
-            // for several members. So each note is an action of its own.
+            // Events that differ only in their note are merged and keep the first note, so one member's event
+            // would hide those of other members. Hashing the note into the action keeps the events distinct.
             action: format!("Reconcile-{:016x}", digest_u64(note.message.as_bytes())),
             note: Some(shortened(note.message, 1000)),
             secondary: None,

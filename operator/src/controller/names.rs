@@ -1,4 +1,5 @@
-//! Names of objects, labels and annotations. Member ids are pod names, so these are part of what clusters live on.
+//! Names of objects, labels and annotations. Existing clusters depend on these names, not least because
+//! member ids are pod names.
 
 use std::collections::BTreeMap;
 
@@ -7,62 +8,69 @@ use kube::ResourceExt as _;
 
 use crate::crd::DynamoCluster;
 
-/// The operator's name as the writer of objects, in `metadata.managedFields`.
+/// The operator's field manager for objects, as shown in `metadata.managedFields`.
 pub const FIELD_MANAGER: &str = "dynamo-operator";
-/// The operator's name as the writer of statuses.
+/// The operator's field manager for statuses.
 pub const STATUS_FIELD_MANAGER: &str = "dynamo-operator-status";
 
-/// On the DynamoCluster, its StatefulSets and its claims: the cluster's id, a UUID.
+/// On the DynamoCluster, its StatefulSets and its PVCs: the cluster id, a UUID.
 pub const CLUSTER_ID: &str = "dynamo.rs/cluster-id";
 /// On the DynamoCluster: its zones and their StatefulSets, as JSON.
 pub const LAYOUT: &str = "dynamo.rs/layout";
-/// On StatefulSets, pods and claims: the zone. Label values cannot be empty: left out without zones.
+/// On StatefulSets, pods and PVCs: the zone. Omitted in a cluster without zones, to avoid an empty label
+/// value.
 pub const ZONE: &str = "dynamo.rs/zone";
-/// On pods and claims, as label: the StatefulSet they belong to.
+/// Label on pods and PVCs: the name of their StatefulSet.
 pub const STATEFUL_SET: &str = "dynamo.rs/stateful-set";
-/// On StatefulSets: weight of each member.
+/// On StatefulSets: the ring weight of each member.
 pub const WEIGHT: &str = "dynamo.rs/weight";
-/// On every object: hash of what the operator last wrote.
+/// On every object: the hash of the desired state that the operator last applied.
 pub const DESIRED_HASH: &str = "dynamo.rs/desired-hash";
-/// On pods: hash of the template they were made from.
+/// On pods: the hash of the template that they were created from.
 pub const TEMPLATE_HASH: &str = "dynamo.rs/template-hash";
-/// On a pod, by an administrator: "true" to have its data moved to other members, and the pod and its claim
-/// recreated.
+/// Set to "true" on a pod by an administrator: moves the member's data to other members, then recreates the
+/// pod and its PVC.
 pub const EVACUATE: &str = "dynamo.rs/evacuate";
-/// On a claim, by an administrator: "true" to have no pod use it, while its member stays in the ring.
+/// Set to "true" on a PVC by an administrator: keeps pods from using the volume, while its member stays in
+/// the ring.
 pub const REPAIR: &str = "dynamo.rs/repair";
-/// On a claim: its member left the ring. A note for the person who finds it, and for a DynamoCluster of the
-/// same name.
+/// On a PVC: its member has left the ring. Informs administrators, and keeps a later DynamoCluster with the
+/// same name from adopting the member.
 pub const LEFT: &str = "dynamo.rs/left";
 /// On pods: hash of the configuration file.
 pub const CONFIG_HASH: &str = "dynamo.rs/config-hash";
 /// On pods: hash of their CPU and memory, which can change while they run.
 pub const RESOURCES_HASH: &str = "dynamo.rs/resources-hash";
-/// On the DynamoCluster: UID of the one that its id and zones were written for. Others have them from a copy.
+/// On the DynamoCluster: the UID of the object that the id and layout annotations were written for. A
+/// mismatch means that they were copied.
 pub const FOUNDED_FOR: &str = "dynamo.rs/founded-for";
-/// On the operator's Secrets: UID of the DynamoCluster that they were made for. Others have them from a copy.
+/// On the operator's Secrets: the UID of the DynamoCluster that they were issued for. A mismatch means that
+/// they were copied.
 pub const ISSUED_FOR: &str = "dynamo.rs/issued-for";
-/// On the nodes' Secret: the step that some nodes may still be at (`certificates::steps`).
+/// On the nodes' Secret: the previous TLS migration step, which some nodes may still be at
+/// (`certificates::steps`).
 pub const STEP_BEFORE: &str = "dynamo.rs/step-before";
-/// On the nodes' Secret: "true" while some nodes may still go by grants that have changed since.
+/// On the nodes' Secret: "true" while some nodes may still use outdated grants.
 pub const GRANTS_CHANGED: &str = "dynamo.rs/grants-changed";
-/// On the DynamoCluster, by an administrator: "true" to refuse clients without TLS though some still come.
+/// Set to "true" on the DynamoCluster by an administrator: requires TLS even though plaintext clients still
+/// connect.
 pub const REFUSE_PLAINTEXT: &str = "dynamo.rs/refuse-plaintext";
-/// On Jobs and their pods, as label: the DynamoBackup that they are for.
+/// Label on backup Jobs and their pods: the name of their DynamoBackup.
 pub const BACKUP: &str = "dynamo.rs/backup";
-/// On the same Jobs: UID and generation of that DynamoBackup, as in `UID/3`.
+/// On backup Jobs: the UID and generation of their DynamoBackup, as in `UID/3`.
 pub const MADE_FROM: &str = "dynamo.rs/made-from";
-/// On the same Jobs: how many there are for the same backup, up to this one. Left out for the first.
+/// On backup Jobs: the attempt number for the same backup. Omitted on the first attempt.
 pub const ATTEMPT: &str = "dynamo.rs/attempt";
-/// On the same Jobs: the interrupted backup that they go on with.
+/// On backup Jobs: the interrupted backup that the Job resumes.
 pub const RESUMES: &str = "dynamo.rs/resumes";
-/// On a DynamoCluster that was founded for a backup: `pending` until the backup is there, then `done`. On its claims:
-/// `done`. On its clients' Service meanwhile, as a label that no pod has.
+/// On a DynamoCluster that is created from a backup: `pending` until the restore completes, then `done`. On
+/// its PVCs: `done`. During the restore, the client Service also selects on this label, which no pod has, to
+/// keep clients out.
 pub const RESTORE: &str = "dynamo.rs/restore";
-/// On StatefulSets' pods, by `kubectl rollout restart`: when somebody asked for it.
+/// Set on a StatefulSet's pod template by `kubectl rollout restart`: the time of the request.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// On claims: Argo CD may take them for its own, by their label `app.kubernetes.io/instance`. It does not
-/// delete them then, nor count them as a difference.
+/// Annotations that keep Argo CD from pruning PVCs or reporting them as out of sync. Argo CD may treat the
+/// PVCs as its own because of their label `app.kubernetes.io/instance`.
 /// <https://argo-cd.readthedocs.io/en/stable/user-guide/sync-options/#no-prune-resources>
 /// <https://argo-cd.readthedocs.io/en/stable/user-guide/compare-options/#ignoring-resources-that-are-extraneous>
 pub const KEPT: [(&str, &str); 2] = [
@@ -70,34 +78,36 @@ pub const KEPT: [(&str, &str); 2] = [
     ("argocd.argoproj.io/compare-options", "IgnoreExtraneous"),
 ];
 
-/// The well-known label of a k8s node's zone.
+/// The well-known label for a Kubernetes node's zone.
 pub const TOPOLOGY_ZONE: &str = "topology.kubernetes.io/zone";
-/// The well-known label of a k8s node's name.
+/// The well-known label for a Kubernetes node's hostname.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The well-known label of a StatefulSet's pod with its own name.
+/// The well-known label for the name of a StatefulSet's pod.
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The taint of a k8s node of which the control plane hears no more.
+/// The taint on a Kubernetes node that the control plane cannot reach.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub const CONTAINER: &str = "node";
 /// Name of the volume claim template.
 pub const CLAIM: &str = "data";
-/// Name of the volume with the folder of certificates.
+/// Name of the volume that holds the certificate directory.
 pub const SECURITY_VOLUME: &str = "dynamo-security";
-/// Where it is mounted.
+/// Mount path of the certificate directory.
 pub const SECURITY_FOLDER: &str = "/etc/dynamo-security";
-/// The environment variable that tells nodes so. Not a setting of their file: older ones stop at those that
-/// they do not know.
+/// The environment variable that passes the certificate directory to nodes. It is not a setting in the
+/// configuration file, because older nodes refuse to start with unknown settings.
 pub const SECURITY_VARIABLE: &str = "DYNAMO_SECURITY_DIR";
 
-/// A StatefulSet's name may have this many characters: its pods carry it with 11 more in a label of 63.
+/// Maximum length of a StatefulSet's name. Its pods get a label with the name plus 11 characters, and label
+/// values are limited to 63.
 const STATEFUL_SET_CHARS_MAX: usize = 52;
 
-/// The id that is written on a DynamoCluster; `None` before its creation has been decided, or if it is no UUID.
+/// Returns the cluster id from the DynamoCluster's annotation, or `None` if it is not assigned yet or is not
+/// a UUID.
 pub fn cluster_id_of(cluster: &DynamoCluster) -> Option<ClusterId> {
     parse_cluster_id(cluster.annotations().get(CLUSTER_ID)?)
 }
 
-/// Reads a cluster id as [`ClusterId`] prints it.
+/// Parses a cluster id in the display format of [`ClusterId`]. Rejects the nil UUID.
 pub fn parse_cluster_id(text: &str) -> Option<ClusterId> {
     uuid::Uuid::parse_str(text)
         .ok()
@@ -105,7 +115,7 @@ pub fn parse_cluster_id(text: &str) -> Option<ClusterId> {
         .map(|id| ClusterId(id.into_bytes()))
 }
 
-/// The headless Service, which names pods.
+/// Returns the name of the headless Service, which gives pods their DNS names.
 pub fn nodes_service(cluster: &str) -> String {
     format!("{cluster}-nodes")
 }
@@ -118,37 +128,37 @@ pub fn config_map(cluster: &str) -> String {
     format!("{cluster}-config")
 }
 
-/// The Secret with all that nodes need for TLS.
+/// Returns the name of the Secret with the nodes' TLS files.
 pub fn nodes_secret(cluster: &str) -> String {
     format!("{cluster}-nodes")
 }
 
-/// The Secret with the CA of nodes and operator.
+/// Returns the name of the Secret with the CA for the nodes and the operator.
 pub fn ca_secret(cluster: &str) -> String {
     format!("{cluster}-ca")
 }
 
-/// The Secret with the CA of clients.
+/// Returns the name of the Secret with the CA for clients.
 pub fn clients_ca_secret(cluster: &str) -> String {
     format!("{cluster}-clients-ca")
 }
 
-/// The Secret with a copy of the user's certificate for names of their own.
+/// Returns the name of the Secret with a copy of the user's certificate for custom hostnames.
 pub fn public_secret(cluster: &str) -> String {
     format!("{cluster}-public")
 }
 
-/// The Secret with a copy of the user's CA, and of the one before.
+/// Returns the name of the Secret with copies of the user's current and previous CA.
 pub fn public_ca_secret(cluster: &str) -> String {
     format!("{cluster}-public-ca")
 }
 
-/// The Secret with the operator's own certificate.
+/// Returns the name of the Secret with the operator's own certificate.
 pub fn operator_secret(cluster: &str) -> String {
     format!("{cluster}-operator")
 }
 
-/// The Secret with the certificate of a client outside of Kubernetes.
+/// Returns the name of the Secret with the certificate of a client outside Kubernetes.
 pub fn client_secret(cluster: &str, client: &str) -> String {
     format!("{cluster}-client-{client}")
 }
@@ -157,7 +167,7 @@ pub fn client_config_map(cluster: &str) -> String {
     format!("{cluster}-client")
 }
 
-/// The NetworkPolicy that earlier operators wrote.
+/// Returns the name of the NetworkPolicy that earlier operator releases created.
 pub fn network_policy(cluster: &str) -> String {
     format!("{cluster}-peers")
 }
@@ -166,40 +176,40 @@ pub fn service_account(cluster: &str) -> String {
     format!("{cluster}-node")
 }
 
-/// The ServiceAccount of the Jobs that make and restore backups.
+/// Returns the name of the ServiceAccount for backup and restore Jobs.
 pub fn backup_account(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// The Job that fills a new cluster.
+/// Returns the name of the Job that restores a backup into a new cluster.
 pub fn restore_job(cluster: &str) -> String {
     format!("{cluster}-restore")
 }
 
-/// The member id of a StatefulSet's nth member, which is its pod's name.
+/// Returns the member id for a StatefulSet ordinal. The id is also the pod's name.
 pub fn member_id(stateful_set: &str, ordinal: u32) -> String {
     format!("{stateful_set}-{ordinal}")
 }
 
-/// The claim of a member.
+/// Returns the name of a member's PVC.
 pub fn claim(member_id: &str) -> String {
     format!("{CLAIM}-{member_id}")
 }
 
-/// The number of a member in its StatefulSet, if it is one of that set.
+/// Returns the member's ordinal, or `None` if the member does not belong to this StatefulSet.
 pub fn ordinal(stateful_set: &str, member_id: &str) -> Option<u32> {
     let number = member_id.strip_prefix(stateful_set)?.strip_prefix('-')?;
     let ordinal = number.parse().ok()?;
-    // "+1" and "01" are no pod's.
+    // Reject non-canonical numbers such as "+1" and "01", which never occur in pod names.
     (member_id == self::member_id(stateful_set, ordinal)).then_some(ordinal)
 }
 
-/// DNS name of a member, resolvable from every namespace.
+/// Returns a member's DNS name, which resolves from every namespace.
 pub fn host(cluster: &str, namespace: &str, member_id: &str) -> String {
     format!("{member_id}.{}.{namespace}.svc", nodes_service(cluster))
 }
 
-/// Labels that select every pod of a cluster.
+/// Returns the labels that select all of a cluster's Dynamo pods.
 pub fn selector(cluster: &str) -> BTreeMap<String, String> {
     [
         ("app.kubernetes.io/name", "dynamo"),
@@ -210,21 +220,22 @@ pub fn selector(cluster: &str) -> BTreeMap<String, String> {
     .into()
 }
 
-/// Labels of every object of a cluster.
+/// Returns the labels that every object of a cluster has.
 pub fn labels(cluster: &str) -> BTreeMap<String, String> {
     let mut labels = selector(cluster);
     labels.insert("app.kubernetes.io/managed-by".into(), FIELD_MANAGER.into());
     labels
 }
 
-/// Labels of what makes and restores backups of a cluster. No Service or budget of its nodes selects them.
+/// Returns the labels for a cluster's backup and restore objects. The cluster's Services and
+/// PodDisruptionBudget do not select them.
 pub fn backup_labels(cluster: &str) -> BTreeMap<String, String> {
     let mut labels = labels(cluster);
     labels.insert("app.kubernetes.io/component".into(), "backup".into());
     labels
 }
 
-/// A label selector in the API's words.
+/// Formats labels as a Kubernetes label selector string.
 pub fn selector_text(labels: &BTreeMap<String, String>) -> String {
     labels
         .iter()
@@ -233,15 +244,17 @@ pub fn selector_text(labels: &BTreeMap<String, String>) -> String {
         .join(",")
 }
 
-/// The StatefulSet of a zone: `<cluster>-<zone>`, or `<cluster>` without zones. A zone's name that is no DNS label, or is
-/// too long, is changed and gets a hash, so that two zones never share one.
+/// Returns the name of a zone's StatefulSet: `<cluster>-<zone>`, or `<cluster>` without zones. A zone name
+/// that is too long or is not a DNS label is sanitized and gets a hash suffix, so that two zones never share
+/// a StatefulSet.
 pub fn stateful_set(cluster: &str, zone: &str) -> String {
     if zone.is_empty() {
         return cluster.into();
     }
     let room = STATEFUL_SET_CHARS_MAX.saturating_sub(cluster.len() + 1);
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    // A name that ends as hashed ones do is hashed too: nobody can choose a zone that takes another's name.
+    // Also hash a name that already ends like a hash suffix, so that it cannot collide with another zone's
+    // hashed name.
     if zone.len() <= room && zone.chars().all(plain) && !looks_hashed(zone) {
         return format!("{cluster}-{zone}");
     }
@@ -295,7 +308,7 @@ mod tests {
             );
             assert!(!name.ends_with('-'), "{name}");
         }
-        // A zone named like the hashed name of another does not take its place.
+        // A zone that is named like another zone's hashed name does not collide with it.
         let hashed = stateful_set("demo", "A");
         assert_ne!(
             stateful_set("demo", hashed.strip_prefix("demo-").unwrap()),

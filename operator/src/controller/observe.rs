@@ -1,4 +1,5 @@
-//! I/O: everything a reconcile decides upon, read live from the API server and the nodes, as plain data.
+//! Reads all inputs of a reconciliation pass from the API server and the Dynamo nodes, and returns them as
+//! plain data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,43 +37,46 @@ use crate::{
     crd::DynamoCluster,
 };
 
-/// What was read. `None` and missing entries mean "not there when asked", which is never a reason to delete.
+/// The observed state of a cluster. `None` or a missing entry only means that the item was absent when it was
+/// read, which never justifies a deletion.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The k8s nodes; `None` if the operator may not list them.
+    /// The Kubernetes nodes, or `None` if the operator is not allowed to list them.
     pub k8s_nodes: Option<Vec<K8sNode>>,
-    /// The StatefulSets that this very DynamoCluster controls, or nobody, by name.
+    /// The StatefulSets that are controlled by this DynamoCluster (by UID) or orphaned, by name.
     pub stateful_sets: BTreeMap<String, StatefulSetFacts>,
-    /// The pods that those StatefulSets control, or nobody while a StatefulSet is recreated, by name.
+    /// The pods that are controlled by `stateful_sets`, or orphaned while a StatefulSet is recreated, by
+    /// name.
     pub pods: BTreeMap<String, PodFacts>,
-    /// Why Kubernetes does not create pods that are missing, by pod.
+    /// The errors that keep Kubernetes from creating missing pods, by pod name.
     pub refused: BTreeMap<String, String>,
-    /// Why nobody provides the volume of a claim that a pod waits for, if that is for good.
+    /// The permanent error, if any, that prevents provisioning a volume for a pending pod's PVC.
     pub unprovided: Option<String>,
-    /// An autoscaler is making k8s nodes for pods that wait for one.
+    /// True if an autoscaler is adding Kubernetes nodes for unschedulable pods.
     pub scales_up: bool,
-    /// Claims with the cluster's labels, no matter what made them, by name.
+    /// All PVCs with the cluster's labels, regardless of their creator, by name.
     pub claims: BTreeMap<String, ClaimFacts>,
-    /// What the pods' nodes said, by pod. An error is no statement about the node.
+    /// The nodes' status reports, by pod name. An error does not imply that the node is down.
     pub answers: BTreeMap<String, Result<NodeReport, String>>,
-    /// The largest ring that a node told.
+    /// The newest ring that a node returned.
     pub ring: Option<Arc<Placement>>,
-    /// Where a change of the ring stands, as the nodes told that have a ring, by pod.
+    /// The ring transition state reported by each node that has a ring, by pod name.
     pub changes: BTreeMap<String, Result<pb::TransitionResponse, String>>,
-    /// The Secrets of a cluster with TLS; `None` if it has nothing to do with TLS.
+    /// The cluster's TLS Secrets, or `None` if the cluster does not use TLS.
     pub vault: Option<Vault>,
-    /// There is an account for backups, and the cluster has to do with TLS: nodes have to know it.
+    /// True if the cluster uses TLS and has a backup ServiceAccount, which then needs a grant on the nodes.
     pub backup_account: bool,
-    /// How the operator proves to its nodes who it is, if they ask for that.
+    /// The operator's TLS credentials for calling the nodes, if the nodes need any.
     pub credentials: Option<Arc<Credentials>>,
-    /// Pods that have a folder of certificates, and take no notice of it.
+    /// Pods that mount the certificate directory but whose image does not support TLS.
     pub too_old: BTreeSet<String>,
-    /// When the last answer had arrived.
+    /// The time at which the last response arrived.
     pub at: Timestamp,
 }
 
 impl Observed {
-    /// Members whose claims somebody has deleted, until another claim takes the place: their volumes last as long as their pods.
+    /// Returns the members whose PVCs have been deleted and not yet replaced. Their volumes exist only as
+    /// long as their pods do.
     pub fn terminating(&self) -> impl Iterator<Item = &str> {
         let pods = self.pods.iter().filter(|(member, pod)| {
             let claim = self.claims.get(&names::claim(member));
@@ -82,14 +86,15 @@ impl Observed {
         pods.map(|(member, _)| member.as_str())
     }
 
-    /// Its StatefulSet makes its pod again when that ends.
+    /// Returns true if the member's StatefulSet recreates the pod when it terminates.
     fn is_wanted(&self, member: &str) -> bool {
         let mut sets = self.stateful_sets.iter();
         sets.any(|(name, set)| names::ordinal(name, member).is_some_and(|ordinal| ordinal < set.members))
     }
 
-    /// How many pods a zone has or had, up to the last one: by its StatefulSet; by its pods, while that is
-    /// recreated; by its volumes, while the cluster is stopped.
+    /// Returns the current or last known number of pods in a zone. Uses the StatefulSet's replica count.
+    /// Falls back to the highest pod ordinal while the StatefulSet is being recreated, and to the highest PVC
+    /// ordinal while the cluster is stopped.
     pub fn pods_of(&self, stateful_set: &str) -> u32 {
         let set = self.stateful_sets.get(stateful_set).map(|set| set.members);
         let claims = self
@@ -109,24 +114,25 @@ impl Observed {
     }
 }
 
-/// How many pods a StatefulSet needs for the highest of these members that is its own.
+/// Returns the replica count that covers the highest ordinal among the `members` of this StatefulSet, or
+/// `None` if there are none.
 fn last<'a>(stateful_set: &str, members: impl Iterator<Item = &'a str>) -> Option<u32> {
     let ordinals = members.filter_map(|member| names::ordinal(stateful_set, member));
     ordinals.map(|ordinal| ordinal + 1).max()
 }
 
-/// What a node says that a change of the ring would come to.
+/// A node's preview of the data movement that a ring change would cause.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Preview {
-    /// Who said it.
+    /// The member that computed the preview.
     pub member: String,
-    /// What was asked for.
+    /// The requested ring.
     pub target: pb::RingTarget,
-    /// What it comes to.
+    /// The resulting ring and data movement.
     pub plan: pb::PlanResponse,
 }
 
-/// Why the cluster could not be observed.
+/// An API server error that occurred while observing a cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list {what}: {source}")]
 pub struct ObserveError {
@@ -134,10 +140,10 @@ pub struct ObserveError {
     pub(super) source: Box<kube::Error>,
 }
 
-/// Reads everything about a cluster.
+/// Reads a cluster's Kubernetes objects and queries its nodes.
 ///
 /// # Errors
-/// If the API server does not answer. Nodes that do not are in the result.
+/// Fails if a request to the API server fails. Errors from nodes are recorded in the result instead.
 pub async fn observe<A: Admin>(
     context: &Context<A>,
     cluster: &DynamoCluster,
@@ -152,7 +158,8 @@ pub async fn observe<A: Admin>(
         list::<PersistentVolumeClaim>(client, &namespace, &labels, "volume claims"),
         context.k8s_nodes.all(client),
     )?;
-    // What nobody controls and has the operator's labels is left of a deletion that spared it.
+    // A StatefulSet that has the operator's labels but no controller was orphaned by a non-cascading
+    // deletion.
     let stateful_sets: BTreeMap<String, StatefulSetFacts> = sets
         .iter()
         .filter(|set| controller(*set).is_none_or(|owner| owner == uid))
@@ -232,8 +239,9 @@ where
         .items)
 }
 
-/// Why pods are missing, by the last word of Kubernetes' controller about each: quotas, admission webhooks
-/// and security policies refuse them to it, and only its events say so. `recordPodEvent` in
+/// Returns the creation error of each missing pod, from the StatefulSet controller's latest event about the
+/// pod. Rejections by quotas, admission webhooks and security policies are visible only in these events. See
+/// `recordPodEvent` in
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/controller/statefulset/stateful_pod_control.go>
 async fn refused(
     client: &Client,
@@ -264,8 +272,9 @@ async fn refused(
     refused
 }
 
-/// What the controller of volumes says of the first claim that a pod waits for: all have the same class. Without that class
-/// no volume comes. `provisionClaimOperation` and `syncUnboundClaim` in
+/// Returns the PersistentVolume controller's error if a pending PVC cannot be provisioned because its storage
+/// class is missing. Checks only the first PVC that a pod is waiting for, since all have the same class. See
+/// `provisionClaimOperation` and `syncUnboundClaim` in
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/controller/volume/persistentvolume/pv_controller.go>
 async fn unprovided(
     client: &Client,
@@ -291,12 +300,14 @@ async fn unprovided(
     for_good.then(|| format!("claim {name} gets no volume: {why}"))
 }
 
-/// What autoscalers say of pods that they make k8s nodes for.
+/// Reasons of the events that Cluster Autoscaler and Karpenter emit for pods that they provision Kubernetes
+/// nodes for.
 /// <https://github.com/kubernetes/autoscaler/blob/master/cluster-autoscaler/FAQ.md#what-events-are-emitted-by-ca>
 /// <https://github.com/kubernetes-sigs/karpenter/blob/main/pkg/controllers/provisioning/scheduling/events.go>
 const SCALES_UP: [&str; 2] = ["TriggeredScaleUp", "Nominated"];
 
-/// They do not say it of every pod that they have counted, so one speaks for all.
+/// Returns true if an autoscaler is adding a Kubernetes node for any unschedulable pod. Autoscalers do not
+/// emit an event for every pod that they account for, so one event counts for all pods.
 async fn scales_up(client: &Client, namespace: &str, pods: &BTreeMap<String, PodFacts>) -> bool {
     let waiting = pods.values().filter(|pod| pod.unscheduled_since.is_some());
     let waiting: BTreeSet<&str> = waiting.map(|pod| pod.uid.as_str()).collect();
@@ -319,14 +330,15 @@ async fn scales_up(client: &Client, namespace: &str, pods: &BTreeMap<String, Pod
     false
 }
 
-/// The events about one object; `None` if the operator could not read them.
+/// Returns the events about the object with this UID, or `None` if listing them failed.
 pub(super) async fn events_about(client: &Client, namespace: &str, uid: &str) -> Option<Vec<Event>> {
     let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
     let events = Api::<Event>::namespaced(client.clone(), namespace);
     Some(events.list(&about).await.ok()?.items)
 }
 
-/// Why a controller could not create a pod, if that is its last word about pods. Of Jobs' pods: `createPods` in
+/// Returns the error from a controller's latest pod creation event, if that event is a failure. For the pods
+/// of Jobs, see `createPods` in
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/controller/controller_utils.go>
 pub(super) fn uncreated<'a>(events: impl Iterator<Item = &'a Event>) -> Option<String> {
     let of_pods = |event: &&Event| {
@@ -350,7 +362,8 @@ fn last_seen(event: &Event) -> Option<Timestamp> {
 
 type Answers = BTreeMap<String, Result<NodeReport, String>>;
 
-/// What the nodes say, and which of them are too old for TLS though they have certificates.
+/// Requests the status of all nodes concurrently. Also returns the pods that mount certificates but whose
+/// image does not support TLS.
 async fn ask<A: Admin>(admin: &A, pods: &BTreeMap<String, PodFacts>) -> (Answers, BTreeSet<String>) {
     let calls = pods.iter().filter_map(|(name, pod)| {
         let ip = pod
@@ -372,7 +385,8 @@ async fn ask<A: Admin>(admin: &A, pods: &BTreeMap<String, PodFacts>) -> (Answers
     (answers, too_old)
 }
 
-/// The largest ring of the cluster, asked of those who say they have it until one of them tells it.
+/// Fetches the cluster's newest ring. Tries up to three nodes, in descending order of their reported ring
+/// version.
 async fn ask_ring<A: Admin>(
     admin: &A,
     pods: &BTreeMap<String, PodFacts>,
@@ -397,7 +411,7 @@ async fn ask_ring<A: Admin>(
     None
 }
 
-/// Where a change stands, asked of all who say that they have a ring of the cluster.
+/// Requests the ring transition state from every node that reports a ring of this cluster.
 async fn ask_changes<A: Admin>(
     admin: &A,
     pods: &BTreeMap<String, PodFacts>,
@@ -420,10 +434,10 @@ async fn ask_changes<A: Admin>(
     futures::future::join_all(calls).await.into_iter().collect()
 }
 
-/// A question about one plan goes to at most this many nodes.
+/// Maximum number of nodes that are tried for one preview.
 const PLAN_TRIES: usize = 3;
 
-/// Asks one node after the other what a change would come to, until one says it.
+/// Requests a preview of the change to `target` from each node in turn, until one succeeds.
 pub async fn preview<A: Admin>(
     admin: &A,
     nodes: &[(String, IpAddr)],

@@ -1,6 +1,6 @@
-//! Pure: from what is wanted and what was observed to one safe next [`Step`], and why.
+//! Compares the desired and the observed state, and chooses one safe next [`Step`]. Performs no I/O.
 //!
-//! A missing, failed or empty answer is never a reason to do anything that cannot be undone: it is a reason to wait.
+//! A missing, failed or empty response never justifies an irreversible action. The planner waits instead.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -29,91 +29,94 @@ mod volumes;
 
 #[derive(Clone, Debug)]
 pub struct Plan<'a> {
-    /// At most one thing that disturbs nodes.
+    /// The single disruptive action of this pass, or [`Step::Rest`].
     pub step: Step,
     pub stance: Stance,
-    /// Every planned member, in order.
+    /// All planned members, ordered by zone and ordinal.
     pub members: Vec<MemberView<'a>>,
-    /// The ring, if it is this cluster's.
+    /// The observed ring, if it belongs to this cluster.
     pub ring: Option<Arc<Placement>>,
-    /// What is to become of the ring.
+    /// The ring change that the spec requires, if any.
     pub change: NextRing,
-    /// What keeps the spec from being followed until a person does something, though all else goes on: a reason for programs,
-    /// and a message for people.
+    /// Reason and message of the problems that block part of the spec until an administrator intervenes.
+    /// Other reconciliation work continues.
     pub blocked: Option<(&'static str, String)>,
-    /// All volumes have the size that the spec asks for.
+    /// True if all volumes have the size that the spec requests.
     pub grown: bool,
-    /// What only a person can fix, also while the cluster is paused: a reason for programs, and a message for
-    /// people.
+    /// Reason and message of a problem that needs manual intervention and is reported even while the cluster
+    /// is paused.
     pub urgent: Option<(&'static str, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Nothing.
+    /// Do nothing.
     Rest,
-    /// Write the cluster's id and zones on the DynamoCluster. Nothing else exists before.
+    /// Initialize the cluster: record its id and zones in annotations on the DynamoCluster. No other object
+    /// is created before this step.
     Found,
-    /// Mint the first ring.
+    /// Create the first ring.
     Bootstrap(Order<pb::BootstrapRequest>),
-    /// Give nodes their identity.
+    /// Assign a cluster id, member id and zone to unassigned nodes.
     Join(Vec<Order<pb::JoinRequest>>),
-    /// Evict a pod, to have it made again from the newest template.
+    /// Evict a pod, so that its StatefulSet recreates it from the latest template.
     Restart { pod: PodVersion, why: String },
-    /// Give a pod the CPU and memory that the spec asks for; if Kubernetes cannot do that in place, by a
-    /// restart.
+    /// Resize a pod to the CPU and memory of the spec. Falls back to a restart if Kubernetes cannot resize
+    /// the pod in place.
     Resize {
         pod: PodVersion,
-        /// Hash of what it gets.
+        /// Hash of the new CPU and memory settings.
         hash: String,
         why: String,
     },
-    /// Let pods start that waited for that.
+    /// Remove the scheduling gate from these pods, so that they can start.
     Open(Vec<PodVersion>),
-    /// Propose a ring, to the first of these nodes that takes it.
+    /// Propose a ring. The nodes are tried in order until one accepts the proposal.
     Commit {
-        /// Members and addresses, the one that planned it first.
+        /// Member ids and addresses, starting with the member that computed the preview.
         nodes: Vec<(String, IpAddr)>,
         request: pb::CommitRequest,
         why: String,
     },
-    /// Have all members go on without what may be lost, by the word of the first of these nodes that takes it.
+    /// Accept possible data loss, so that all members resume with the data that remains. The nodes are tried
+    /// in order until one accepts the request.
     AcceptLoss {
-        /// Members and addresses.
+        /// Member ids and addresses.
         nodes: Vec<(String, IpAddr)>,
-        /// What may be lost.
+        /// The nodes' description of the writes that may be lost.
         why: String,
     },
-    /// Delete a claim and then its pod, to have both made again, empty.
+    /// Delete a member's PVC and then its pod, so that both are recreated with an empty volume.
     Replace(Replacement),
-    /// Delete the StatefulSet of a zone that nothing is left in.
+    /// Delete the StatefulSet of a zone whose members have all left the ring.
     RemoveZone {
         stateful_set: String,
-        /// Which StatefulSet of this name.
+        /// UID of the observed StatefulSet, a precondition of the deletion.
         uid: String,
-        /// Which version of it the decision was made upon.
+        /// Resource version of the observed StatefulSet, a precondition of the deletion.
         resource_version: String,
     },
 }
 
-/// The version of a pod that a decision was made upon.
+/// The observed version of a pod. A step uses it as a precondition, so that the step fails after a stale
+/// read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodVersion {
     pub name: String,
-    /// Which pod of this name.
+    /// Distinguishes the pod from other pods with the same name.
     pub uid: String,
     pub resource_version: String,
 }
 
-/// A member that is to begin empty.
+/// A member whose volume is to be replaced with an empty one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replacement {
     pub member: String,
-    /// UID and version of its claim, if that is still to be deleted.
+    /// UID and resource version of the member's PVC, if the PVC still has to be deleted.
     pub claim: Option<(String, String)>,
-    /// UID and version of its pod, if that is still to be deleted.
+    /// UID and resource version of the member's pod, if the pod still has to be deleted.
     pub pod: Option<(String, String)>,
-    /// Its volume was lost, or never there; else it was evacuated.
+    /// True if the volume was lost or never provisioned, false if the member was evacuated.
     pub lost: bool,
     pub why: String,
 }
@@ -127,23 +130,24 @@ pub struct Order<R> {
     pub request: R,
 }
 
-/// Where a cluster stands, with a reason for programs and a message for people.
+/// A cluster's reconciliation state. `Progressing` and `Stalled` carry a condition's reason and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stance {
-    /// As it should be.
+    /// The cluster matches its spec.
     Steady,
-    /// On its way.
+    /// The cluster is converging on its spec.
     Progressing(&'static str, String),
-    /// Stuck until a person does something.
+    /// The cluster cannot make progress without manual intervention.
     Stalled(&'static str, String),
-    /// As the spec says: hands off.
+    /// `spec.paused` is set, so the operator makes no changes.
     Paused,
-    /// As the spec says: no pods.
+    /// `spec.stopped` is set, and all pods have terminated.
     Stopped,
 }
 
 impl Stance {
-    /// Objects may be written: not while a person has to look first.
+    /// Returns true if the operator may apply the desired objects, which it must not while the cluster is
+    /// stalled or paused.
     pub fn writes_objects(&self) -> bool {
         matches!(self, Self::Steady | Self::Progressing(..) | Self::Stopped)
     }
@@ -188,7 +192,8 @@ pub fn plan<'a>(
     }
 }
 
-/// All that a person has to fix, as one: the reason of the first, and what each says. None hides another.
+/// Combines several problems into one reason and message. The reason is that of the first problem. Each
+/// distinct reason gets an equal share of the message length, so that no problem hides another.
 pub fn together(found: impl Iterator<Item = (&'static str, String)>) -> Option<(&'static str, String)> {
     let mut kinds: Vec<(&'static str, Vec<String>)> = Vec::new();
     for (reason, message) in found {
@@ -206,7 +211,8 @@ pub fn together(found: impl Iterator<Item = (&'static str, String)>) -> Option<(
     Some((kinds.first()?.0, text))
 }
 
-/// Whom to ask for a change of the ring: members of it that answer, those that serve first.
+/// Returns the ids and addresses of the nodes that can plan or propose a ring change: the responsive members
+/// of the base ring, valid members first.
 pub fn proposers(members: &[MemberView<'_>]) -> Vec<(String, IpAddr)> {
     let mut able: Vec<&MemberView> = members
         .iter()
@@ -230,13 +236,13 @@ struct Planner<'a> {
     members: &'a [MemberView<'a>],
     ring: Option<&'a Placement>,
     change: &'a NextRing,
-    /// What a node says that the change would move, if one was asked.
+    /// A node's preview of the ring change's data movement, if a preview was requested.
     preview: Option<&'a Result<Preview, String>>,
 }
 
-/// A message names at most this many members.
+/// Maximum number of members listed in a message.
 const NAMED_MAX: usize = 5;
-/// Bytes of a message, so that a condition holds it and a few words more.
+/// Maximum length of a combined message. Leaves space for a few more words within a condition's limit.
 const MESSAGE_BYTES_MAX: usize = 960;
 
 impl Planner<'_> {
@@ -340,8 +346,8 @@ impl Planner<'_> {
         Some(Stance::Stalled("RingMismatch", shortened(message, 900)))
     }
 
-    /// No ring anywhere, and none was ever seen: the first one is minted, once every member's node runs, answers, and
-    /// says itself that it has none.
+    /// Plans for a cluster that has no ring and never had one. Creates the first ring only after every
+    /// member's node is running and has itself reported that it has no ring.
     fn bootstrap(&self) -> (Step, Stance) {
         if let Some(restart) = self.restart_stopped() {
             return restart;
@@ -396,7 +402,8 @@ impl Planner<'_> {
         }
     }
 
-    /// There was a ring, and now nobody tells it. Unless everybody positively says to be empty, that is silence.
+    /// Plans for a cluster that had a ring, but whose members now report none. Stalls if every node reports
+    /// an empty volume. Otherwise the ring may be on an unreachable node, so the planner waits.
     fn without_ring(&self) -> (Step, Stance) {
         if let Some(restart) = self.restart_stopped() {
             return restart;
@@ -408,8 +415,8 @@ impl Planner<'_> {
         (Step::Rest, self.waiting())
     }
 
-    /// Unassigned nodes beside a ring: new ones, and those whose volume was lost. They get the identity that the ring
-    /// lists.
+    /// Joins unassigned nodes to a cluster that has a ring. These are new members, and members that lost
+    /// their volume, which get back the identity that the ring lists.
     fn join(&self) -> Option<(Step, Stance)> {
         let unassigned: Vec<&MemberView> = self
             .in_state(MemberState::Unassigned)
@@ -466,8 +473,8 @@ impl Planner<'_> {
         }
     }
 
-    /// With discovered zones, the label of the k8s node a pod runs on must be its zone before the node learns
-    /// it: a zone on disk is permanent.
+    /// If zones are discovered, checks that the zone label of the pod's Kubernetes node matches the member's
+    /// zone. This must precede the join, because the zone cannot change once the node has stored it.
     fn zone_confirmed(&self, member: &MemberView) -> Result<(), String> {
         if !self.cluster.zones_discovered() || member.zone.is_empty() {
             return Ok(());
@@ -501,7 +508,7 @@ impl Planner<'_> {
             return (Step::Rest, stance);
         }
         let counted = || self.members.iter().filter(|member| member.counts());
-        // New members wait for a change that something keeps from being proposed, which is said elsewhere.
+        // Ignore new members that are waiting for a blocked ring change. The cause is reported separately.
         let comes = |member: &MemberView| member.state == MemberState::Joining && !member.listed;
         let valid = counted()
             .all(|member| member.state == MemberState::Valid || comes(member) || self.evacuated(member));
@@ -523,7 +530,7 @@ impl Planner<'_> {
         (Step::Rest, stance)
     }
 
-    /// Whom is waited for, worst first.
+    /// Returns a stance that lists the members that are not valid yet, worst state first.
     fn waiting(&self) -> Stance {
         let mut waited: Vec<&MemberView> = self
             .members

@@ -1,7 +1,8 @@
-//! Pure: predicts whether a namespace's resource quotas admit a pod's replacement once the pod is gone.
+//! Predicts whether a namespace's resource quotas admit a pod's replacement once the pod is gone. Performs no
+//! I/O.
 //!
 //! A dry run cannot decide that. Admission counts the old pod as well, and reports only the first quota that
-//! is exceeded: `CheckRequest` in
+//! is exceeded: see `CheckRequest` in
 //! <https://github.com/kubernetes/apiserver/blob/v0.34.4/pkg/admission/plugin/resourcequota/controller.go>.
 //! Scopes and usage follow
 //! <https://github.com/kubernetes/kubernetes/blob/v1.34.4/pkg/quota/v1/evaluator/core/pods.go>.

@@ -1,4 +1,4 @@
-//! Pure: the state of a pod's in-place resize, as the kubelet reports it.
+//! Derives the state of a pod's in-place resize from the kubelet's report. Performs no I/O.
 //!
 //! The API server accepts a resize before the kubelet has seen it, and the kubelet may never apply it.
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/#pod-resize-status>

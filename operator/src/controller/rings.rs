@@ -1,6 +1,8 @@
-//! Pure: the rings as the members tell them: the one that serves, the one that is proposed, and whom they list.
+//! Combines the members' reports into one view of the base ring, the proposed ring and their members.
+//! Performs no I/O.
 //!
-//! Nobody is taken for gone on one member's word, on an old word or on silence: see [`Rings::settled`].
+//! A member is never considered removed because of a single report, a stale report or a missing report: see
+//! [`Rings::settled`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +11,7 @@ use dynamo_proto::admin as pb;
 
 use super::observe::Observed;
 
-/// A ring by its epoch, hash and members.
+/// A ring's epoch, hash and member ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
     pub epoch: u64,
@@ -39,49 +41,50 @@ impl Listing {
     }
 }
 
-/// A change of the ring that is under way.
+/// A ring transition in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RingChange {
     /// The proposed ring.
     pub ring: Listing,
-    /// The step that is waited for.
+    /// The current transition step: `known`, `synced` or `reading`.
     pub step: String,
-    /// Whose step that is.
+    /// The members that have not completed `step`.
     pub waits_for: Vec<String>,
-    /// Partitions that members have to pull, summed over those that answer.
+    /// The number of partitions that members have to pull, summed over the responding members.
     pub pulls: u64,
-    /// Of these, those that are there.
+    /// The number of those partitions that have been pulled.
     pub pulled: u64,
-    /// Minutes, rounded up, until the slowest has the rest at its pace so far; `None` if that cannot be told yet, or nothing is
-    /// left.
+    /// Estimated minutes, rounded up, until the slowest member finishes at its rate so far. `None` if there
+    /// is no estimate yet, or nothing is left to pull.
     pub minutes_left: Option<u64>,
 }
 
-/// What the members say about rings.
+/// The rings that the members report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rings {
-    /// The largest ring that serves.
+    /// The newest base ring, which serves requests.
     pub base: Option<Listing>,
-    /// The largest ring that is proposed beside it.
+    /// The transition to the newest proposed ring, if there is one.
     pub change: Option<RingChange>,
-    /// Every member that answers says that the base ring serves and that nothing is proposed, and they are a majority of it.
+    /// True if a majority of the base ring's members responded, and all of those report the same base ring
+    /// and no proposal.
     pub settled: bool,
-    /// Whom a ring lists that a member of the base ring told, also one that is behind.
+    /// All members of any ring that a member of the base ring reported, including stale reports.
     listed: BTreeSet<String>,
 }
 
-/// The steps in their order.
+/// The steps of a ring transition, in order.
 const STEPS: [&str; 3] = ["known", "synced", "reading"];
 
 impl Rings {
-    /// What was observed about a cluster's rings.
+    /// Combines the observed transition states of the cluster's members.
     pub fn of(observed: &Observed, cluster: ClusterId) -> Self {
         let told = told(observed, cluster);
         let bases = told.values().map(|told| Listing::base(told));
         let Some(base) = bases.max_by_key(Listing::version) else {
             return Self::default();
         };
-        // Those who left know what they knew when they did.
+        // Ignore members that have left the ring, because their view stopped updating when they left.
         let witnesses: Vec<&pb::TransitionResponse> = told
             .iter()
             .filter(|(member, _)| base.members.contains(**member))
@@ -107,43 +110,44 @@ impl Rings {
         }
     }
 
-    /// A ring lists this member, as far as anybody said.
+    /// Returns true if any reported ring lists the member.
     pub fn lists(&self, member: &str) -> bool {
         let proposed = self.change.as_ref().map(|change| &change.ring.members);
         self.listed.contains(member) || proposed.is_some_and(|members| members.contains(member))
     }
 
-    /// Data can be lost with this member: a ring lists it, or nobody says whom the rings list.
+    /// Returns true if removing the member could lose data: a ring lists it, or no ring was reported.
     pub fn may_hold(&self, member: &str) -> bool {
         self.base.is_none() || self.lists(member)
     }
 
-    /// Everybody whom a ring lists.
+    /// Returns the members of all reported rings. May contain duplicates.
     pub fn listed(&self) -> impl Iterator<Item = &String> {
         let proposed = self.change.iter().flat_map(|change| &change.ring.members);
         self.listed.iter().chain(proposed)
     }
 
-    /// The base ring lists this member.
+    /// Returns true if the base ring lists the member.
     pub fn in_base(&self, member: &str) -> bool {
         self.base
             .as_ref()
             .is_some_and(|base| base.members.contains(member))
     }
 
-    /// Positively: no ring lists this member, nor is one proposed that could.
+    /// Returns true if a majority has confirmed that no ring lists the member and that no ring is proposed.
     pub fn released(&self, member: &str) -> bool {
         self.settled && !self.lists(member)
     }
 
-    /// Members of the newest ring.
+    /// Returns the members of the proposed ring, or of the base ring if there is no proposal.
     pub fn newest(&self) -> Option<&BTreeSet<String>> {
         let proposed = self.change.as_ref().map(|change| &change.ring);
         proposed.or(self.base.as_ref()).map(|ring| &ring.members)
     }
 }
 
-/// What the members of this cluster told, by member: not what an address says that answers for somebody else.
+/// Returns the transition states of this cluster's members, by member id. Ignores responses from nodes whose
+/// identity does not match their pod.
 fn told(observed: &Observed, cluster: ClusterId) -> BTreeMap<&str, &pb::TransitionResponse> {
     let own = |pod: &String| {
         let answer = observed.answers.get(pod).and_then(|answer| answer.as_ref().ok());
@@ -158,8 +162,8 @@ fn told(observed: &Observed, cluster: ClusterId) -> BTreeMap<&str, &pb::Transiti
         .collect()
 }
 
-/// The change that most is known of. Marks only grow, so the latest step is the true one, and a member that one of two
-/// does not miss has taken it.
+/// Merges the reports about the newest proposed ring. Progress is monotonic, so the most advanced step is the
+/// current one, and a member has completed the step if any report no longer lists it as pending.
 fn change(told: &BTreeMap<&str, &pb::TransitionResponse>, base: &Listing) -> Option<RingChange> {
     let proposed = told.values().filter(|told| told.next_epoch > base.epoch);
     let ring = proposed
@@ -195,7 +199,8 @@ fn change(told: &BTreeMap<&str, &pb::TransitionResponse>, base: &Listing) -> Opt
     })
 }
 
-/// Of those who still pull. One who cannot tell yet may be the slowest.
+/// Returns the longest estimate among the members that are still pulling, in minutes. Returns `None` if any
+/// of them has no estimate, because that member may be the slowest.
 fn minutes_left(remaining_ms: impl Iterator<Item = Option<u64>>) -> Option<u64> {
     let all: Option<Vec<u64>> = remaining_ms.collect();
     all?.into_iter().max().map(|slowest| slowest.div_ceil(60_000))
@@ -258,19 +263,19 @@ mod tests {
         assert!(!rings(&[("a", left()), ("b", left())]).released("c"));
         assert!(!rings(&[("a", left())]).released("d"), "one of three");
         assert!(!rings(&[]).released("d"), "silence");
-        // The word of the one that leaves counts for nothing.
+        // The leaving member's own report does not count.
         assert!(!rings(&[("a", left()), ("d", left())]).released("d"));
-        // One that is behind, or a proposal that brings it back, keeps it.
+        // A stale report, or a proposal that adds the member back, prevents its release.
         let behind = says((1, FOUR), Some((2, THREE)));
         assert!(!rings(&[("a", left()), ("b", left()), ("c", behind)]).released("d"));
         let back = says((2, THREE), Some((3, FOUR)));
         let changed = rings(&[("a", left()), ("b", left()), ("c", back)]);
         assert!(!changed.released("d") && changed.lists("d") && !changed.in_base("d"));
-        // So does the word that what it holds may be the last copy of what died.
+        // So does a report that the member may hold the last replica of a dead member's data.
         let mut keeps = left();
         keeps.kept_members = names(&["d"]);
         assert!(!rings(&[("a", left()), ("b", keeps)]).released("d"));
-        // What an older ring's member tells does not hold up, if that ring serves no more.
+        // A stale report from a member that is not in the base ring does not prevent the release.
         let ghost = says((1, FOUR), None);
         assert!(rings(&[("a", left()), ("b", left()), ("d", ghost)]).released("d"));
     }

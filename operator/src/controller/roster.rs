@@ -1,5 +1,5 @@
-//! Pure: the members, the ring, and the change that the spec asks for. A pass works them out once, and the
-//! preview, the budget and the plan all use that result.
+//! The member states, the ring and the desired ring change. A pass computes them once, without I/O, and the
+//! preview, the disruption budget and the plan all share the result.
 
 use std::sync::Arc;
 
@@ -14,9 +14,9 @@ use super::{
 
 #[derive(Clone, Debug)]
 pub struct Roster<'a> {
-    /// Every planned member, in order.
+    /// All planned members, ordered by zone and ordinal.
     pub members: Vec<MemberView<'a>>,
-    /// The ring, if it is this cluster's.
+    /// The observed ring, if it belongs to this cluster.
     pub ring: Option<Arc<Placement>>,
     pub change: NextRing,
 }

@@ -1,4 +1,5 @@
-//! Pure: what the DynamoCluster's status says after a pass, and which events tell of what changed.
+//! Computes a DynamoCluster's status after a reconciliation pass, and the Kubernetes events that report
+//! changes to it. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,18 +32,19 @@ use crate::{
     },
 };
 
-/// An event about a DynamoCluster.
+/// A Kubernetes event about a DynamoCluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     /// Normal or Warning.
     pub type_: EventType,
-    /// One word for programs.
+    /// Machine-readable reason, in CamelCase.
     pub reason: &'static str,
-    /// A sentence for people.
+    /// Human-readable message.
     pub message: String,
 }
 
-/// The status of a cluster that nothing can be built from. What was known of members stays, for nobody looked.
+/// Returns the status of a cluster that failed validation. The members were not evaluated, so their previous
+/// status is kept.
 pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) -> DynamoClusterStatus {
     let old = source.status.clone().unwrap_or_default();
     let generation = source.metadata.generation;
@@ -73,7 +75,8 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
         Finding::new(conditions::RING_BALANCED, Truth::Unknown, "NotObserved", unseen),
     ];
     let findings = findings.map(|f| conditions::condition(&old.conditions, f, generation, now));
-    // It says whether a backup is being restored, should somebody have taken the annotations away.
+    // Keep the `Restored` condition: it records that a restore is in progress even if the annotations were
+    // removed.
     let restored = conditions::find(&old.conditions, conditions::RESTORED).cloned();
     DynamoClusterStatus {
         observed_generation: generation,
@@ -82,7 +85,8 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
     }
 }
 
-/// Drops a status that was copied from another cluster, as tools that back up Kubernetes objects do.
+/// Drops a status that was copied from another cluster, for example by a tool that backs up Kubernetes
+/// objects.
 pub fn without_copied(mut source: DynamoCluster, cluster: &ValidatedCluster) -> DynamoCluster {
     let id = source
         .status
@@ -94,7 +98,7 @@ pub fn without_copied(mut source: DynamoCluster, cluster: &ValidatedCluster) -> 
     source
 }
 
-/// The status of a cluster after a pass.
+/// Returns the status of a valid cluster after a reconciliation pass.
 pub fn status(
     source: &DynamoCluster,
     cluster: &ValidatedCluster,
@@ -120,7 +124,7 @@ pub fn status(
         members: count(plan.members.iter().filter(|member| member.pod.is_some()).count()),
         ready_members: count(plan.members.iter().filter(valid).count()),
         selector: Some(names::selector_text(&names::selector(&cluster.name))),
-        // Of a cluster that changes its zones, the id stays written.
+        // Read the id from the annotation, which stays set while a zone change makes `cluster.founded` false.
         cluster_id: names::cluster_id_of(source).map(|id| id.to_string()),
         version: release(plan).or(old.version),
         image: image(plan).or(old.image),
@@ -163,12 +167,13 @@ pub fn status(
     }
 }
 
-/// The API keeps whole seconds.
+/// Truncates a timestamp to whole seconds, the precision that the Kubernetes API stores.
 fn second(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
-/// What a person has to fix, while all else goes on: a reason for programs, and a message.
+/// Returns the reason and message of the `Stalled` condition, which combine all problems that need manual
+/// intervention. Other reconciliation work may continue despite them.
 fn stuck(plan: &Plan<'_>, errors: &[ApplyError]) -> Option<(&'static str, String)> {
     let refused = errors
         .iter()
@@ -182,8 +187,8 @@ fn stuck(plan: &Plan<'_>, errors: &[ApplyError]) -> Option<(&'static str, String
     together(refused.chain(planned))
 }
 
-/// What to tell about a pass: what was done, and what is otherwise than in the status before. Nothing for a steady
-/// cluster.
+/// Returns the events to publish for a pass: the actions taken, and the changes from the previous status.
+/// Returns no events for a steady cluster.
 pub fn notes(source: &DynamoCluster, new: &DynamoClusterStatus, done: &[Done]) -> Vec<Note> {
     let old = source.status.clone().unwrap_or_default();
     let mut notes: Vec<Note> = done.iter().map(|done| told(done, new)).collect();
@@ -204,7 +209,7 @@ pub fn notes(source: &DynamoCluster, new: &DynamoClusterStatus, done: &[Done]) -
         let before = find(&old.conditions, conditions::READY);
         let news = before.is_none_or(|b| b.status != ready.status || b.reason != ready.reason);
         let stalled = find(&new.conditions, conditions::STALLED).filter(|stalled| stalled.status == "True");
-        // Done things and quorums have told their own story.
+        // Skip reasons that an action event or a quorum event already covers.
         let known = notes.iter().any(|note| note.reason == ready.reason)
             || matches!(
                 ready.reason.as_str(),
@@ -325,7 +330,8 @@ fn warning(reason: &'static str, condition: &Condition) -> Note {
     }
 }
 
-/// Reasons come from this crate's literals by way of a string; events want the literal.
+/// Maps a condition's reason back to the `&'static str` that events require. Returns `StatusChanged` for a
+/// reason that is not listed.
 fn static_reason(reason: &str) -> &'static str {
     const REASONS: [&str; 52] = [
         "AcceptingLoss",
@@ -387,7 +393,8 @@ fn static_reason(reason: &str) -> &'static str {
         .unwrap_or("StatusChanged")
 }
 
-/// The operator brings another image than the cluster runs.
+/// Returns an `UpgradeAvailable` event when the operator's default node image first differs from the
+/// cluster's image.
 fn upgrade(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note> {
     let image = new
         .new_image
@@ -402,7 +409,8 @@ fn upgrade(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note>
     })
 }
 
-/// Members that share a k8s node, told when they come to.
+/// Returns a `SharedHost` warning if members share a Kubernetes node and the sharing has changed since the
+/// previous status.
 fn shared_hosts(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note> {
     let shared = |status: &DynamoClusterStatus| {
         let mut by_host = BTreeMap::<String, Vec<String>>::new();
@@ -435,7 +443,7 @@ fn shared_hosts(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<
     })
 }
 
-/// What the members said that are this cluster's.
+/// Returns the status reports of the cluster's members.
 fn reports<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a NodeReport> {
     plan.members.iter().filter_map(|member| member.report)
 }
@@ -449,7 +457,7 @@ fn release(plan: &Plan<'_>) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// The one that every member serves with, if it is one.
+/// Returns the members' image if all desired members are valid and run the same image.
 fn image(plan: &Plan<'_>) -> Option<String> {
     let wanted = plan.members.iter().filter(|member| member.wanted);
     let mut images = wanted.map(|member| {

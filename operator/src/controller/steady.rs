@@ -1,5 +1,6 @@
-//! A steady cluster is read whole every half minute. In between only its members are asked how they are: the
-//! API server tells by itself when something changes there.
+//! Reduces API server load for steady clusters. A full reconciliation pass runs every 30 seconds. In between,
+//! the operator only polls the nodes' status, and relies on watch events to detect changes to Kubernetes
+//! objects.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,22 +23,23 @@ use crate::{
     crd::DynamoCluster,
 };
 
-/// How long what was read counts. Nobody tells of changed Secrets and keys, nor of an event that got lost.
+/// Time to live of a cached steady state. The limit is needed because Secrets and token signing keys are not
+/// watched, and a watch event can be lost.
 const COUNTS: Duration = Duration::from_secs(30);
 
-/// What steady clusters looked like when they were last read.
+/// Cache of each steady cluster's state as of its last full pass.
 #[derive(Default)]
 pub struct Looks(Mutex<HashMap<ObjectRef<DynamoCluster>, Look>>);
 
 #[derive(Default)]
 struct Look {
-    /// Events about its objects until now.
+    /// The number of watch events received for the cluster's objects.
     events: u64,
-    /// `None` if it has to be read.
+    /// `None` if the cluster needs a full pass.
     steady: Option<Arc<Steady>>,
 }
 
-/// What a pass saw that found nothing to do.
+/// The state observed by a pass that found nothing to do.
 struct Steady {
     uid: Option<String>,
     generation: Option<i64>,
@@ -53,7 +55,7 @@ impl Looks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Something has happened to an object of the cluster.
+    /// Records a watch event for one of the cluster's objects, and invalidates the cached state.
     pub fn heard(&self, cluster: &ObjectRef<DynamoCluster>) {
         let mut all = self.all();
         let look = all.entry(cluster.clone()).or_default();
@@ -61,14 +63,16 @@ impl Looks {
         look.steady = None;
     }
 
-    /// How many events there were: a pass that began before an event does not know of it.
+    /// Returns the cluster's watch event count. A pass reads it first, to detect events that arrive while the
+    /// pass runs.
     pub(super) fn events(&self, cluster: &DynamoCluster) -> u64 {
         let all = self.all();
         all.get(&ObjectRef::from_obj(cluster))
             .map_or(0, |look| look.events)
     }
 
-    /// A pass that began after the given number of `events` found a steady cluster.
+    /// Caches the state of a steady cluster, unless a watch event arrived during the pass. `events` is the
+    /// event count from the start of the pass.
     pub(super) fn steady(
         &self,
         cluster: &DynamoCluster,
@@ -99,7 +103,8 @@ impl Looks {
     }
 }
 
-/// Without what changes with every write or second, and matters only to a change of the ring or to people.
+/// Strips the report fields that change with every write or every second. They matter only for ring changes
+/// and for human-readable messages.
 fn lasting(report: NodeReport) -> NodeReport {
     let availability = report.availability.map(|word| pb::Availability {
         partitions: word.partitions,
@@ -117,7 +122,8 @@ fn lasting(report: NodeReport) -> NodeReport {
     }
 }
 
-/// One look at a cluster: a pass, unless it is steady, and its members say what they said before.
+/// Runs a full reconciliation pass, unless the cluster is cached as steady and its nodes' reports are
+/// unchanged.
 ///
 /// # Errors
 /// See [`reconcile`].
@@ -159,7 +165,7 @@ async fn is_as_before<A: Admin>(cached: &DynamoCluster, context: &Context<A>) ->
 mod tests {
     use super::*;
 
-    /// Else a cluster with a countdown in it would be read whole every few seconds.
+    /// If a countdown counted as a change, the cluster would get a full pass every few seconds.
     #[test]
     fn a_countdown_is_no_news_and_a_lost_partition_is() {
         let report = |unreadable, remaining_ms| {

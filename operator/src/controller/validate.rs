@@ -1,7 +1,8 @@
-//! Pure: the DynamoCluster and what was observed become a [`ValidatedCluster`], the only input of the steps after.
+//! Validates a DynamoCluster and combines it with the observed state into a [`ValidatedCluster`], on which
+//! all later stages operate. Performs no I/O.
 //!
-//! The API server has refused bad specs by the rules of the CRD already. They are checked again, for the CRD that is
-//! installed may be another release's.
+//! The API server already enforces the CRD's validation rules. They are checked again here because the
+//! installed CRD may belong to another release.
 
 use std::collections::BTreeMap;
 
@@ -24,95 +25,98 @@ use super::{
 };
 use crate::crd::{DynamoCluster, DynamoClusterSpec, Grant};
 
-/// A cluster that can be built.
+/// A cluster that has passed validation, with its defaults and layout resolved.
 #[derive(Clone, Debug)]
 pub struct ValidatedCluster {
     pub name: String,
     pub namespace: String,
-    /// What makes objects go with it.
+    /// Owner reference for the cluster's objects, so that Kubernetes deletes them with the DynamoCluster.
     pub owner: OwnerReference,
-    /// What it should be.
+    /// The desired state.
     pub spec: DynamoClusterSpec,
-    /// Its id: decided, but not yet written down unless `founded`.
+    /// The cluster id. It may not be persisted yet unless `founded` is true.
     pub cluster_id: ClusterId,
-    /// Its zones: decided, but not yet written down unless `founded`.
+    /// The cluster's zones. They may not be persisted yet unless `founded` is true.
     pub zones: Vec<ValidatedZone>,
-    /// Id and zones are written on the DynamoCluster. Nothing is created before that.
+    /// True if the id and zones are recorded in the DynamoCluster's annotations. No object is created before
+    /// then.
     pub founded: bool,
-    /// Members whose claims somebody has deleted. Their volumes go as soon as their pods do.
+    /// Members whose PVCs have been deleted. Kubernetes deletes their volumes as soon as their pods
+    /// terminate.
     pub terminating: Vec<String>,
-    /// It is to have no pods now: not while they keep such volumes.
+    /// True if the cluster must be scaled to zero pods now: `spec.stopped` is set and `terminating` is empty.
     pub stops: bool,
-    /// R.
+    /// The read quorum, R.
     pub read_quorum: u32,
-    /// W.
+    /// The write quorum, W.
     pub write_quorum: u32,
     pub image: String,
-    /// The image that the operator brings, if another one and the spec names none.
+    /// The operator's default node image, if it differs from `image` and the spec sets no image.
     pub new_image: Option<String>,
-    /// What its members say about rings.
+    /// The rings that the members report.
     pub rings: Rings,
-    /// Where it is between plaintext and TLS; `None` if it has nothing to do with TLS.
+    /// The state of the migration between plaintext and TLS, or `None` if the cluster does not use TLS.
     pub way: Option<Way>,
-    /// How far the backup is that it was founded for; `None` if there is none.
+    /// The state of the initial restore, or `None` if the cluster was not created from a backup.
     pub restore: Option<restore::State>,
 }
 
-/// A zone that can be built.
+/// A zone of a [`ValidatedCluster`].
 #[derive(Clone, Debug)]
 pub struct ValidatedZone {
-    /// Its place in the layout, with the members that it shall have.
+    /// The zone's entry in the layout, including its desired member count.
     pub layout: ZoneLayout,
-    /// How many pods it has to have now: also those of members that have not left yet.
+    /// The number of pods that the zone needs now, including those of members that have not finished leaving.
     pub pods: u32,
-    /// Labels of the k8s nodes that its members may run on.
+    /// Labels of the Kubernetes nodes that the zone's members may run on.
     pub node_selector: BTreeMap<String, String>,
-    /// Hash of the template that its pods were made from.
+    /// Hash of the template that the zone's pods were created from.
     pub template_hash: Option<String>,
-    /// The last `kubectl rollout restart` of its pods.
+    /// Timestamp of the last `kubectl rollout restart` of the zone's StatefulSet.
     pub restarted_at: Option<String>,
-    /// Somebody repairs a volume of it: new pods wait until the operator lets them start.
+    /// True if a volume in the zone is under repair. New pods then get a scheduling gate, which the operator
+    /// removes.
     pub gated: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct PlannedMember<'a> {
     pub zone: &'a ValidatedZone,
-    /// Its number in the zone's StatefulSet.
+    /// The member's ordinal in the zone's StatefulSet.
     pub ordinal: u32,
-    /// The spec asks for it; else it is to leave.
+    /// True if the spec includes the member, false if the member is to leave.
     pub wanted: bool,
 }
 
-/// What the operator brings along.
+/// Operator-wide defaults for clusters.
 #[derive(Clone, Debug)]
 pub struct Defaults {
-    /// Image of the nodes for clusters that name none and run none yet.
+    /// Node image for clusters that do not set `spec.image` and do not run an image yet.
     pub image: String,
 }
 
-/// Why a cluster cannot be built.
+/// The reason why a cluster failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValidateError {
-    /// The spec breaks rules, all of them named.
+    /// The spec is invalid. Lists every violated rule.
     #[error("the spec is invalid: {}", .0.join("; "))]
     Spec(Vec<String>),
-    /// There is no layout.
+    /// The zone layout cannot be determined.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The annotation is no UUID.
+    /// The cluster id annotation is not a UUID.
     #[error(
         "annotation {annotation} is {0:?} but must be a UUID: restore the id that the volume claims have in the same annotation",
         annotation = names::CLUSTER_ID
     )]
     ClusterId(String),
-    /// Left volumes belong to several clusters.
+    /// The retained volumes belong to several earlier clusters.
     #[error(
         "there are volumes of several earlier clusters of this name ({0}): set annotation {annotation} to the id of the one to take over, or delete the claims",
         annotation = names::CLUSTER_ID
     )]
     SeveralIds(String),
-    /// Left volumes have other data than the backup.
+    /// `spec.restore` is set, but retained volumes hold data that does not come from the backup.
     #[error(
         "spec.restore is for a new cluster, but there are volumes of an earlier one of this name ({0}): delete these claims to restore the backup, or remove spec.restore to go on with what is on them"
     )]
@@ -120,7 +124,7 @@ pub enum ValidateError {
 }
 
 impl ValidatedCluster {
-    /// Every member that has to have a pod, in the order of zones and ordinals.
+    /// Returns every member that needs a pod, ordered by zone and ordinal.
     pub fn members(&self) -> impl Iterator<Item = PlannedMember<'_>> {
         self.zones.iter().flat_map(|zone| {
             (0..zone.pods).map(move |ordinal| PlannedMember {
@@ -131,33 +135,34 @@ impl ValidatedCluster {
         })
     }
 
-    /// How many valid primaries a partition needs to serve both gets and puts.
+    /// Returns the number of valid primaries that a partition needs to serve both reads and writes.
     pub fn quorum_needed(&self) -> u32 {
         self.read_quorum.max(self.write_quorum)
     }
 
-    /// Zones are those of the k8s nodes' labels, and not named by the spec.
+    /// Returns true if the zones are discovered from Kubernetes node labels instead of listed in the spec.
     pub fn zones_discovered(&self) -> bool {
         self.spec.zones.is_none()
     }
 
-    /// host:port of a member's peer service.
+    /// Returns the `host:port` of a member's peer service.
     pub fn peer_address(&self, member_id: &str) -> String {
         format!("{}:7701", names::host(&self.name, &self.namespace, member_id))
     }
 }
 
 impl PlannedMember<'_> {
-    /// Its identity, which is its pod's name.
+    /// Returns the member id, which is also the pod's name.
     pub fn id(&self) -> String {
         names::member_id(&self.zone.layout.stateful_set, self.ordinal)
     }
 }
 
-/// Checks a cluster.
+/// Validates a cluster and resolves its id, zones, image and TLS migration step.
 ///
 /// # Errors
-/// If nothing can be built from it. Nothing is changed then.
+/// Fails if the spec or an annotation is invalid, the zones cannot be determined, or retained volumes
+/// conflict with the spec. The operator then makes no changes.
 pub fn validate(
     cluster: &DynamoCluster,
     observed: &Observed,
@@ -213,7 +218,7 @@ pub fn validate(
         restore: restore::state(cluster),
     };
     let present = Present::of(cluster, &valid, observed);
-    // A paused cluster stays at its step. Its certificates end all the same.
+    // A paused cluster stays at its current TLS step, but its certificates still expire and need renewal.
     let goal = match &present.written {
         _ if !spec.paused => steps::goal(&valid.spec),
         written => written.as_ref().map(|written| written.step),
@@ -223,7 +228,8 @@ pub fn validate(
     Ok(valid)
 }
 
-/// The Jobs that make and restore backups get the rights of administrators, in addition to the spec's grants.
+/// Grants admin rights to the service account of the backup and restore Jobs, in addition to the spec's
+/// grants.
 fn grant_backup_rights(cluster: &mut ValidatedCluster, has_account: bool) {
     let needed = has_account || cluster.restore == Some(restore::State::Pending);
     let security = cluster.spec.security.as_mut().filter(|_| needed);
@@ -236,8 +242,14 @@ fn grant_backup_rights(cluster: &mut ValidatedCluster, has_account: bool) {
     }
 }
 
-/// The spec's; else the last that the whole cluster has served with, so that taking back a bad one leads
-/// there; else that of the pods. An operator with a newer one changes nothing.
+/// Returns the node image. In order of preference, that is:
+///
+/// 1. `spec.image`,
+/// 2. the last image that all members served with, so that removing a bad `spec.image` rolls back to it,
+/// 3. the image of the existing StatefulSets or pods,
+/// 4. the operator's default.
+///
+/// Upgrading the operator therefore never changes the image of an existing cluster.
 fn image(cluster: &DynamoCluster, observed: &Observed, defaults: &Defaults) -> String {
     let served = cluster.status.as_ref().and_then(|status| status.image.as_ref());
     let sets = observed
@@ -336,8 +348,9 @@ fn faults(spec: &DynamoClusterSpec) -> Vec<String> {
     faults
 }
 
-/// Written down; else that of the StatefulSets; else that of volumes left by an earlier cluster of the same name; else
-/// the DynamoCluster's own UID, upon which two operators agree without a word.
+/// Returns the cluster id. In order of preference, that is the id in the DynamoCluster's annotation, on the
+/// StatefulSets, or on the retained PVCs of an earlier cluster with the same name. A new cluster uses the
+/// DynamoCluster's UID, so that two operator instances choose the same id without coordination.
 fn cluster_id(cluster: &DynamoCluster, observed: &Observed) -> Result<ClusterId, ValidateError> {
     let carried = |id: &&String| {
         observed
@@ -373,8 +386,9 @@ fn cluster_id(cluster: &DynamoCluster, observed: &Observed) -> Result<ClusterId,
     names::parse_cluster_id(&uid).ok_or(ValidateError::ClusterId(uid))
 }
 
-/// When somebody asked for a restart of a StatefulSet's pods. An earlier operator did not heed that: what was
-/// asked of it restarts nobody now.
+/// Returns the timestamp of the StatefulSet's last `kubectl rollout restart`, if it is later than
+/// `status.restartsSince`. Earlier operator releases ignored these requests, and an old request must not
+/// restart pods now.
 fn restarted_at(cluster: &DynamoCluster, set: &StatefulSetFacts) -> Option<String> {
     let since: Timestamp = cluster.status.as_ref()?.restarts_since.as_ref()?.parse().ok()?;
     let asked = set.restarted_at.as_ref()?;
@@ -398,16 +412,16 @@ fn validated_zone(
     let mut node_selector = spec.placement.node_selector.clone();
     node_selector.extend(own);
     let set = observed.stateful_sets.get(&layout.stateful_set);
-    // What the spec said of a zone that it no longer names, the StatefulSet still knows.
+    // The spec no longer lists this zone, so keep the node selector of its StatefulSet.
     if let Some(set) = set.filter(|_| layout.leaving) {
         node_selector.clone_from(&set.node_selector);
     }
-    // While a StatefulSet is recreated, its pods know.
+    // While a StatefulSet is being recreated, take the template hash from its pods.
     let pods = observed.pods.iter();
     let mut pods = pods.filter(|(pod, _)| names::ordinal(&layout.stateful_set, pod).is_some());
     let restarted_at = set.and_then(|set| restarted_at(cluster, set));
     let template_hash = match set {
-        // They restart anyway, so they may be made in the newest way.
+        // The pods restart anyway, so they can switch to the latest template.
         Some(_) if restarted_at.is_some() => None,
         Some(set) => set.template_hash.clone(),
         None => pods.find_map(|(_, pod)| pod.template_hash.clone()),
@@ -425,8 +439,8 @@ fn validated_zone(
     }
 }
 
-/// How many pods a zone has to have: those that are wanted, and all up to the last that may not go yet. A StatefulSet ends
-/// its highest ones first.
+/// Returns the number of pods that a zone needs: the desired members, plus all ordinals up to the highest one
+/// that cannot be removed yet. A StatefulSet removes its highest ordinals first.
 fn pods(observed: &Observed, rings: &Rings, zone: &ZoneLayout) -> u32 {
     let listed = rings
         .listed()
@@ -438,7 +452,8 @@ fn pods(observed: &Observed, rings: &Rings, zone: &ZoneLayout) -> u32 {
     last.map_or(zone.members, |last| last + 1)
 }
 
-/// A member may go when no ring lists it, by the word of those that stay, and it keeps nothing for others.
+/// Returns true if the member's pod can be removed: the remaining members confirm that no ring lists the
+/// member, and it reports no undelivered hints.
 pub fn may_go(observed: &Observed, rings: &Rings, member: &str) -> bool {
     let report = observed
         .answers

@@ -1,4 +1,4 @@
-//! I/O: the Secrets of a cluster with TLS, and the keys that tokens are signed with.
+//! Reads a cluster's TLS Secrets, and the public keys that verify the API server's service account tokens.
 
 use std::{
     collections::BTreeMap,
@@ -42,10 +42,11 @@ impl From<&Secret> for Stored {
     }
 }
 
-/// Reads the Secrets, if the cluster has to do with TLS, or still had to a moment ago.
+/// Reads the cluster's TLS Secrets. Returns `None` if the cluster does not use TLS and nothing remains from
+/// an earlier use.
 ///
 /// # Errors
-/// If the API server does not answer.
+/// Fails if a request to the API server fails.
 pub async fn vault(
     client: &Client,
     cluster: &DynamoCluster,
@@ -76,7 +77,7 @@ pub async fn vault(
         let place = match secret.annotations().get(names::ISSUED_FOR) {
             Some(issued_for) if *issued_for == uid => &mut vault.own,
             Some(_) => &mut vault.foreign,
-            // Not the operator's.
+            // The operator did not create this Secret.
             None => continue,
         };
         place.insert(secret.name_any(), (&secret).into());
@@ -95,7 +96,9 @@ pub async fn vault(
     Ok(Some(vault))
 }
 
-/// The NetworkPolicy that an earlier operator wrote for this cluster: whether it is the only one for its nodes.
+/// Checks for the NetworkPolicy that an earlier operator release created for this cluster. Returns `None` if
+/// it does not exist, and otherwise whether it is the only policy that restricts ingress to the cluster's
+/// pods.
 async fn earlier_policy(client: &Client, cluster: &DynamoCluster) -> Result<Option<bool>, ObserveError> {
     let api = Api::<NetworkPolicy>::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
     let failed = |source| ObserveError {
@@ -121,7 +124,8 @@ async fn earlier_policy(client: &Client, cluster: &DynamoCluster) -> Result<Opti
     Ok(Some(!network::limits(&others, &labels)))
 }
 
-/// How the operator proves to nodes who it is; `None` while no node asks for that.
+/// Returns the TLS credentials with which the operator authenticates to the nodes. Returns `None` if the
+/// cluster has no usable operator certificate, as when it does not use TLS.
 pub fn credentials(
     vault: Option<&Vault>,
     cluster: &str,
@@ -143,17 +147,17 @@ pub fn credentials(
     }))
 }
 
-/// How often the API server is asked for its keys.
+/// Minimum interval, in seconds, between fetches of the API server's token signing keys.
 const ASKED_EVERY_S: i64 = 60;
 
-/// What the API server said last about tokens; clones are the same.
+/// Cache of the API server's token issuer and public signing keys. Clones share the cache.
 #[derive(Clone, Debug, Default)]
 pub struct TokenKeys(Arc<Mutex<Option<Asked>>>);
 
-/// When, in seconds since 1970, and the answer, if there was one.
+/// The time of the last fetch, in Unix seconds, and its result if it succeeded.
 type Asked = (i64, Option<Tokens>);
 
-/// The part of its answer that counts here.
+/// The relevant part of the API server's OpenID Connect discovery document.
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/configure-service-account/#service-account-issuer-discovery>
 #[derive(Deserialize)]
 struct Discovery {
@@ -161,7 +165,8 @@ struct Discovery {
 }
 
 impl TokenKeys {
-    /// Asks the API server, unless it was asked within the last minute.
+    /// Returns the token issuer and keys, fetching them at most once a minute. Returns `None` if the last
+    /// fetch failed.
     pub async fn get(&self, client: &Client, now: Timestamp) -> Option<Tokens> {
         let now_s = now.as_second();
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -181,7 +186,8 @@ impl TokenKeys {
     }
 }
 
-/// Not the address that the discovery document names: some clusters name one that nobody reaches.
+/// Fetches the issuer and the keys directly from the API server. Ignores the `jwks_uri` in the discovery
+/// document, because some clusters advertise an unreachable address.
 /// <https://github.com/aws/containers-roadmap/issues/2234>
 async fn ask(client: &Client, now_s: i64) -> kube::Result<Tokens> {
     let get = |path| {

@@ -1,6 +1,7 @@
-//! Which volumes are to grow, which claims never had one, and which are lost for good. Only what the API
-//! server says positively counts as a loss: a volume that is gone, or one that exists on a k8s node alone
-//! which is gone.
+//! Determines which volumes need expansion, which unbound PVCs are outdated, and which volumes are lost.
+//!
+//! A volume counts as lost only if the API server confirms that the PersistentVolume no longer exists, or
+//! that it is tied to Kubernetes nodes that no longer exist.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -13,7 +14,7 @@ use super::{
 };
 use crate::crd::Quantity;
 
-/// The volume is smaller than this.
+/// Returns true if the PVC's volume is known to be smaller than `size`.
 pub(super) fn smaller(claim: &ClaimFacts, size: &Quantity) -> bool {
     claim
         .capacity
@@ -22,21 +23,21 @@ pub(super) fn smaller(claim: &ClaimFacts, size: &Quantity) -> bool {
         == Some(Ordering::Less)
 }
 
-/// The claim has to ask for this size. Kubernetes takes no other size before there is a volume, and none that
-/// the volume has already; a growth that has not come about can be lowered.
+/// Returns true if the PVC's request must be changed to `size`. Kubernetes rejects a change to an unbound
+/// PVC, and a size that the volume already has. The request of an unfinished expansion can be lowered.
 /// <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#recovering-from-failure-when-expanding-volumes>
 pub(super) fn grows(claim: &ClaimFacts, size: &Quantity) -> bool {
     claim.bound && smaller(claim, size) && !asks_for(claim, size)
 }
 
-/// The claim asks for this size.
+/// Returns true if the PVC requests exactly `size`.
 pub(super) fn asks_for(claim: &ClaimFacts, size: &Quantity) -> bool {
     claim.size.as_ref().and_then(|asked| asked.compare(size)) == Some(Ordering::Equal)
 }
 
-/// The claim has no volume, and waits for another one than its StatefulSet would ask for now: with another
-/// size or class, or for another cluster. Without a class in the StatefulSet, which Kubernetes then fills in,
-/// its age tells.
+/// Returns true if the PVC is unbound and differs from its StatefulSet's template in size, storage class or
+/// cluster id. If the template has no class, Kubernetes fills in the default, so the PVC counts as outdated
+/// if it is older than the StatefulSet.
 pub(super) fn outdated(claim: &ClaimFacts, set: &StatefulSetFacts) -> bool {
     let class = match &set.claim_class {
         Some(class) => claim.class.as_ref() != Some(class),
@@ -46,10 +47,11 @@ pub(super) fn outdated(claim: &ClaimFacts, set: &StatefulSetFacts) -> bool {
     claim.pending && !claim.deleting && (class || size || claim.cluster_id != set.cluster_id)
 }
 
-/// Notes on the claims of pods that find no k8s node whether their volumes are lost.
+/// Checks the volumes of unschedulable pods, and sets `lost` on the PVCs whose volumes are lost.
 ///
 /// # Errors
-/// If the API server does not answer. That the operator may not read volumes is no error: then none is known to be lost.
+/// Fails if a request to the API server fails. Missing permission to read PersistentVolumes is not an error:
+/// no volume is then marked as lost.
 pub(super) async fn find_lost(
     client: &Client,
     pods: &BTreeMap<String, PodFacts>,
@@ -82,7 +84,7 @@ pub(super) async fn find_lost(
     Ok(())
 }
 
-/// A volume that can be used on certain k8s nodes only, none of which exists any more.
+/// Returns a message if the volume is tied to specific Kubernetes nodes, none of which exists any more.
 fn on_lost_k8s_node(name: &str, volume: &PersistentVolume, nodes: Option<&[K8sNode]>) -> Option<String> {
     let nodes = nodes?;
     let hosts = hosts(volume);
@@ -90,7 +92,8 @@ fn on_lost_k8s_node(name: &str, volume: &PersistentVolume, nodes: Option<&[K8sNo
         let mut own = nodes
             .iter()
             .filter(|node| node.name == *host || node.labels.get(label) == Some(host));
-        // Drivers label k8s nodes when they start. Before, nobody has the label.
+        // Storage drivers label the Kubernetes nodes at startup. If no node has the label yet, assume that
+        // the volume's node exists.
         own.next().is_some() || !nodes.iter().any(|node| node.labels.contains_key(label))
     };
     (!hosts.is_empty() && !hosts.iter().any(exists)).then(|| {
@@ -105,11 +108,13 @@ fn on_lost_k8s_node(name: &str, volume: &PersistentVolume, nodes: Option<&[K8sNo
     })
 }
 
-/// The last part of labels that name single k8s nodes: `kubernetes.io/hostname`, `topology.topolvm.io/node`,
-/// `openebs.io/nodename`, `openebs.io/nodeid`. Drivers of local volumes have labels of their own.
+/// The last segments of label keys that identify a single Kubernetes node: `kubernetes.io/hostname`,
+/// `topology.topolvm.io/node`, `openebs.io/nodename`, `openebs.io/nodeid`. Local volume drivers use their own
+/// labels.
 const OF_ONE_NODE: [&str; 4] = ["hostname", "node", "nodename", "nodeid"];
 
-/// The k8s nodes that a volume is bound to, by label and value; empty if it is not bound to single ones.
+/// Returns the (label, value) pairs of the Kubernetes nodes in the volume's node affinity. Returns an empty
+/// list if the volume is not tied to individual nodes.
 fn hosts(volume: &PersistentVolume) -> Vec<(String, String)> {
     let required = volume
         .spec
@@ -121,7 +126,7 @@ fn hosts(volume: &PersistentVolume) -> Vec<(String, String)> {
         let mut rules = term.match_expressions.iter().flatten();
         let single = |key: &str| OF_ONE_NODE.contains(&key.rsplit('/').next().unwrap_or(key));
         let rule = rules.find(|rule| single(&rule.key) && rule.operator == "In");
-        // Each term is enough by itself.
+        // Terms are ORed, so one term without a single-node rule lets the volume be used elsewhere.
         let Some(rule) = rule else { return Vec::new() };
         let values = rule.values.iter().flatten();
         hosts.extend(values.map(|value| (rule.key.clone(), value.clone())));
@@ -165,7 +170,7 @@ mod tests {
         assert!(!lost(serde_json::json!([on(&["three"]), zonal]), Some(&nodes)));
         assert!(!lost(serde_json::json!([zonal]), Some(&nodes)));
         assert!(!lost(serde_json::json!([]), Some(&nodes)));
-        // Drivers of local volumes name k8s nodes by labels of their own.
+        // Local volume drivers identify Kubernetes nodes by their own labels.
         let own = |host: &str| {
             serde_json::json!([{"matchExpressions": [
                 {"key": "topology.topolvm.io/node", "operator": "In", "values": [host]},

@@ -1,4 +1,5 @@
-//! Kind `DynamoBackup`: backups of a DynamoCluster, once or by a schedule; and what a new cluster begins with.
+//! The `DynamoBackup` kind (one-off or scheduled backups of a DynamoCluster), and the types for restoring a
+//! backup into a new cluster.
 #![allow(
     unreachable_pub,
     reason = "the derive makes a public twin of each type inside a function"
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::schemas;
 
-/// What is to be backed up, where to, and when.
+/// The cluster to back up, the backup destination and the schedule.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "dynamo.rs",
@@ -61,155 +62,160 @@ use super::schemas;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoBackupSpec {
-    /// Name of the DynamoCluster to back up, 1 to 40 characters. It must be set, and the DynamoCluster must be
-    /// in the same namespace. A change takes effect with the next backup.
+    /// Name of the DynamoCluster to back up, 1 to 40 characters. Required. The DynamoCluster must be in the
+    /// same namespace. A change takes effect with the next backup.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
-    /// Where the backups go, up to 512 characters: s3://BUCKET/PATH for S3 and its like, gs://BUCKET/PATH for
-    /// Google, az://CONTAINER/PATH for Azure, or claim://CLAIM/PATH for a folder of a PersistentVolumeClaim of
-    /// this namespace. It must be set. A change takes effect with the next backup, which then writes
-    /// everything anew.
+    /// Backup destination, up to 512 characters: s3://BUCKET/PATH for S3-compatible storage, gs://BUCKET/PATH
+    /// for Google Cloud Storage, az://CONTAINER/PATH for Azure Blob Storage, or claim://CLAIM/PATH for a
+    /// directory on a PersistentVolumeClaim in this namespace. Required. A change takes effect with the next
+    /// backup, which then uploads all data again.
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
         validation = Rule::new("self.matches('^(s3|gs|az|claim)://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9._~=+@-]+)*/?$')").message("to must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or claim://CLAIM/PATH, with A-Z, a-z, 0-9 and ._~=+@- in the path")
     )]
     pub to: String,
-    /// Name of a Secret of this namespace, 1 to 253 characters. Its keys become environment variables, such as
-    /// AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT. Default: none; the identity of the pod
-    /// counts, which is that of the ServiceAccount with the name of the cluster and -backup. A change takes
+    /// Name of a Secret in this namespace, 1 to 253 characters. Its keys become environment variables, such
+    /// as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT. Default: none; the pod uses the workload
+    /// identity of the ServiceAccount CLUSTER-backup, where CLUSTER is the cluster's name. A change takes
     /// effect with the next backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub credentials: Option<String>,
-    /// When backups begin, in UTC, up to 128 characters: minute (0-59), hour (0-23), day of the month (1-31),
-    /// month (1-12) and day of the week (0-6, Sunday is 0), as in a CronJob. Default: once, now, and again
-    /// when this spec changes. A change takes effect at once. While a backup is made, the next one waits.
+    /// Cron schedule in UTC, up to 128 characters: minute (0-59), hour (0-23), day of the month (1-31), month
+    /// (1-12) and day of the week (0-6, Sunday is 0), as in a CronJob. Default: one backup now, and another
+    /// whenever this spec changes. A change takes effect immediately. Backups do not overlap: the next one
+    /// waits for the running one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 128))]
     #[x_kube(
         validation = Rule::new("self.matches('^[0-9A-Za-z*?,/-]+( +[0-9A-Za-z*?,/-]+){4}$')").message("schedule must have five fields: minute, hour, day of the month, month and day of the week, such as 15 2 * * * for every night at 02:15")
     )]
     pub schedule: Option<String>,
-    /// How many complete backups of this cluster stay, 1 to 10000. What is older than these is deleted after
-    /// each backup; age alone deletes nothing. Default: all stay. A change takes effect with the next backup.
+    /// Number of complete backups of this cluster to retain, 1 to 10000. Older backups are pruned after each
+    /// backup; there is no age-based retention. Default: all backups are retained. A change takes effect with
+    /// the next backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 10_000))]
     pub keep: Option<i32>,
-    /// Whether the schedule rests. Default: false. true: no backup begins by itself. kubectl create job
-    /// --from=cronjob/NAME makes one all the same. A change takes effect at once.
+    /// Suspends the schedule. Default: false. If true, no backup starts automatically, but you can still
+    /// start one with kubectl create job --from=cronjob/NAME. A change takes effect immediately.
     #[serde(default)]
     pub suspend: bool,
-    /// Settings to merge into the pods of Jobs: metadata and spec as in a pod, such as tolerations, nodeSelector,
-    /// labels, annotations, or resources of the container dynamoctl. Default: none; the container then gets at
-    /// most 1 processor and 1Gi of memory. Lists whose items have names are merged by name. A change takes effect
-    /// with the next backup.
+    /// Overrides to merge into the pods of backup Jobs: metadata and spec as in a pod, such as tolerations,
+    /// nodeSelector, labels, annotations, or resources of the dynamoctl container. Default: none; the
+    /// container is then limited to 1 CPU and 1Gi of memory. Lists of named items are merged by name. A
+    /// change takes effect with the next backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schemas::pod_template")]
     pub pod_template: Option<serde_json::Value>,
 }
 
-/// What the operator saw last.
+/// The state that the operator last observed.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoBackupStatus {
-    /// Generation of the spec by which the operator has made Jobs.
+    /// Generation of the spec from which the operator last created Jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// The Job that makes a backup now. Missing if there is none.
+    /// Name of the backup Job in progress. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<String>,
-    /// Time at which the next backup begins by the schedule, in UTC.
+    /// Start time of the next scheduled backup, in UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Time>,
-    /// Time since which backups are made by the schedule, in UTC.
+    /// Time at which the schedule became active, in UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// Time at which the last complete backup ended, in UTC.
+    /// Time at which the last complete backup finished, in UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_complete: Option<Time>,
-    /// The last backup that was made.
+    /// The most recent backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<MadeBackup>,
-    /// The last Job that failed.
+    /// The most recent failed Job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<FailedBackup>,
-    /// Ready: the last backup is complete, or the first one by the schedule is still to come.
+    /// Ready: the last backup is complete, or the first scheduled backup is not due yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
 }
 
-/// A backup that was made.
+/// A finished backup.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MadeBackup {
-    /// Time at which it ended, in UTC.
+    /// Time at which the backup finished, in UTC.
     pub time: Time,
-    /// The Job that made it.
+    /// Name of the Job that created the backup.
     pub job: String,
-    /// Its number, by which it can be restored.
+    /// Backup number, which identifies the backup in a restore.
     pub number: i64,
-    /// Number of records in it.
+    /// Number of records in the backup.
     pub records: i64,
-    /// Bytes that it needs, those included that it shares with older ones.
+    /// Total size in bytes, including data shared with older backups.
     pub bytes: i64,
-    /// Bytes that were written for it.
+    /// Bytes newly written for this backup.
     pub new_bytes: i64,
-    /// Whether it has every write that was acknowledged before it began.
+    /// Whether the backup contains every write that was acknowledged before it started.
     pub complete: bool,
-    /// Members that did not answer, and why. What only they had acknowledged is missing.
+    /// Members that did not respond, each with the cause. Writes acknowledged only by these members are
+    /// missing from the backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lacks: String,
 }
 
-/// A Job that failed.
+/// A failed backup Job.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FailedBackup {
-    /// Time at which it failed, in UTC.
+    /// Time at which the Job failed, in UTC.
     pub time: Time,
     /// Name of the Job.
     pub job: String,
-    /// Why it failed.
+    /// Cause of the failure.
     pub message: String,
 }
 
-/// The backup that a new cluster begins with.
+/// The backup to restore into a new cluster.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Restore {
-    /// Which backup, up to 512 characters: where it is, as in `to` of a DynamoBackup, and its number, such as
-    /// s3://acme/demo/42; or latest in place of the number, for the newest complete one. It must be set. A
-    /// change takes effect at once while the backup is being restored, and none later.
+    /// The backup to restore, up to 512 characters: the backup destination, as in `to` of a DynamoBackup,
+    /// followed by the backup number, such as s3://acme/demo/42. Use latest instead of a number for the
+    /// newest complete backup. Required. A change takes effect immediately while the restore is in progress,
+    /// and has no effect afterwards.
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
         validation = Rule::new("self.matches('^(s3|gs|az|claim)://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9._~=+@-]+)*/(latest|[0-9]+(-[0-9a-f]+)?)$')").message("restore.from must be the place of the backups and a number or latest, such as s3://acme/demo/latest or claim://backups/demo/42")
     )]
     pub from: String,
-    /// Name of a Secret of this namespace, 1 to 253 characters, whose keys become environment variables, as in
-    /// a DynamoBackup. Default: none; the identity of the pod counts. A change takes effect as one of from.
+    /// Name of a Secret in this namespace, 1 to 253 characters, whose keys become environment variables, as
+    /// in a DynamoBackup. Default: none; the pod uses its workload identity. A change takes effect only while
+    /// the restore is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub credentials: Option<String>,
-    /// Settings to merge into the pods of the Job: metadata and spec as in a pod, such as tolerations, nodeSelector,
-    /// labels, annotations, or resources of the container dynamoctl. Default: none; the container then gets at
-    /// most 1 processor and 1Gi of memory. Lists whose items have names are merged by name. A change takes effect
-    /// as one of from.
+    /// Overrides to merge into the pods of the restore Job: metadata and spec as in a pod, such as
+    /// tolerations, nodeSelector, labels, annotations, or resources of the dynamoctl container. Default:
+    /// none; the container is then limited to 1 CPU and 1Gi of memory. Lists of named items are merged by
+    /// name. A change takes effect only while the restore is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schemas::pod_template")]
     pub pod_template: Option<serde_json::Value>,
 }
 
-/// The backup that a cluster began with.
+/// The backup that a cluster was restored from.
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoredBackup {
-    /// What spec.restore.from was.
+    /// Value of spec.restore.from that was restored.
     pub from: String,
-    /// Time at which everything was there, in UTC.
+    /// Time at which the restore finished, in UTC.
     pub time: Time,
-    /// Its number.
+    /// Number of the restored backup.
     pub number: i64,
-    /// Number of records in it.
+    /// Number of records in the backup.
     pub records: i64,
 }

@@ -1,4 +1,4 @@
-//! Kind `DynamoBucket`: the policy of a bucket, in a manifest.
+//! The `DynamoBucket` kind, which declares a bucket policy.
 #![allow(
     unreachable_pub,
     reason = "the derive makes a public twin of each type inside a function"
@@ -9,7 +9,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What is to hold for the keys of a bucket. A field that you leave out stays as it is in the cluster.
+/// The desired bucket policy. An omitted field keeps its current value in the cluster.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "dynamo.rs",
@@ -46,94 +46,95 @@ use serde::{Deserialize, Serialize};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoBucketSpec {
-    /// Name of the DynamoCluster that has the bucket, 1 to 40 characters. It must be set, and the
-    /// DynamoCluster must be in the same namespace. A change takes effect at once.
+    /// Name of the DynamoCluster that contains the bucket, 1 to 40 characters. Required. The DynamoCluster
+    /// must be in the same namespace. A change takes effect immediately.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
     /// Name of the bucket, 1 to 63 characters of a-z, 0-9 and '-'. Default: the name of this object. A change
-    /// takes effect at once, and leaves the other bucket as it is.
+    /// takes effect immediately, and leaves the previous bucket unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9-]+$"))]
     pub bucket: Option<String>,
-    /// What becomes of concurrent writes.
+    /// Conflict resolution for concurrent writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conflict: Option<Conflict>,
-    /// When a get repairs replicas that are out of date.
+    /// When read repair updates stale replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_repair: Option<ReadRepair>,
-    /// Seconds after which values expire, 0 to 3162240000 (100 years). 0: never. Default: as it is. A change
-    /// takes effect at once, and counts for values that are there.
+    /// Time to live (TTL) of values in seconds, 0 to 3162240000 (100 years). 0: values never expire. Default:
+    /// unchanged. A change takes effect immediately, and also applies to existing values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 3_162_240_000_i64))]
     pub ttl_seconds: Option<i64>,
-    /// N: how many replicas each key has, 0 to 7 and at most replication.factor of the cluster. 0: that
-    /// factor. Default: as it is. A change takes effect at once.
+    /// Replication factor (N) of the bucket, 0 to 7 and at most the cluster's replication.factor. 0: use the
+    /// cluster's factor. Default: unchanged. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 7))]
     pub replicas: Option<i32>,
-    /// R: how many replicas must answer a get, 0 to 7. 0: as the cluster says. Default: as it is. A change
-    /// takes effect at once.
+    /// Read quorum (R): the number of replicas that must respond to a get, 0 to 7. 0: use the cluster's
+    /// setting. Default: unchanged. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 7))]
     pub read_quorum: Option<i32>,
-    /// W: how many replicas must accept a put, 0 to 7. 0: as the cluster says. Default: as it is. A change
-    /// takes effect at once.
+    /// Write quorum (W): the number of replicas that must acknowledge a put, 0 to 7. 0: use the cluster's
+    /// setting. Default: unchanged. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 7))]
     pub write_quorum: Option<i32>,
-    /// Whether the operator takes back what somebody else sets for these fields. Default: false; another policy
-    /// holds until this object changes. true: within a minute, the policy is as this object says. A change takes
-    /// effect at once.
+    /// Whether the operator reverts external changes to these fields. Default: false; an external change
+    /// stays in effect until this object changes. true: the operator reapplies this policy within a minute. A
+    /// change takes effect immediately.
     #[serde(default)]
     pub enforce: bool,
 }
 
-/// What becomes of concurrent writes. siblings: all values are kept, for the client to resolve. lww: the last
-/// write wins. counter, set, map, flag, register: the values are data types, which merge by themselves.
-/// Default: as it is. A change takes effect with the next writes.
+/// Conflict resolution for concurrent writes. siblings: all values are kept, and the client resolves them.
+/// lww: last write wins. counter, set, map, flag, register: values are CRDTs, which merge automatically.
+/// Default: unchanged. A change applies to subsequent writes.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Conflict {
-    /// All are kept.
+    /// All concurrent values are kept.
     Siblings,
-    /// The last one wins.
+    /// Last write wins.
     Lww,
-    /// A sum.
+    /// A counter CRDT.
     Counter,
-    /// Byte strings.
+    /// A set of byte strings.
     Set,
-    /// Named data types.
+    /// A map from field names to CRDTs.
     Map,
-    /// On or off.
+    /// A boolean flag.
     Flag,
-    /// One byte string.
+    /// A single byte string.
     Register,
 }
 
-/// When a get repairs replicas that are out of date. async: after it has answered. blocking: before. never:
-/// only the exchanges between nodes do. Default: as it is. A change takes effect at once.
+/// When read repair updates stale replicas. async: after the get has responded. blocking: before the get
+/// responds. never: read repair is off, and stale replicas are left to anti-entropy. Default: unchanged. A
+/// change takes effect immediately.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ReadRepair {
-    /// After the reply.
+    /// After the response.
     Async,
-    /// Before the reply.
+    /// Before the response.
     Blocking,
-    /// Never.
+    /// Read repair is off.
     Never,
 }
 
-/// What the operator saw last.
+/// The state that the operator last observed.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoBucketStatus {
-    /// Generation of the spec that the operator has brought to the cluster.
+    /// Generation of the spec that the operator last applied to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Id of that cluster.
+    /// ID of the cluster to which the spec was applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Ready: the policy in the cluster is as the spec asks.
+    /// Ready: the bucket policy in the cluster matches the spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

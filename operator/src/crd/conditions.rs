@@ -1,38 +1,38 @@
-//! Conditions: names, and how a new one follows an old one.
+//! Status condition types, and helpers that build a condition from its previous state.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-/// The ring is as the spec asks, every member serves, and every partition has a quorum.
+/// The ring matches the spec, every member is serving, and every partition has a quorum.
 pub const READY: &str = "Ready";
-/// The operator is working, or waits for something.
+/// The operator is making changes or waiting for them to complete.
 pub const RECONCILING: &str = "Reconciling";
-/// The operator cannot go on until a person does something.
+/// The operator cannot proceed without manual intervention.
 pub const STALLED: &str = "Stalled";
-/// Every partition has enough members that serve: as many as a request needs.
+/// Every partition has enough serving members to reach a request's quorum.
 pub const QUORUM_AVAILABLE: &str = "QuorumAvailable";
 /// Every member owns its weighted share, and the replicas of every key are spread over the zones.
 pub const RING_BALANCED: &str = "RingBalanced";
 
-/// TLS and grants are as the spec asks, and no certificate ends soon. Only of clusters that ask for TLS.
+/// TLS and grants match the spec, and no certificate expires soon. Set only on clusters that enable TLS.
 pub const SECURED: &str = "Secured";
 
-/// The cluster began with the backup that the spec names. Only of clusters that name one.
+/// The cluster was restored from the backup in `spec.restore`. Set only on clusters that specify a restore.
 pub const RESTORED: &str = "Restored";
 
-/// A condition's three words.
+/// The `status` value of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Truth {
-    /// It holds.
+    /// The condition is met.
     True,
-    /// It does not hold.
+    /// The condition is not met.
     False,
-    /// The operator cannot tell.
+    /// The operator cannot determine the status.
     Unknown,
 }
 
 impl Truth {
-    /// As the API spells it.
+    /// Returns the spelling used by the Kubernetes API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::True => "True",
@@ -42,21 +42,21 @@ impl Truth {
     }
 }
 
-/// What a condition says, before it gets its times.
+/// A condition without its transition time and observed generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Which condition.
+    /// The condition type, such as [`READY`].
     pub type_: &'static str,
-    /// Whether it holds.
+    /// The condition's status.
     pub truth: Truth,
-    /// One word for programs.
+    /// Machine-readable reason in CamelCase.
     pub reason: &'static str,
-    /// A sentence for people.
+    /// Human-readable message.
     pub message: String,
 }
 
 impl Finding {
-    /// A finding.
+    /// Creates a finding from its fields.
     pub fn new(type_: &'static str, truth: Truth, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             type_,
@@ -67,10 +67,10 @@ impl Finding {
     }
 }
 
-/// Bytes of a message; more is cut.
+/// Maximum length of a condition message. Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The condition for a finding: its transition time is the old one's while the truth stays the same.
+/// Builds the condition for `finding`. Keeps the transition time from `old` if the status is unchanged.
 pub fn condition(old: &[Condition], finding: Finding, generation: Option<i64>, now: Timestamp) -> Condition {
     let status = finding.truth.as_str();
     let since = find(old, finding.type_).filter(|condition| condition.status == status);
@@ -87,17 +87,17 @@ pub fn condition(old: &[Condition], finding: Finding, generation: Option<i64>, n
     }
 }
 
-/// The condition of a type.
+/// Returns the condition of the given type.
 pub fn find<'a>(conditions: &'a [Condition], type_: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
-/// The condition of a type is True.
+/// Returns true if the condition of the given type has status `True`.
 pub fn holds(conditions: &[Condition], type_: &str) -> bool {
     find(conditions, type_).is_some_and(|condition| condition.status == "True")
 }
 
-/// `text` cut to at most `bytes_max` bytes, with an ellipsis.
+/// Truncates `text` to at most `bytes_max` bytes, ending in an ellipsis if it was too long.
 pub fn shortened(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
         let mut end = bytes_max.saturating_sub(3);
@@ -110,7 +110,8 @@ pub fn shortened(mut text: String, bytes_max: usize) -> String {
     text
 }
 
-/// The API keeps whole seconds; anything finer would differ from what is read back.
+/// Truncates a timestamp to whole seconds. The API server stores whole seconds, so a finer timestamp would
+/// differ from the one read back.
 pub fn second(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }

@@ -1,17 +1,17 @@
-//! What a field is when it is left out. The same values are defaults in the CRD's schema.
+//! Default values of omitted spec fields. The CRD schema declares the same defaults.
 
 use super::{
     AntiEntropy, Ca, Durability, Grant, Hints, Limits, Quantity, Reaping, Replication, ResourceAmounts,
     Resources, Ring, Storage, WhenDeleted,
 };
 
-/// Members of a cluster.
+/// Default number of members.
 pub const MEMBERS: i32 = 3;
-/// N.
+/// Default replication factor (N).
 pub const FACTOR: i32 = 3;
-/// Q.
+/// Default number of ring partitions (Q).
 pub const PARTITIONS: i32 = 256;
-/// Weight of a member.
+/// Default weight of a member.
 pub const WEIGHT: i32 = 1;
 
 pub(super) fn members() -> i32 {
@@ -77,7 +77,7 @@ pub(super) fn requests() -> ResourceAmounts {
     }
 }
 
-/// Of a cluster that never had any: everyone may do everything.
+/// Returns the grants of a cluster that has never specified any: full access for everyone.
 pub fn grants() -> Vec<Grant> {
     let all = || vec!["*".to_owned()];
     vec![Grant {

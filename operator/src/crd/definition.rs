@@ -1,17 +1,17 @@
-//! The generated `CustomResourceDefinition`, as JSON and as the committed YAML.
+//! Generates the `CustomResourceDefinition`s, as JSON and as the YAML committed in `crds/`.
 
 use kube::CustomResourceExt as _;
 use serde_json::Value;
 
 use super::{DynamoCluster, backup::DynamoBackup, bucket::DynamoBucket};
 
-/// Why the definition could not be written down.
+/// A failure to serialize a CRD.
 #[derive(Debug, thiserror::Error)]
 pub enum DefinitionError {
-    /// As JSON.
+    /// JSON serialization failed.
     #[error("cannot turn the CustomResourceDefinition into JSON: {0}")]
     Json(#[from] serde_json::Error),
-    /// As YAML.
+    /// YAML serialization failed.
     #[error("cannot turn the CustomResourceDefinition into YAML: {0}")]
     Yaml(#[from] serde_yaml::Error),
 }
@@ -19,12 +19,12 @@ pub enum DefinitionError {
 /// Names that YAML 1.1 reads as booleans, in lower case. kubectl and Helm read YAML 1.1.
 pub const YAML_BOOLEANS: [&str; 8] = ["y", "n", "yes", "no", "on", "off", "true", "false"];
 
-/// The definition of `DynamoCluster`.
+/// Returns the CRD of `DynamoCluster`.
 pub fn definition() -> Result<Value, DefinitionError> {
     Ok(definitions()?.remove(0).1)
 }
 
-/// All definitions, by the names of their files in `crds/`.
+/// Returns all CRDs, each with its file name in `crds/`.
 pub fn definitions() -> Result<Vec<(&'static str, Value)>, DefinitionError> {
     let mut crds = vec![
         ("dynamoclusters.yaml", serde_json::to_value(DynamoCluster::crd())?),
@@ -37,7 +37,7 @@ pub fn definitions() -> Result<Vec<(&'static str, Value)>, DefinitionError> {
     Ok(crds)
 }
 
-/// The text of a file in `crds/`.
+/// Renders a CRD as the contents of its file in `crds/`.
 pub fn yaml(definition: &Value) -> Result<String, DefinitionError> {
     let yaml = serde_yaml::to_string(definition)?;
     Ok(format!(
@@ -45,8 +45,11 @@ pub fn yaml(definition: &Value) -> Result<String, DefinitionError> {
     ))
 }
 
-/// An explicit `null` would pass rules that ask `has(..)`; without `nullable` the API server prunes it. Formats of
-/// unsigned integers are not OpenAPI's and draw warnings.
+/// Normalizes a generated schema.
+///
+/// Removes `nullable` so that the API server prunes an explicit `null`, which would otherwise satisfy
+/// `has(..)` in CEL rules. Removes unsigned integer formats, which are not part of OpenAPI and cause
+/// warnings.
 fn tidy(value: &mut Value) {
     match value {
         Value::Object(map) => {
@@ -60,9 +63,9 @@ fn tidy(value: &mut Value) {
             }
             for (key, value) in map.iter_mut() {
                 match value {
-                    // Lines of a doc comment are one paragraph to kubectl explain.
+                    // Join the lines of the doc comment so that kubectl explain shows one paragraph.
                     Value::String(text) if key == "description" => *text = text.replace('\n', " "),
-                    // Bounds come as floats.
+                    // The generator emits integer bounds as floats.
                     Value::Number(number) => {
                         if let Some(whole) = number.as_f64().filter(|number| number.fract() == 0.0) {
                             *value = Value::from(whole as i64);

@@ -1,7 +1,8 @@
-//! The API: kind `DynamoCluster` of group `dynamo.rs`, version `v1alpha1`.
+//! The operator's API: kind `DynamoCluster` of group `dynamo.rs`, version `v1alpha1`.
 //!
-//! Types only. What a field is when left out stands in [`defaults`], conditions in [`conditions`], the generated
-//! `CustomResourceDefinition` in [`definition`]. A doc comment of a field is what `kubectl explain` prints.
+//! This module contains only types. Default values are in [`defaults`], conditions in [`conditions`], and the
+//! generated `CustomResourceDefinition` in [`definition`]. Field doc comments become the descriptions that
+//! `kubectl explain` prints.
 #![allow(
     clippy::struct_field_names,
     reason = "they are named as the node's own settings"
@@ -44,7 +45,7 @@ mod security;
 mod status;
 mod ui;
 
-/// What you want the cluster to be. A field that you leave out has its default.
+/// The desired state of the cluster. Omitted fields take their defaults.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[kube(
     group = "dynamo.rs",
@@ -137,8 +138,8 @@ mod ui;
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')").message(
         "metadata.name must be 1 to 40 characters of a-z, 0-9 and '-', starting with a letter and not ending with '-': the names of Services and pods begin with it"
     ),
-    // status.volumeSize is what all volumes have had already. Until they have a new size, it can be taken
-    // back.
+    // status.volumeSize is the size that all volumes have already reached. A size increase can be reverted
+    // until all volumes have been expanded.
     validation = Rule::new("quantity(string(self.spec.storage.size)).compareTo(quantity(string(oldSelf.spec.storage.size))) >= 0 || !has(self.status) || !has(self.status.volumeSize) || quantity(string(self.spec.storage.size)).compareTo(quantity(string(self.status.volumeSize))) >= 0").message(
         "storage.size cannot be less than status.volumeSize, which the volumes have already: a volume can only grow"
     ).field_path(".spec.storage.size")
@@ -159,122 +160,124 @@ mod ui;
     ).field_path(".zones"),
 )]
 pub struct DynamoClusterSpec {
-    /// Number of members, that is storage nodes, in the ring: 1 to 100, and at least replication.factor.
-    /// Default: 3. The operator spreads them evenly over the zones. A change takes effect at once. Members
-    /// that you add get their share of the data. If you lower the number, the data move first, then the pods
-    /// go. Their volumes stay.
+    /// Number of members (storage nodes) in the ring, 1 to 100 and at least replication.factor. Default: 3.
+    /// The operator spreads members evenly across the zones. A change takes effect immediately. On scale-out,
+    /// new members receive their share of the data. On scale-in, the data is moved first and the pods are
+    /// removed afterwards; their volumes are retained.
     #[serde(default = "defaults::members")]
     #[schemars(range(min = 1, max = 100))]
     pub members: i32,
-    /// The failure domains that members are spread over, 1 to 16 and no more than members. Each has its own
-    /// StatefulSet. Default: the zones that the labels topology.kubernetes.io/zone of the k8s nodes show when
-    /// the cluster is created. A change takes effect at once. The data move to the zones of the new list.
-    /// After that, the pods of a removed zone go. You cannot remove the whole list again.
+    /// The failure domains that members are spread across, 1 to 16 and at most members. Each zone has its own
+    /// StatefulSet. Default: the values of the topology.kubernetes.io/zone label on the Kubernetes nodes when
+    /// the cluster is created. A change takes effect immediately: the data moves to the listed zones, and
+    /// then the pods of removed zones are deleted. Once set, the field cannot be removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 16), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub zones: Option<Vec<Zone>>,
-    /// How many replicas every key has, and how many of them a request needs.
+    /// Replication factor and default read and write quorums.
     #[serde(default)]
     pub replication: Replication,
-    /// How the ring is divided into partitions.
+    /// Partitioning of the consistent hashing ring.
     #[serde(default)]
     pub ring: Ring,
-    /// When a change of the ring begins, and with it the move of data. Automatic (default): as soon as the
-    /// spec asks for it. Manual: when approvedPlan is the hash that status.plan shows. A change takes effect
-    /// at once. A change of the ring that has begun goes on.
+    /// When a ring change, and the data movement that it causes, starts. Automatic (default): as soon as the
+    /// spec requires it. Manual: when approvedPlan equals status.plan.hash. A change takes effect
+    /// immediately. A ring change that has already started continues.
     #[serde(default)]
     pub rebalance: Rebalance,
-    /// The change of the ring that may begin, with rebalance: Manual. It is the hash in status.plan, 16
-    /// hexadecimal digits. Default: none. A change takes effect at once. It approves this plan only: another
-    /// plan has another hash.
+    /// Approves a ring change if rebalance is Manual. Set it to status.plan.hash, 16 hexadecimal digits.
+    /// Default: none. A change takes effect immediately. The approval covers only that plan, because a
+    /// different plan has a different hash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(
         validation = Rule::new("self.matches('^[0-9a-f]{16}$')").message("approvedPlan must be the 16 hexadecimal digits that status.plan.hash shows")
     )]
     pub approved_plan: Option<String>,
-    /// The volume of every member.
+    /// Persistent volume settings for each member.
     #[serde(default)]
     pub storage: Storage,
-    /// What a node does with a write before it accepts it.
+    /// How a node persists a write before acknowledging it.
     #[serde(default)]
     pub durability: Durability,
-    /// Hints: writes that a node keeps for members that cannot be reached.
+    /// Hinted handoff. A hint is a write that a node stores for an unreachable member and delivers later.
     #[serde(default)]
     pub hints: Hints,
     /// Anti-entropy: how often nodes compare their replicas in the background.
     #[serde(default)]
     pub anti_entropy: AntiEntropy,
-    /// When nodes remove what is left of deleted keys from their disks.
+    /// Tombstone garbage collection: when nodes remove the records of deleted keys from disk.
     #[serde(default)]
     pub reaping: Reaping,
     /// Container image of the nodes, 1 to 512 characters, such as registry.example.net/dynamo-node:0.1.0.
-    /// Default: the image that the operator brought when it created the cluster. A newer operator does not
-    /// replace it: status.newImage then shows the image that it brings, and you set this field to upgrade. A
-    /// change restarts the pods one by one.
+    /// Default: the operator's default node image when the cluster was created. Upgrading the operator does
+    /// not upgrade the cluster: status.newImage then shows the new default image, and you set this field to
+    /// upgrade. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
         validation = Rule::new("self.matches('^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$')").message("image must be a reference such as registry.example.net/dynamo-node:0.1.0")
     )]
     pub image: Option<String>,
-    /// When Kubernetes pulls the image.
+    /// Pull policy of the node image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_pull_policy: Option<ImagePullPolicy>,
-    /// CPU and memory of every pod.
+    /// CPU and memory of each pod.
     #[serde(default)]
     pub resources: Resources,
-    /// Which k8s nodes may run members.
+    /// Scheduling constraints for the pods.
     #[serde(default)]
     pub placement: Placement,
-    /// Limits that every node keeps.
+    /// Limits that each node enforces.
     #[serde(default)]
     pub limits: Limits,
-    /// The least severe log lines that nodes write: trace, debug, info, warn or error. Default: info. A
-    /// change restarts the pods one by one.
+    /// Minimum log level of the nodes: trace, debug, info, warn or error. Default: info. A change causes a
+    /// rolling restart.
     #[serde(default)]
     pub log_level: LogLevel,
-    /// The page that every node serves to browsers, at / of port 9700. Default: it shows no values.
+    /// The web UI, which every node serves at / on port 9700. Default: enabled, without showing stored
+    /// values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ui: Option<Ui>,
     /// Cross-origin resource sharing (CORS) for the HTTP API on port 7700. Default: nodes reject requests
     /// from pages of other origins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cors: Option<Cors>,
-    /// TLS, certificates, and who may do what. Default: as it was before. The nodes of a new cluster speak no
-    /// TLS, and everyone who reaches them may do everything.
+    /// TLS, certificates and authorization. Default: the previous settings are kept. A new cluster uses no
+    /// TLS, and every client that can reach it has full access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<Security>,
-    /// The backup that a new cluster begins with. Clients get in once it is there. Default: none, and the
-    /// cluster begins empty. It only counts when the DynamoCluster is created.
+    /// The backup to restore into a new cluster. Clients are admitted once the restore has finished. Default:
+    /// none; the cluster starts empty. A restore can be requested only when the DynamoCluster is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// Whether the operator leaves the cluster alone. Default: false. true: it reports the status, but
-    /// changes nothing. The nodes go on serving. A change takes effect at once.
+    /// Pauses reconciliation. Default: false. If true, the operator still reports the status and renews
+    /// certificates, but makes no other changes. The nodes keep serving. A change takes effect immediately.
     #[serde(default)]
     pub paused: bool,
-    /// Whether the cluster runs without pods. Default: false. true: all pods stop, and the volumes stay. With
-    /// false, the cluster starts again with its data. A change takes effect at once.
+    /// Scales the cluster to zero pods. Default: false. If true, all pods stop and the volumes are retained.
+    /// Set it to false to start the cluster again with its data. A change takes effect immediately.
     #[serde(default)]
     pub stopped: bool,
-    /// The Service that clients connect to. Its name is that of the cluster with -client.
+    /// The Service that clients connect to. It is named CLUSTER-client, where CLUSTER is the cluster's name.
     #[serde(default)]
     pub service: ClientService,
-    /// Settings to merge into every pod: metadata and spec as in a pod, for what no other field sets, such as
-    /// imagePullSecrets, priorityClassName, affinity, or further containers. Default: none. Lists whose items
-    /// have names are merged by name, so that containers with the name node adds to the node's container.
-    /// securityContext and other lists take the place of the operator's. The operator refuses changes of what
-    /// it needs itself, and says so in the condition Stalled. A change restarts the pods one by one.
+    /// Overrides to merge into every pod: metadata and spec as in a pod, for settings that no other field
+    /// covers, such as imagePullSecrets, priorityClassName, affinity, or sidecar containers. Default: none.
+    /// Lists of named items are merged by name, so a container named node extends the node's container.
+    /// securityContext and other lists replace the operator's values. The operator rejects overrides of
+    /// fields that it depends on, and reports them in the Stalled condition. A change causes a rolling
+    /// restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schemas::pod_template")]
     pub pod_template: Option<serde_json::Value>,
-    /// Annotations to add to every pod: at most 32, with values of up to 1024 characters. Default: none. If
-    /// the operator sets the same annotation, its value counts. A change restarts the pods one by one.
+    /// Annotations to add to every pod: at most 32, with values of up to 1024 characters. Default: none. The
+    /// operator's own annotations take precedence. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::annotations")]
     pub pod_annotations: BTreeMap<String, String>,
-    /// Labels to add to every pod: at most 32, with values of up to 63 characters. Default: none. If the
-    /// operator sets the same label, its value counts. A change restarts the pods one by one.
+    /// Labels to add to every pod: at most 32, with values of up to 63 characters. Default: none. The
+    /// operator's own labels take precedence. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::labels")]
     pub pod_labels: BTreeMap<String, String>,
@@ -284,29 +287,30 @@ pub struct DynamoClusterSpec {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Zone {
-    /// Name of the zone, 1 to 63 characters. It must be set. Without nodeSelector, members run on the k8s
-    /// nodes whose label topology.kubernetes.io/zone has this value. Another name is another zone: data move
-    /// there.
+    /// Name of the zone, 1 to 63 characters. Required. Without nodeSelector, members run on the Kubernetes
+    /// nodes whose topology.kubernetes.io/zone label has this value. Renaming a zone creates a new zone and
+    /// moves the data there.
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(
         validation = Rule::new("self.matches('^[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?$')").message("a zone's name must be 1 to 63 characters of A-Z, a-z, 0-9, '_', '.' and '-', beginning and ending with a letter or digit, because it is used as a label")
     )]
     pub name: String,
-    /// Labels of the k8s nodes that may run members of the zone, at most 32. Default:
-    /// topology.kubernetes.io/zone with the name of the zone. A change restarts the pods one by one.
+    /// Labels that a Kubernetes node must have to run members of this zone, at most 32. Default:
+    /// topology.kubernetes.io/zone set to the zone's name. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::labels")]
     pub node_selector: BTreeMap<String, String>,
-    /// Share of the ring of each member of the zone, relative to members of other zones, 1 to 100.
-    /// Default: 1. A member of weight 2 owns twice as many partitions as one of weight 1. A change moves data
-    /// at once.
-    // No default in the schema: a list with fields that nobody wrote differs from its manifest for ever.
+    /// Relative share of the ring that each member of this zone owns, 1 to 100. Default: 1. A member of
+    /// weight 2 owns twice as many partitions as a member of weight 1. A change starts a rebalance
+    /// immediately.
+    // No schema default: GitOps tools compare lists as a whole, so a defaulted field in a list item would
+    // permanently differ from the manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100))]
     pub weight: Option<i32>,
 }
 
-/// N, R and W of the paper.
+/// Replication factor and quorums (N, R and W in the Dynamo paper).
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -318,58 +322,59 @@ pub struct Zone {
     ).field_path(".writeQuorum"),
 )]
 pub struct Replication {
-    /// N: how many members keep each key, 1 to 7 and at most members. Default: 3. It cannot be changed after
-    /// creation.
+    /// Replication factor (N): the number of members that store each key, 1 to 7 and at most members.
+    /// Default: 3. Immutable after creation.
     #[serde(default = "defaults::factor")]
     #[schemars(range(min = 1, max = 7))]
     #[x_kube(
         validation = Rule::new("self == oldSelf").message("replication.factor is immutable: create another cluster and import the data there")
     )]
     pub factor: i32,
-    /// R: how many replicas must answer a get, 1 to factor. Default: a majority of factor. A bucket or a
-    /// request can ask for another number. A change restarts the pods one by one.
+    /// Read quorum (R): the number of replicas that must respond to a get, 1 to factor. Default: a majority
+    /// of factor. A bucket or a request can override it. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 7))]
     pub read_quorum: Option<i32>,
-    /// W: how many replicas must accept a put, 1 to factor. Default: a majority of factor. A bucket or a
-    /// request can ask for another number. A change restarts the pods one by one.
+    /// Write quorum (W): the number of replicas that must acknowledge a put, 1 to factor. Default: a majority
+    /// of factor. A bucket or a request can override it. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 7))]
     pub write_quorum: Option<i32>,
-    /// Whether a change of the ring may bring the replicas of a key into fewer zones. BestEffort (default):
-    /// it may, if the members that you ask for leave no other way. Require: the operator refuses such a
-    /// change. A change takes effect at once.
+    /// Whether a ring change may reduce the number of zones that a key's replicas span. BestEffort (default):
+    /// allowed if the requested members leave no alternative. Require: the operator rejects such a ring
+    /// change. A change takes effect immediately.
     #[serde(default)]
     pub zone_policy: ZonePolicy,
 }
 
-/// Whether a change of the ring may bring the replicas of a key into fewer zones.
+/// Whether a ring change may reduce the number of zones that a key's replicas span.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ZonePolicy {
-    /// It may, if the members that the spec asks for leave no other way.
+    /// Allowed if the requested members leave no alternative.
     #[default]
     BestEffort,
-    /// The operator refuses such a change.
+    /// The operator rejects such a ring change.
     Require,
 }
 
-/// When a change of the ring begins.
+/// When a ring change starts.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rebalance {
-    /// As soon as the spec asks for it.
+    /// As soon as the spec requires it.
     #[default]
     Automatic,
-    /// Once its plan is approved.
+    /// After its plan is approved.
     Manual,
 }
 
-/// How the ring is divided into partitions.
+/// Partitioning of the consistent hashing ring.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ring {
-    /// Q: number of equal partitions of the hash space. A power of two, 8 to 16384, and at least members.
-    /// Default: 256. You can double it, once at a time, but not lower it. Each partition is then cut in two,
-    /// and no data move. A change takes effect at once; if you change the members as well, after that.
+    /// Number of equal partitions of the hash space (Q). A power of two, 8 to 16384, and at least members.
+    /// Default: 256. It can be doubled, one step per update, but never lowered. Doubling splits each
+    /// partition in two and moves no data. A change takes effect immediately, or after a simultaneous change
+    /// of members has finished.
     #[serde(default = "defaults::partitions")]
     #[schemars(range(min = 8, max = 16384))]
     #[x_kube(
@@ -379,192 +384,194 @@ pub struct Ring {
     pub partitions: i32,
 }
 
-/// The volume of every member.
+/// Persistent volume settings for each member.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
-    /// Size of each member's volume in bytes, such as 100Gi; at least 64Mi. Default: 1Gi. You can raise it,
-    /// if the storage class lets volumes grow. You can lower it again until all volumes have grown. A change
-    /// takes effect at once.
+    /// Size of each member's volume in bytes, such as 100Gi; at least 64Mi. Default: 1Gi. It can be increased
+    /// if the storage class allows volume expansion. An increase can be reverted until all volumes have been
+    /// expanded. A change takes effect immediately.
     #[serde(default = "defaults::size")]
     #[x_kube(
         validation = Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('64Mi')) >= 0").message("storage.size must be a quantity of at least 64Mi, such as 100Gi")
     )]
     pub size: Quantity,
-    /// StorageClass of the volumes, 1 to 253 characters. Default: the default class of Kubernetes. A change
-    /// counts for new volumes. Volumes that have data keep their class.
+    /// StorageClass of the volumes, 1 to 253 characters. Default: the Kubernetes cluster's default class. A
+    /// change applies to new volumes. Volumes that contain data keep their class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub storage_class_name: Option<String>,
-    /// What happens to the volumes when the DynamoCluster is deleted. Retain (default): they stay, and a
-    /// DynamoCluster of the same name, members and zones takes them over. Delete: they are deleted too, with
-    /// all data. A change takes effect at once, but not for volumes of members that left before.
+    /// Retention policy for the volumes when the DynamoCluster is deleted. Retain (default): the volumes are
+    /// kept, and a new DynamoCluster with the same name, members and zones adopts them. Delete: the volumes
+    /// and all data are deleted. A change takes effect immediately, except for volumes of members that have
+    /// already left.
     #[serde(default)]
     pub when_deleted: WhenDeleted,
-    /// What happens to a member whose volume is lost. Replace (default): it gets an empty volume, and its
-    /// data back from the other members. Keep: it waits until you delete its claim and its pod. A change
-    /// takes effect at once.
+    /// Policy for a member whose volume is lost. Replace (default): the member gets an empty volume and
+    /// recovers its data from the other members. Keep: the member waits until you delete its
+    /// PersistentVolumeClaim and its pod. A change takes effect immediately.
     #[serde(default)]
     pub when_lost: WhenLost,
-    /// Seconds that the pod of a lost volume must have found no k8s node before the volume is replaced, 10
-    /// to 86400. Default: 300. Until then the missing k8s node can come back under its name. A change takes
-    /// effect at once.
+    /// Seconds that a pod with a lost volume must be unschedulable before the volume is replaced, 10 to
+    /// 86400. Default: 300. During this time the missing Kubernetes node can rejoin under the same name. A
+    /// change takes effect immediately.
     #[serde(default = "defaults::lost_after_seconds")]
     #[schemars(range(min = 10, max = 86_400))]
     pub lost_after_seconds: i32,
-    /// What happens after several volumes with replicas of the same keys were lost at once, so that a write
-    /// that was accepted may be on none of those that are left. Wait (default): these keys cannot be read
-    /// until you have seen what may be missing, and typed the command in the condition Stalled. Continue: the
-    /// operator goes on by itself, with all that the replicas together still have, and an event says what may
-    /// be missing. A change takes effect at once.
+    /// Policy for the simultaneous loss of several volumes that held replicas of the same keys, after which
+    /// an acknowledged write may be missing from all remaining replicas. Wait (default): these keys are
+    /// unreadable until you have reviewed the possible data loss and run the command shown in the Stalled
+    /// condition. Continue: the operator accepts the loss automatically, continues with the merged data of
+    /// the remaining replicas, and reports the possible loss in an event. A change takes effect immediately.
     #[serde(default)]
     pub when_several_lost: WhenSeveralLost,
 }
 
-/// What happens after several volumes with replicas of the same keys were lost at once.
+/// Policy for the simultaneous loss of several volumes that held replicas of the same keys.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WhenSeveralLost {
-    /// The keys wait for a person.
+    /// The keys stay unreadable until an administrator accepts the loss.
     #[default]
     Wait,
-    /// The operator goes on with what is left.
+    /// The operator accepts the loss and continues with the remaining data.
     Continue,
 }
 
-/// What happens to a member whose volume is lost.
+/// Policy for a member whose volume is lost.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WhenLost {
-    /// It gets an empty volume, and its data back from the other members.
+    /// The member gets an empty volume and recovers its data from the other members.
     #[default]
     Replace,
-    /// It waits until a person deletes its claim and its pod.
+    /// The member waits until an administrator deletes its PersistentVolumeClaim and its pod.
     Keep,
 }
 
-/// What happens to the volumes when the DynamoCluster is deleted.
+/// Retention policy for the volumes when the DynamoCluster is deleted.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WhenDeleted {
-    /// They stay, and a DynamoCluster of the same name takes them over.
+    /// The volumes are kept, and a new DynamoCluster with the same name adopts them.
     #[default]
     Retain,
-    /// They are deleted too, with all data.
+    /// The volumes and all data are deleted.
     Delete,
 }
 
-/// What a node does with a write before it accepts it.
+/// How a node persists a write before acknowledging it.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Durability {
-    /// every (default): the node syncs the write to disk. oneOfN: the node that coordinates the write syncs
-    /// it, the others do as with interval. interval: the node writes it to its log, and syncs the log every
-    /// intervalMs. buffered: the node keeps it in memory, and writes and syncs it every intervalMs. Accepted
-    /// writes of the last interval are lost if writeQuorum replicas lose power together (interval), or are
-    /// killed together (buffered). A change restarts the pods one by one.
+    /// Durability mode. every (default): the node syncs each write to disk. oneOfN: the coordinator syncs the
+    /// write, and the other replicas behave as with interval. interval: the node appends the write to its
+    /// write-ahead log, and syncs the log every intervalMs. buffered: the node buffers the write in memory,
+    /// and flushes and syncs the buffer every intervalMs. Writes acknowledged during the last interval are
+    /// lost if writeQuorum replicas lose power simultaneously (interval), or are killed simultaneously
+    /// (buffered). A change causes a rolling restart.
     #[serde(default)]
     pub mode: DurabilityMode,
-    /// Milliseconds between two syncs, 1 to 60000, in all modes but every. Default: 1000. A change restarts
-    /// the pods one by one.
+    /// Sync interval in milliseconds, 1 to 60000. Ignored if mode is every. Default: 1000. A change causes a
+    /// rolling restart.
     #[serde(default = "defaults::interval_ms")]
     #[schemars(range(min = 1, max = 60000))]
     pub interval_ms: i32,
 }
 
-/// What a node does with a write before it accepts it.
+/// How a node persists a write before acknowledging it.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DurabilityMode {
-    /// It syncs it to disk.
+    /// The node syncs the write to disk.
     #[default]
     Every,
-    /// It writes it to the write-ahead log.
+    /// The node appends the write to the write-ahead log.
     Interval,
-    /// The node that coordinates the write syncs it to disk, the others write it to the write-ahead log.
+    /// The coordinator syncs the write to disk; the other replicas append it to the write-ahead log.
     OneOfN,
-    /// It keeps it in memory.
+    /// The node buffers the write in memory.
     Buffered,
 }
 
-/// Writes that a node keeps for members that cannot be reached. Paper: §4.6.
+/// Hinted handoff: writes that a node stores for unreachable members (Dynamo paper, §4.6).
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hints {
-    /// Bytes of hints that each node keeps at most, 0 to 1099511627776 (1 TiB). Default: 1073741824 (1 GiB).
-    /// A node declines what is beyond, and anti-entropy copies these writes later. 0: nodes keep no hints. A
-    /// change restarts the pods one by one.
+    /// Maximum bytes of hints per node, 0 to 1099511627776 (1 TiB). Default: 1073741824 (1 GiB). A node
+    /// rejects hints beyond this limit, and anti-entropy replicates those writes later. 0 disables hints. A
+    /// change causes a rolling restart.
     #[serde(default = "defaults::hints_bytes_max")]
     #[schemars(range(min = 0, max = 1_099_511_627_776_i64))]
     pub bytes_max: i64,
-    /// Seconds between two looks for hints that can be delivered, 1 to 3600. Default: 10. A member that
-    /// answers again gets its hints at once. A change restarts the pods one by one.
+    /// Seconds between scans for deliverable hints, 1 to 3600. Default: 10. A member that becomes reachable
+    /// again receives its hints immediately. A change causes a rolling restart.
     #[serde(default = "defaults::hints_interval_seconds")]
     #[schemars(range(min = 1, max = 3600))]
     pub interval_seconds: i32,
 }
 
-/// How often nodes compare their replicas in the background. Paper: §4.7.
+/// Anti-entropy: how often nodes compare their replicas in the background (Dynamo paper, §4.7).
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AntiEntropy {
-    /// Seconds in which a node compares each of its partitions with one other replica, 1 to 86400.
-    /// Default: 60. After factor - 1 intervals it has compared them with all replicas. A change restarts the
-    /// pods one by one.
+    /// Length of an anti-entropy round in seconds, 1 to 86400. Default: 60. In each round, a node compares
+    /// each of its partitions with one other replica, so it covers all replicas in factor - 1 rounds. A
+    /// change causes a rolling restart.
     #[serde(default = "defaults::anti_entropy_interval_seconds")]
     #[schemars(range(min = 1, max = 86_400))]
     pub interval_seconds: i32,
 }
 
-/// When nodes remove what is left of deleted keys from their disks.
+/// Tombstone garbage collection: when nodes remove the records of deleted keys from disk.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reaping {
-    /// Seconds between two looks for tombstones that can go, 1 to 86400. Default: 300. A tombstone is the
-    /// record that a key was deleted. A change restarts the pods one by one.
+    /// Seconds between scans for removable tombstones, 1 to 86400. Default: 300. A tombstone is the record
+    /// that marks a key as deleted. A change causes a rolling restart.
     #[serde(default = "defaults::reaping_interval_seconds")]
     #[schemars(range(min = 1, max = 86_400))]
     pub interval_seconds: i32,
-    /// Seconds that a tombstone must be unchanged on all its replicas before it goes, 1 to 2592000 (30 days).
-    /// Default: 600. No request, pause of a process or message under way may last as long: use less than 60
-    /// in tests only. A change restarts the pods one by one.
+    /// Grace period in seconds for which a tombstone must be unchanged on all replicas before it is removed,
+    /// 1 to 2592000 (30 days). Default: 600. It must be longer than any request, process pause or message
+    /// delay; use less than 60 only in tests. A change causes a rolling restart.
     #[serde(default = "defaults::reaping_grace_seconds")]
     #[schemars(range(min = 1, max = 2_592_000))]
     pub grace_seconds: i32,
 }
 
-/// Limits that every node keeps.
+/// Limits that each node enforces.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limits {
-    /// Bytes of a value at most, 1 to 16777216 (16 MiB). Default: 1048576 (1 MiB). A change restarts the pods
-    /// one by one.
+    /// Maximum size of a value in bytes, 1 to 16777216 (16 MiB). Default: 1048576 (1 MiB). A change causes a
+    /// rolling restart.
     #[serde(default = "defaults::value_bytes_max")]
     #[schemars(range(min = 1, max = 16_777_216))]
     pub value_bytes_max: i32,
-    /// Open connections at most, on each port of a node, 1 to 100000. Default: 4096. The node refuses more. A
-    /// change restarts the pods one by one.
+    /// Maximum number of open connections on each port of a node, 1 to 100000. Default: 4096. The node
+    /// rejects additional connections. A change causes a rolling restart.
     #[serde(default = "defaults::connections_max")]
     #[schemars(range(min = 1, max = 100_000))]
     pub connections_max: i32,
-    /// Client requests that a node serves at the same time, 1 to 100000. Default: 1024. It refuses more with
-    /// RESOURCE_EXHAUSTED. It lowers the number by itself while requests take too long. A change restarts the
-    /// pods one by one.
+    /// Maximum number of concurrent client requests per node, 1 to 100000. Default: 1024. The node rejects
+    /// additional requests with RESOURCE_EXHAUSTED, and lowers the limit automatically while latency is too
+    /// high. A change causes a rolling restart.
     #[serde(default = "defaults::requests_in_flight_max")]
     #[schemars(range(min = 1, max = 100_000))]
     pub requests_in_flight_max: i32,
 }
 
-/// The least severe log lines that nodes write.
+/// Minimum log level of the nodes.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LogLevel {
-    /// Every line.
+    /// All messages.
     Trace,
-    /// What helps developers.
+    /// Diagnostics for developers.
     Debug,
-    /// What helps administrators.
+    /// Operational events for administrators.
     #[default]
     Info,
-    /// What should not happen.
+    /// Unexpected conditions.
     Warn,
-    /// What failed.
+    /// Failures.
     Error,
 }

@@ -1,5 +1,4 @@
-//! What a `DynamoCluster` says about its pods and Services: where they run, what they may use, what users add
-//! to them.
+//! Pod and Service settings of a `DynamoCluster`: scheduling, resources and user additions.
 #![allow(
     unreachable_pub,
     reason = "the derive makes a public twin of each type inside a function"
@@ -13,19 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{Quantity, defaults, schemas};
 
-/// When Kubernetes pulls the image: Always, IfNotPresent or Never, as in a pod. Default: what Kubernetes does
-/// with a pod that does not say. A change restarts the pods one by one.
+/// Pull policy of the node image: Always, IfNotPresent or Never, as in a pod. Default: the Kubernetes
+/// default. A change causes a rolling restart.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImagePullPolicy {
-    /// At each start.
+    /// Pull at every container start.
     Always,
-    /// If the k8s node does not have it.
+    /// Pull if the image is not on the Kubernetes node.
     IfNotPresent,
-    /// Never.
+    /// Never pull.
     Never,
 }
 
-/// CPU and memory of every pod.
+/// CPU and memory of each pod.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -39,8 +38,8 @@ pub struct Resources {
     /// 1.33 and later, otherwise by a restart.
     #[serde(default = "defaults::requests")]
     pub requests: ResourceAmounts,
-    /// Maximum resources of each pod, not less than its requests. Default: no limit. A change is applied like a
-    /// change of requests, except that adding or lowering the memory limit restarts the pods one by one. After
+    /// Maximum resources of each pod, not less than its requests. Default: no limit. A change is applied like
+    /// a change of requests, except that adding or lowering the memory limit causes a rolling restart. After
     /// the memory limit is raised in place, a node's memory budget grows at its next restart.
     #[serde(default)]
     pub limits: ResourceAmounts,
@@ -66,39 +65,38 @@ pub struct ResourceAmounts {
     pub memory: Option<Quantity>,
 }
 
-/// Which k8s nodes may run members.
+/// Scheduling constraints for the pods.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Placement {
-    /// Whether two members may run on one k8s node. Preferred (default): only if there is no other room.
-    /// Required: never; a member waits until it has a k8s node of its own. A change restarts the pods one by
-    /// one.
+    /// Whether two members may run on the same Kubernetes node. Preferred (default): only if no other
+    /// Kubernetes node has capacity. Required: never; a pod stays pending until it has a Kubernetes node to
+    /// itself. A change causes a rolling restart.
     #[serde(default)]
     pub host_anti_affinity: HostAntiAffinity,
-    /// Taints of k8s nodes that members tolerate, at most 32. Default: none. A change restarts the pods one
-    /// by one.
+    /// Tolerations of the pods, at most 32. Default: none. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "atomic"))]
     pub tolerations: Vec<Toleration>,
-    /// Labels that a k8s node must have to run a member, at most 32. Default: none. The labels of the
-    /// member's zone are asked for as well, and count if both name the same label. A change restarts the pods
-    /// one by one.
+    /// Labels that a Kubernetes node must have to run a member, at most 32. Default: none. The node selector
+    /// of the member's zone also applies, and takes precedence if both set the same label. A change causes a
+    /// rolling restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::labels")]
     pub node_selector: BTreeMap<String, String>,
 }
 
-/// Whether two members may run on one k8s node.
+/// Whether two members may run on the same Kubernetes node.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostAntiAffinity {
     /// Never.
     Required,
-    /// If there is no other room.
+    /// Only if no other Kubernetes node has capacity.
     #[default]
     Preferred,
 }
 
-/// A taint that members tolerate, as in a pod.
+/// A toleration, as in a pod.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -113,46 +111,46 @@ pub enum HostAntiAffinity {
     ).field_path(".tolerationSeconds"),
 )]
 pub struct Toleration {
-    /// Key of the taint, 1 to 316 characters. Default: every key, which needs operator Exists. A change
-    /// restarts the pods one by one.
+    /// Key of the taint, 1 to 316 characters. Default: all keys, which requires operator Exists. A change
+    /// causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 316), regex(pattern = schemas::KEY))]
     pub key: Option<String>,
     /// How the value of the taint is compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator: Option<TolerationOperator>,
-    /// Value of the taint, up to 63 characters, for operator Equal. Default: the empty value. A change
-    /// restarts the pods one by one.
+    /// Value of the taint, up to 63 characters, for operator Equal. Default: the empty value. A change causes
+    /// a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 63), regex(pattern = schemas::LABEL_VALUE))]
     pub value: Option<String>,
     /// Effect of the taint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<TaintEffect>,
-    /// Seconds that a member stays after the taint was added, 0 to 86400, for effect NoExecute. Default: for
-    /// ever. A change restarts the pods one by one.
+    /// Seconds before a pod is evicted after the taint is added, 0 to 86400, for effect NoExecute. Default:
+    /// the taint is tolerated forever. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 86400))]
     pub toleration_seconds: Option<i64>,
 }
 
-/// How the value of the taint is compared. Exists: any value fits. Equal (default): only the one that the
-/// field value names. A change restarts the pods one by one.
+/// How the value of the taint is compared. Exists: any value matches. Equal (default): the taint's value must
+/// equal the value field. A change causes a rolling restart.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TolerationOperator {
-    /// Any value.
+    /// Any value matches.
     Exists,
-    /// The value given.
+    /// Only the given value matches.
     Equal,
 }
 
-/// Effect of the taint: NoSchedule, PreferNoSchedule or NoExecute. Default: every effect. A change restarts
-/// the pods one by one.
+/// Effect of the taint: NoSchedule, PreferNoSchedule or NoExecute. Default: all effects. A change causes a
+/// rolling restart.
 #[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaintEffect {
-    /// New pods stay away.
+    /// New pods are not scheduled on the Kubernetes node.
     NoSchedule,
-    /// New pods go elsewhere if they can.
+    /// The scheduler avoids the Kubernetes node if possible.
     PreferNoSchedule,
     /// Running pods are evicted too.
     NoExecute,
@@ -162,32 +160,32 @@ pub enum TaintEffect {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClientService {
-    /// From where clients reach the Service. ClusterIP (default): from the Kubernetes cluster. NodePort: also
-    /// by a port of each k8s node. LoadBalancer: also by a load balancer of the cloud. Nodes do not ask who
-    /// is calling. A change takes effect at once.
+    /// Type of the Service. ClusterIP (default): reachable inside the Kubernetes cluster. NodePort: also on a
+    /// port of each Kubernetes node. LoadBalancer: also through a cloud load balancer. Unless security is
+    /// configured, nodes do not authenticate clients. A change takes effect immediately.
     #[serde(default, rename = "type")]
     pub type_: ServiceType,
-    /// Annotations to add to the Service, such as those that a load balancer reads: at most 32, with values
-    /// of up to 1024 characters. Default: none. A change takes effect at once.
+    /// Annotations to add to the Service, such as load balancer settings: at most 32, with values of up to
+    /// 1024 characters. Default: none. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::annotations")]
     pub annotations: BTreeMap<String, String>,
 }
 
-/// From where clients reach a Service.
+/// Type of a Service.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceType {
-    /// From the Kubernetes cluster.
+    /// Reachable inside the Kubernetes cluster.
     #[default]
     ClusterIP,
-    /// Also by a port of each k8s node.
+    /// Also reachable on a port of each Kubernetes node.
     NodePort,
-    /// Also by a load balancer.
+    /// Also reachable through a load balancer.
     LoadBalancer,
 }
 
 impl ServiceType {
-    /// As Kubernetes spells it.
+    /// Returns the spelling used by the Kubernetes API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ClusterIP => "ClusterIP",

@@ -13,12 +13,12 @@ pub(super) const PATTERN: &str = "^[0-9]{1,15}(\\.[0-9]{1,9})?(m|k|M|G|T|P|Ki|Mi
 pub struct Quantity(pub String);
 
 impl Quantity {
-    /// Thousandths of the unit, `None` if it is no quantity.
+    /// Returns the amount in thousandths of its unit, or `None` if the string is not a valid quantity.
     pub fn milli(&self) -> Option<i128> {
         milli(&self.0)
     }
 
-    /// Compares amounts, not spellings: `1024Mi` equals `1Gi`. `None` if one of them is no quantity.
+    /// Compares by value, so `1024Mi` equals `1Gi`. Returns `None` if either is not a valid quantity.
     pub fn compare(&self, other: &Self) -> Option<Ordering> {
         Some(self.milli()?.cmp(&other.milli()?))
     }

@@ -1,12 +1,12 @@
-//! Schemas of maps with bounds and of lists whose items are described, which derived ones lack.
+//! Explicit schemas for bounded maps and for lists with item descriptions, which the derive cannot generate.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
-/// A label's value, as Kubernetes takes it.
+/// Pattern of a valid Kubernetes label value.
 pub(super) const LABEL_VALUE: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$";
-/// A key of a label, an annotation or a taint, as Kubernetes takes it. It allows upper case before the `/`,
-/// which it does in annotations alone; what it refuses elsewhere, the status says.
+/// Pattern of a label, annotation or taint key. It allows upper case before the `/`, which Kubernetes accepts
+/// only in annotations. If Kubernetes rejects such a key elsewhere, the status reports the error.
 pub(super) const KEY: &str = "^([A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?([.][A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?)*/)?([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]$";
 
 /// A CPU amount above 0: a quantity string or any number, such as 0.5.
@@ -45,7 +45,7 @@ pub(super) fn annotations(_: &mut SchemaGenerator) -> Schema {
     }))
 }
 
-/// A map whose keys Kubernetes takes.
+/// Returns the schema of a map of at most 32 entries whose keys match [`KEY`].
 fn map(values: &Value) -> Schema {
     json_schema!({
         "type": "object",
@@ -58,7 +58,7 @@ fn map(values: &Value) -> Schema {
     })
 }
 
-/// Part of a pod, in the words of Kubernetes, which checks it.
+/// A partial pod template. Its contents are validated by Kubernetes, not by this schema.
 pub(super) fn pod_template(_: &mut SchemaGenerator) -> Schema {
     let part = |description: &str, fields: u32| {
         json!({
@@ -77,7 +77,7 @@ pub(super) fn pod_template(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// As `spec.security`. The API server has checked it there.
+/// A copy of `spec.security`, which the API server has already validated in the spec.
 pub(super) fn asked_security(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -86,7 +86,7 @@ pub(super) fn asked_security(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// At most 200 members.
+/// At most 200 member IDs.
 pub(super) fn member_ids(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -96,7 +96,7 @@ pub(super) fn member_ids(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// At most 100 names of hosts.
+/// At most 100 host names.
 pub(super) fn host_names(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -111,7 +111,7 @@ pub(super) fn host_names(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// At most 64 buckets.
+/// At most 64 bucket patterns.
 pub(super) fn buckets(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -126,7 +126,7 @@ pub(super) fn buckets(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// At most 16 sentences.
+/// At most 16 warning messages.
 pub(super) fn sentences(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",

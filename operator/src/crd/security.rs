@@ -1,4 +1,4 @@
-//! Who may reach a cluster, and how it proves to be itself.
+//! Security settings of a `DynamoCluster`: TLS, certificates and authorization.
 #![allow(
     unreachable_pub,
     reason = "the derive makes a public twin of each type inside a function"
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{defaults, schemas};
 
-/// TLS, certificates, and who may do what.
+/// TLS, certificates and authorization.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -19,19 +19,19 @@ use super::{defaults, schemas};
     ).field_path(".publicCertificate"),
 )]
 pub struct Security {
-    /// Whether the nodes speak TLS.
-    // No default in the schema, here and below: a field that is left out must not take protection away.
+    /// TLS mode of the nodes.
+    // No schema default, here and below: omitting a field must not weaken security.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
-    /// Who may do what, at most 200 grants. Rights only add up. Default: as it was before; in a new cluster,
-    /// everyone may do everything. A change takes effect within three minutes, without a restart.
+    /// Access grants, at most 200. Permissions are additive. Default: the previous grants are kept; in a new
+    /// cluster, everyone has full access. A change takes effect within three minutes, without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 200), extend("x-kubernetes-list-type" = "atomic"))]
     pub grants: Option<Vec<Grant>>,
-    /// Name of a Secret of this namespace with a certificate for names of your own, 1 to 253 characters, in
-    /// tls.crt and tls.key, as cert-manager writes it. Clients that ask for one of its names see it. Default:
-    /// none. A change, also one of the Secret, takes effect within three minutes. If the certificate cannot
-    /// be used, the last one stays.
+    /// Name of a Secret in this namespace, 1 to 253 characters, with a server certificate for your own DNS
+    /// names in tls.crt and tls.key, as written by cert-manager. Nodes present it to clients that request one
+    /// of its names (SNI). Default: none. A change to this field or to the Secret takes effect within three
+    /// minutes. If the certificate is unusable, the previous one stays in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub public_certificate: Option<String>,
@@ -40,23 +40,23 @@ pub struct Security {
     pub ca: Ca,
 }
 
-/// Whether the nodes speak TLS. Disabled: they do not, and grants have no effect. Optional: they speak TLS
-/// to each other, and take clients with TLS and without. Required: they refuse clients without TLS, once
-/// none comes any more. Default: as it was before; Disabled for a new cluster. A change takes effect step
-/// by step, without a failed request; status.security shows the step. From Disabled, and back to it, the
-/// pods restart one by one.
+/// TLS mode of the nodes. Disabled: no TLS, and grants have no effect. Optional: nodes use TLS with each
+/// other, and accept both TLS and plaintext clients. Required: nodes reject plaintext clients, starting when
+/// no more plaintext clients connect. Default: the previous mode is kept; Disabled for a new cluster. A
+/// change is rolled out in steps, without failed requests; status.security shows the current step. Switching
+/// from or to Disabled causes a rolling restart.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tls {
-    /// They do not.
+    /// No TLS.
     #[default]
     Disabled,
-    /// To each other, and to clients that want it.
+    /// TLS between nodes; clients may use TLS or plaintext.
     Optional,
-    /// To everybody.
+    /// TLS for all connections.
     Required,
 }
 
-/// Rights of one caller, or of everyone.
+/// Permissions of one caller, or of everyone.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -65,37 +65,38 @@ pub enum Tls {
     ),
 )]
 pub struct Grant {
-    /// A ServiceAccount, by its name or as namespace/name, 1 to 317 characters. Its pods prove it with a
-    /// token. Default: none. A change takes effect within three minutes.
+    /// A ServiceAccount, as name or namespace/name, 1 to 317 characters. Its pods authenticate with a
+    /// ServiceAccount token. Default: none. A change takes effect within three minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 317),
         regex(pattern = "^([a-z0-9]([-a-z0-9]*[a-z0-9])?/)?[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")
     )]
     pub service_account: Option<String>,
-    /// A name of your choice for a client outside of Kubernetes, 1 to 63 characters of a-z, 0-9 and '-'. The
-    /// operator writes a Secret with its certificate: the name of the cluster, -client- and this name.
-    /// Default: none. A change takes effect within three minutes.
+    /// A name of your choice for a client outside Kubernetes, 1 to 63 characters of a-z, 0-9 and '-'. The
+    /// operator issues a client certificate in the Secret CLUSTER-client-NAME, where CLUSTER is the cluster's
+    /// name and NAME is this value. Default: none. A change takes effect within three minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63), regex(pattern = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
     pub certificate: Option<String>,
-    /// Whether the grant is for everyone who reaches the cluster, also without TLS. Default: false. A change
-    /// takes effect within three minutes.
-    // No default in the schema: a list with fields that nobody wrote differs from its manifest for ever.
+    /// Whether the grant applies to every client that can reach the cluster, including plaintext clients.
+    /// Default: false. A change takes effect within three minutes.
+    // No schema default: GitOps tools compare lists as a whole, so a defaulted field in a list item would
+    // permanently differ from the manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub everyone: Option<bool>,
-    /// Buckets whose keys and values the caller may get and list, at most 64: names, prefixes such as team-*,
-    /// or * for all. Default: none. A change takes effect within three minutes.
+    /// Buckets in which the caller may get and list keys and values, at most 64: names, prefixes such as
+    /// team-*, or * for all. Default: none. A change takes effect within three minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::buckets")]
     pub read: Vec<String>,
-    /// Buckets that the caller may put, update and delete in, named as in read. Default: none. A change takes
-    /// effect within three minutes.
+    /// Buckets in which the caller may put, update and delete keys, in the same format as read. Default:
+    /// none. A change takes effect within three minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::buckets")]
     pub write: Vec<String>,
-    /// Buckets whose policy the caller may set, named as in read. With * the caller may do all that
-    /// administrators do. Default: none. A change takes effect within three minutes.
+    /// Buckets whose policy the caller may set, in the same format as read. * also permits all administrative
+    /// operations. Default: none. A change takes effect within three minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::buckets")]
     pub admin: Vec<String>,
@@ -105,24 +106,24 @@ pub struct Grant {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ca {
-    /// Name of a Secret of this namespace with a CA of your own, 1 to 253 characters, in tls.crt, tls.key and
-    /// ca.crt, as cert-manager writes it. It signs what clients see. Between nodes, the operator's own CA
-    /// counts in any case. Default: none; the operator's CA signs everything. A change takes effect after
-    /// overlap.
+    /// Name of a Secret in this namespace, 1 to 253 characters, with your own CA in tls.crt, tls.key and
+    /// ca.crt, as written by cert-manager. This CA signs the client-facing certificates. Traffic between
+    /// nodes always uses the operator's CA. Default: none; the operator's CA signs all certificates. A change
+    /// takes effect after overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// Number of the operator's CA, 1 to 1000000. Default: 1. If you raise it, the operator makes a new CA
-    /// and lets it take the place of the old one, in two times overlap. It cannot be lowered.
+    /// Generation of the operator's CA, 1 to 1000000. Default: 1. Increase it to rotate the CA: the operator
+    /// creates a new CA and replaces the old one over twice the overlap period. It cannot be lowered.
     #[serde(default = "defaults::generation")]
     #[schemars(range(min = 1, max = 1_000_000))]
     #[x_kube(
         validation = Rule::new("self >= oldSelf").message("ca.generation can only be raised: each number stands for another CA")
     )]
     pub generation: i32,
-    /// How long clients have to learn about a new CA before it signs, and how long they can use the old one
-    /// after that: 10s to 8760h, such as 168h or 90m. Default: 168h. A change takes effect at once, also
-    /// while a CA gives way to the next.
+    /// Overlap period of a CA rotation: the time that clients have to trust a new CA before it starts
+    /// signing, and the time for which they can still use the old CA afterwards. 10s to 8760h, such as 168h
+    /// or 90m. Default: 168h. A change takes effect immediately, even during a rotation.
     #[serde(default = "defaults::overlap")]
     #[schemars(
         length(min = 2, max = 16),
@@ -135,7 +136,7 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// `overlap` in seconds; `None` if it is none.
+    /// Returns `overlap` in seconds, or `None` if it is malformed or outside 10s to 8760h.
     pub fn overlap_s(&self) -> Option<i64> {
         let (mut seconds, mut number) = (0_i64, None::<i64>);
         for character in self.overlap.chars() {

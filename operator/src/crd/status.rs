@@ -1,4 +1,4 @@
-//! What the operator last saw.
+//! The status of a `DynamoCluster`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use schemars::JsonSchema;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Quantity, backup::RestoredBackup, schemas};
 
-/// What the operator saw last.
+/// The state that the operator last observed.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoClusterStatus {
@@ -22,49 +22,52 @@ pub struct DynamoClusterStatus {
     /// Label selector of the cluster's pods, for kubectl scale and autoscalers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Id of the cluster, a UUID. Every member has it on its volume, too.
+    /// Cluster ID, a UUID. Every member also stores it on its volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Release of the nodes. Several, separated by commas, while the nodes differ.
+    /// Version that the nodes run. A comma-separated list while they run different versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Image that all members last served with. Without spec.image, the cluster keeps it.
+    /// The last image with which all members were serving. The cluster keeps this image if spec.image is not
+    /// set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Image of the nodes that the operator brings, if the members run another one and spec.image is not set.
-    /// To upgrade the cluster, set spec.image to it.
+    /// The operator's default node image, if the members run a different image and spec.image is not set. To
+    /// upgrade the cluster, set spec.image to this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_image: Option<String>,
-    /// Time at which the operator first saw the cluster, in UTC. It heeds kubectl rollout restart from then on.
+    /// Time at which the operator first observed the cluster, in UTC. The operator honors kubectl rollout
+    /// restart from this time on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarts_since: Option<String>,
-    /// The last storage.size that the volumes of all members have reached. It cannot be lowered below.
+    /// The last storage.size that all members' volumes have reached. storage.size cannot be set below this
+    /// value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_size: Option<Quantity>,
-    /// Address for clients inside of the Kubernetes cluster, as host:port.
+    /// Address for clients inside the Kubernetes cluster, as host:port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// The ring that the members use. Missing until there is a first one.
+    /// The ring that the members use. Absent until the cluster is bootstrapped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,
-    /// The change of the ring that is under way. Missing if there is none.
+    /// The ring transition in progress. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transition: Option<TransitionStatus>,
-    /// With rebalance: Manual, the change of the ring that waits for your approval. Missing if there is none.
+    /// The ring change that is awaiting approval, if rebalance is Manual. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<PlanStatus>,
-    /// How far the cluster is between plaintext and TLS, and its certificates. Missing if spec.security does
-    /// not ask for TLS.
+    /// Progress of the migration between plaintext and TLS, and the cluster's certificates. Absent if
+    /// spec.security does not enable TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<SecurityStatus>,
-    /// The backup that the cluster began with. Missing if it began empty.
+    /// The backup that the cluster was restored from. Absent if the cluster started empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredBackup>,
-    /// Number of hints that the members keep for each other. Members that do not answer are not counted.
+    /// Total number of hints that the members store for each other. Unresponsive members are not counted.
     #[serde(default)]
     pub hints: i64,
-    /// Number of partitions that members hold but do not answer reads for, because data are missing there. It
-    /// is the sum over the members that answer.
+    /// Number of partition replicas that do not serve reads because they may be missing data, summed over the
+    /// members that respond.
     #[serde(default)]
     pub suspect_partitions: i32,
     /// The zones of the cluster.
@@ -75,11 +78,12 @@ pub struct DynamoClusterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 200), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub nodes: Vec<NodeStatus>,
-    /// Ready: the ring is as the spec asks, and every member serves. Reconciling: the operator is working, or
-    /// waits for something. Stalled: the operator cannot go on until you do something. QuorumAvailable: all
-    /// keys can be read and written. RingBalanced: every member owns its share, and the replicas of every key
-    /// are spread over the zones. Secured: TLS and grants are as spec.security asks, and no certificate ends
-    /// soon. Restored: the cluster has the backup that spec.restore names.
+    /// Ready: the ring matches the spec, and every member is serving. Reconciling: the operator is making
+    /// changes or waiting for them to complete. Stalled: the operator cannot proceed without manual
+    /// intervention. QuorumAvailable: all keys can be read and written. RingBalanced: every member owns its
+    /// share, and the replicas of every key are spread across the zones. Secured: TLS and grants match
+    /// spec.security, and no certificate expires soon. Restored: the backup in spec.restore has been
+    /// restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
@@ -89,40 +93,40 @@ pub struct DynamoClusterStatus {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RingStatus {
-    /// Number of the ring: 1 for the first one. It grows with each change.
+    /// Version of the ring. It starts at 1 and increases with each ring change.
     pub epoch: i64,
     /// Hash of the ring, 16 hexadecimal digits.
     pub hash: String,
-    /// Q: number of partitions.
+    /// Number of partitions (Q).
     pub partitions: i32,
-    /// Number of partitions of the member that owns the fewest.
+    /// Smallest number of partitions that any member owns.
     pub min_owned: i32,
-    /// Number of partitions of the member that owns the most.
+    /// Largest number of partitions that any member owns.
     pub max_owned: i32,
 }
 
-/// How far a cluster is between plaintext and TLS, and its certificates.
+/// Progress of the migration between plaintext and TLS, and the cluster's certificates.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SecurityStatus {
-    /// The step that the nodes take. accept: they take TLS and plaintext, and speak plaintext to each other.
-    /// dial: they speak TLS to each other, and then refuse other nodes without it. require: they refuse
-    /// plaintext.
+    /// Current step of the TLS rollout. accept: nodes accept TLS and plaintext, and use plaintext with each
+    /// other. dial: nodes use TLS with each other, and then reject plaintext from other nodes. require: nodes
+    /// reject all plaintext.
     pub step: String,
-    /// What spec.security asks for. Fields that it leaves out stay as they stand here, so that an old manifest
-    /// takes no protection away.
+    /// The effective spec.security. Fields omitted from the spec keep the value recorded here, so that
+    /// applying an old manifest does not weaken security.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schemas::asked_security")]
     pub asked: Option<serde_json::Value>,
-    /// Members that have not taken over the newest certificates, grants and step.
+    /// Members that have not yet loaded the latest certificates, grants and step.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::member_ids")]
     pub waits_for: Vec<String>,
-    /// Number of open connections without TLS. It is the sum over the members that answer, and is only
-    /// written anew when it has changed much.
+    /// Number of open plaintext connections, summed over the members that respond. It is updated only when it
+    /// changes significantly.
     #[serde(default)]
     pub plaintext_connections: i64,
-    /// The same of connections with TLS.
+    /// Number of open TLS connections, counted and updated like plaintextConnections.
     #[serde(default)]
     pub tls_connections: i64,
     /// The certificates of the cluster.
@@ -135,61 +139,61 @@ pub struct SecurityStatus {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CertificateStatus {
-    /// The Secret that it stands in, and its file there.
+    /// Name of the Secret that contains the certificate, and its file name in that Secret.
     pub name: String,
-    /// Time at which it ends, in UTC.
+    /// Expiry time of the certificate, in UTC.
     pub not_after: String,
 }
 
-/// A change of the ring that is under way.
+/// A ring transition in progress.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TransitionStatus {
     /// Epoch of the new ring.
     pub epoch: i64,
-    /// The step that the change is at. known: all members have to learn the new ring. synced: its members
-    /// have to get their data. reading: all members have to read by the new ring.
+    /// Current step of the transition. known: all members must learn the new ring. synced: the new ring's
+    /// members must receive their data. reading: all members must switch reads to the new ring.
     pub step: String,
-    /// Members that have not taken this step yet.
+    /// Members that have not completed this step yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::member_ids")]
     pub waits_for: Vec<String>,
-    /// Number of partitions that members have to copy from others. It is the sum over the members that
-    /// answer.
+    /// Number of partitions that members must copy from other members, summed over the members that respond.
     pub pulls: i64,
-    /// Number of these partitions that are copied.
+    /// Number of partitions copied so far, out of pulls.
     pub pulled: i64,
-    /// The step and, during synced, the partitions that are copied, such as synced 12/40.
+    /// The current step and, during synced, the number of partitions copied, such as synced 12/40.
     pub progress: String,
-    /// Time at which the operator first saw the change, in UTC.
+    /// Time at which the operator first observed the transition, in UTC.
     pub since: String,
 }
 
-/// A change of the ring that waits for approval.
+/// A ring change that is awaiting approval.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlanStatus {
     /// Epoch that the new ring would have.
     pub epoch: i64,
-    /// Hash that the new ring would have. Set spec.approvedPlan to it to begin the change.
+    /// Hash that the new ring would have. Set spec.approvedPlan to this value to start the change.
     pub hash: String,
-    /// Q: number of partitions that the new ring would have.
+    /// Number of partitions (Q) that the new ring would have.
     pub partitions: i32,
-    /// Number of replicas of partitions that would move to another member.
+    /// Number of partition replicas that would move to another member.
     pub moves: i64,
-    /// The smallest number of such moves that any ring with these shares would need.
+    /// Minimum number of moves that any ring with the same shares would require.
     pub minimum_moves: i64,
-    /// Bytes that would move, estimated.
+    /// Estimated number of bytes that would move.
     pub bytes: i64,
-    /// Number of partitions whose replicas are not spread over the zones as evenly as possible, now.
+    /// Number of partitions whose replicas are currently not spread across the zones as evenly as possible.
     pub zone_violations_before: i64,
-    /// The same number after the change.
+    /// Number of partitions whose replicas would not be spread across the zones as evenly as possible after
+    /// the change.
     pub zone_violations_after: i64,
     /// The members before and after the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 200), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub members: Vec<PlannedMember>,
-    /// What you should know before you approve the change.
+    /// Warnings to review before approving the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::sentences")]
     pub warnings: Vec<String>,
@@ -199,13 +203,13 @@ pub struct PlanStatus {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlannedMember {
-    /// Id of the member, which is the name of its pod.
+    /// Member ID, which is the name of the member's pod.
     pub name: String,
-    /// Number of partitions that it owns now. 0 for a new member.
+    /// Number of partitions that the member owns now. 0 for a new member.
     pub owned_before: i32,
-    /// Number of partitions that it would own. 0 for a member that leaves.
+    /// Number of partitions that the member would own. 0 for a leaving member.
     pub owned_after: i32,
-    /// Number of replicas of partitions that it would have to copy from others.
+    /// Number of partition replicas that the member would copy from other members.
     pub gets: i32,
 }
 
@@ -215,37 +219,37 @@ pub struct PlannedMember {
 pub struct ZoneStatus {
     /// Name of the zone. "-" for a cluster without zones.
     pub name: String,
-    /// Name of the StatefulSet that runs its members.
+    /// Name of the StatefulSet that runs the zone's members.
     pub stateful_set: String,
-    /// Number of members that the zone should have.
+    /// Desired number of members in the zone.
     pub members: i32,
-    /// Number of its members that serve requests.
+    /// Number of members in the zone that serve requests.
     pub ready_members: i32,
 }
 
-/// A member as the operator saw it last.
+/// The last observed state of a member.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// Id of the member, which is the name of its pod.
+    /// Member ID, which is the name of the member's pod.
     pub name: String,
     /// Zone of the member. Empty for a cluster without zones.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// The k8s node that its pod runs on.
+    /// The Kubernetes node that the member's pod runs on.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub k8s_node: String,
-    /// Valid: it serves requests, and has all of its data. Recovering: it lacks data and gets them back from
-    /// the other members, or is not ready. Absent: it has no pod. Pending: its container does not run. Silent:
-    /// it does not answer. Unassigned: its volume is empty. Joining: it waits for a ring. Draining: it is
-    /// stopping. Foreign: its volume belongs to another cluster. Misplaced: its volume belongs to another
-    /// zone. Leaving: the spec does not ask for it any more, and the ring still lists it. Left: no ring lists
-    /// it any more.
+    /// State of the member. Valid: it serves requests and has all of its data. Recovering: it is recovering
+    /// missing data from the other members, or is not ready. Absent: it has no pod. Pending: its container is
+    /// not running. Silent: it does not respond. Unassigned: its volume is empty. Joining: it is waiting for
+    /// a ring. Draining: it is shutting down. Foreign: its volume belongs to another cluster. Misplaced: its
+    /// volume belongs to another zone. Leaving: it was removed from the spec but is still in the ring. Left:
+    /// it is no longer in any ring.
     pub state: String,
-    /// Number of partitions that it owns.
+    /// Number of partitions that the member owns.
     #[serde(default)]
     pub owned: i32,
-    /// Why it is not Valid.
+    /// Explanation if the state is not Valid.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }

@@ -1,4 +1,4 @@
-//! The page that every node serves to browsers.
+//! Settings of the web UI that every node serves.
 #![allow(
     unreachable_pub,
     reason = "the derive makes a public twin of each type inside a function"
@@ -10,30 +10,33 @@ use serde::{Deserialize, Serialize};
 
 use super::schemas;
 
-/// The page that every node serves to browsers, at / of port 9700.
+/// The web UI, which every node serves at / on port 9700.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ui {
-    /// What the page shows to everybody who reaches the port. read (default): no values. values: also the
-    /// values of keys. disabled: there is no page. A change restarts the pods one by one.
+    /// Access level of the web UI, for anyone who can reach the port. read (default): stored values are
+    /// hidden. values: stored values are shown too. disabled: the UI is off. A change causes a rolling
+    /// restart.
     #[serde(default)]
     pub mode: UiMode,
-    /// DNS names by which browsers reach the page, at most 100, without a port. Default: none. Names that end
-    /// with .svc, localhost and IP addresses are always allowed. A change restarts the pods one by one.
+    /// DNS names under which browsers may access the web UI, at most 100, without a port. Default: none.
+    /// Names ending in .svc, localhost and IP addresses are always allowed. A change causes a rolling
+    /// restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::host_names")]
     pub hosts: Vec<String>,
 }
 
-/// What the page shows. Not `off`, as nodes call it: kubectl reads that as `false`.
+/// Access level of the web UI. The node's `off` is called `disabled` here, because kubectl parses `off` as
+/// `false`.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UiMode {
-    /// There is no page.
+    /// The UI is off.
     Disabled,
-    /// How the cluster is, and who holds a key.
+    /// Shows cluster health and the replicas of a key.
     #[default]
     Read,
-    /// Values, too.
+    /// Also shows stored values.
     Values,
 }

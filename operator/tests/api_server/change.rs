@@ -1,4 +1,5 @@
-//! Clusters that grow, shrink, change their minds, lose volumes and give up pods and zones (K5-K11, K25, K26).
+//! Membership changes: scale-out, scale-in, reverted changes, lost volumes, and the removal of pods and
+//! zones.
 
 use dynamo_operator::{controller::names, crd::DynamoClusterStatus};
 use dynamo_operator_sim::world::{Operator, World, message, truth};
@@ -97,7 +98,7 @@ async fn k6_scaled_in_pods_stay_until_their_members_have_left() {
         assert!(world.status("demo").await.transition.is_some());
         world.nodes.step();
     }
-    // It has ended: the next pass reads it, and only then do pods go.
+    // The transition has finished. Pods are removed only after the next pass has observed that.
     world
         .nodes
         .on_volumes(|member, volume| volume.hints = u64::from(member == "demo-b-1") * 7);
@@ -131,7 +132,7 @@ async fn k6_scaled_in_pods_stay_until_their_members_have_left() {
         "volumes stay, and are marked"
     );
 
-    // Growing again uses them again.
+    // Scaling out again reuses the retained volumes.
     world.nodes.hold(false);
     world.members(5).await;
     world.settle(&operator).await;
@@ -183,14 +184,14 @@ async fn k7_k25_what_would_not_fit_is_refused_with_numbers_and_nothing_moves() {
         (5, 0)
     );
     world.happened(&["Warning ScaleDownBlocked"]).await;
-    // Fewer than replicas, the API server refuses, also by way of the scale subresource.
+    // The API server rejects fewer members than replicas, also through the scale subresource.
     let scale = ["-n", &world.namespace, "scale", "dync/demo", "--replicas", "2"];
     let (done, text) = kubectl(server::shared().await, &scale);
     assert!(
         !done && text.contains("members must be at least replication.factor"),
         "{text}"
     );
-    // Less to hold, and it goes on by itself.
+    // With less data, the scale-in resumes automatically.
     world.nodes.on_volumes(|_, volume| volume.data_bytes = 100 << 20);
     world.settle(&operator).await;
     assert_eq!(world.pod_names().await.len(), 3);
@@ -206,7 +207,7 @@ async fn k8_a_change_of_mind_in_the_middle_keeps_every_pod() {
     world.drive(&operator, "demo", "RingChanging").await;
     world.nodes.step();
     world.members(5).await;
-    // Some have begun to read from the proposed ring, and say so.
+    // Some members already read from the proposed ring, so they reject a new proposal.
     world.nodes.refuse(2);
     world.rounds(&operator, 3).await;
     let proposed: Vec<usize> = world.nodes.proposed().iter().map(Vec::len).collect();
@@ -217,7 +218,7 @@ async fn k8_a_change_of_mind_in_the_middle_keeps_every_pod() {
     assert_eq!(epoch(&world.status("demo").await), 3);
 }
 
-/// A member after the other refuses; then nobody takes the plan; then it is asked again.
+/// One member after another rejects the proposal. The operator keeps retrying and never reports `Stalled`.
 #[tokio::test]
 async fn k8_a_proposal_that_is_refused_is_asked_again_and_is_no_persons_matter() {
     let (world, operator) = world::serving("refused", json!({})).await;
@@ -259,14 +260,14 @@ async fn k9_an_evacuation_that_leaves_too_few_is_refused() {
     world.drive(&operator, "demo", "EvacuationBlocked").await;
     world.rounds(&operator, 3).await;
     assert_eq!(world.nodes.proposed().len(), 0);
-    // One more, and it goes.
+    // With one more member, the evacuation proceeds.
     world.members(4).await;
     settle_after(&world, &operator, |status| epoch(status) == 3).await;
     let sizes: Vec<usize> = world.nodes.proposed().iter().map(Vec::len).collect();
     assert_eq!(sizes.last(), Some(&4));
 }
 
-/// Rounds until this holds, and then until the cluster is settled.
+/// Reconciles until the status satisfies `holds`, and then until the cluster has settled.
 async fn settle_after(world: &World, operator: &Operator, holds: impl Fn(&DynamoClusterStatus) -> bool) {
     for _ in 0..60 {
         world.rounds(operator, 1).await;
@@ -311,7 +312,7 @@ async fn k9_a_zone_goes_after_its_members() {
         "{layout}"
     );
     world.happened(&["Normal ZoneRemoved"]).await;
-    // And another comes, or the same again.
+    // A zone can be added afterwards, even one that was removed.
     world
         .change("demo", json!({"zones": zones(&["a", "c"])}))
         .await
@@ -322,7 +323,7 @@ async fn k9_a_zone_goes_after_its_members() {
     assert_eq!(sets.len(), 3);
 }
 
-/// The pod is made again and finds no k8s node for its volume.
+/// Recreates a pod so that it is unschedulable, because no Kubernetes node can attach its volume.
 async fn strand(world: &World, pod: &str) {
     world.kubelet.unschedulable.lock().unwrap().insert(pod.into());
     world
@@ -349,7 +350,7 @@ async fn k10_a_member_whose_volume_is_lost_begins_empty_under_the_same_ring() {
         }}))
         .unwrap()
     };
-    // A volume that waits for its k8s node is none that is lost.
+    // A volume whose Kubernetes node still exists is not considered lost.
     let kept = format!("{}-kept", world.namespace);
     let gone = format!("{}-gone", world.namespace);
     for (member, volume, host) in [
@@ -439,7 +440,7 @@ async fn k26_nothing_moves_until_the_plan_is_approved() {
     world.settle(&operator).await;
     let status = world.status("demo").await;
     assert_eq!((epoch(&status), status.plan), (2, None));
-    // An approval is for one ring.
+    // An approval applies to only one ring.
     world.members(4).await;
     world.drive(&operator, "demo", "WaitingForApproval").await;
     assert_eq!(world.nodes.proposed().len(), 1);
@@ -466,7 +467,7 @@ async fn d22_d26_weights_and_partitions_reach_the_ring() {
     assert!(owned[0] > 120 && owned[5] < 70, "{owned:?}");
 }
 
-/// Two operators that both believe to lead come to one end, and remove no pod that a ring lists.
+/// Two operators that both act as the leader converge on the same state, and remove no pod that a ring lists.
 #[tokio::test]
 async fn s_two_operators_at_once_change_the_ring_once() {
     for (from, to) in [(3, 5), (5, 3)] {
@@ -486,7 +487,7 @@ async fn s_two_operators_at_once_change_the_ring_once() {
     }
 }
 
-/// c2: shrinking was decided upon one version of a StatefulSet, and meanwhile another operator grew it.
+/// A scale-in is planned on one version of a StatefulSet, which another operator then scales out.
 #[tokio::test]
 async fn s_a_shrink_decided_upon_an_older_stateful_set_is_refused() {
     use dynamo_operator::controller::{

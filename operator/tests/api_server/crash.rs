@@ -1,5 +1,5 @@
-//! K33: the operator is killed after each of its writes, and its successor comes to the same end. The same at every call, with
-//! operators killed one after the other, and of other changes: `tests/simulated`.
+//! Kills the operator after each of its writes, and checks that its successor reaches the same final state.
+//! `tests/simulated` does this for every call, for successive crashes, and for other changes.
 
 use std::collections::BTreeSet;
 
@@ -12,29 +12,30 @@ use serde_json::{Value, json};
 
 use super::world;
 
-/// Sees a change through by an operator that dies, and another. Returns whether it died, and what came about.
+/// Scales the cluster with an operator that may crash, followed by a successor. Returns whether the first
+/// crashed, and the final state.
 async fn change(world: &World, members: u32, faults: Faults) -> (bool, Value) {
     world.members(members).await;
     let first = world.operator_with(faults);
     world.settle(&first).await;
     if first.faults.dead() {
-        // Kubernetes and the nodes work on while nobody leads.
+        // Kubernetes and the nodes keep running while there is no leader.
         world.kubelet.turn().await;
     }
-    // Volumes of those who left are marked in the pass after.
+    // The volumes of removed members are annotated in the following pass.
     let last = world.operator();
     world.settle(&last).await;
     world.rounds(&last, 2).await;
     world.settle(&last).await;
     let mut end = world.end_state().await;
-    // The epoch grows with every change.
+    // Ignore the epoch, which increases with every change.
     for volume in end["volumes"].as_array_mut().unwrap() {
         volume.as_array_mut().unwrap().pop();
     }
     (first.faults.dead(), end)
 }
 
-/// Pods by name and UID.
+/// Returns the name and UID of each pod.
 async fn pods(world: &World) -> BTreeSet<(String, String)> {
     let pods = world.pods().await.into_iter();
     pods.map(|pod| (pod.name_any(), pod.uid().unwrap())).collect()
@@ -49,7 +50,7 @@ async fn s_killed_at_every_write_of_a_scale_out_and_of_a_scale_in_the_end_is_the
     assert_eq!((kept.len(), claims.len()), (3, 5));
     let mut deaths = [0, 0];
     let step = dynamo_history::explored(1, 4) as usize;
-    // Before a write it stands as after the one before.
+    // A crash before a write is equivalent to a crash after the previous write.
     let points = [(0, When::Before)]
         .into_iter()
         .chain((0..).step_by(step).map(|write| (write, When::After)));

@@ -1,4 +1,4 @@
-//! From a spec to a serving cluster, once and no more.
+//! Cluster creation: a spec becomes a serving cluster, which is bootstrapped exactly once.
 
 use dynamo_operator::{
     controller::{apply, budget::Budget, build, names, observe, plan, roster::Roster, validate},
@@ -18,8 +18,8 @@ use serde_json::json;
 
 use super::world;
 
-/// K1, K2, K4, K32: the sample comes to Ready under the chart's RBAC, in a namespace that enforces the restricted
-/// profile, and every object is taken by a real API server.
+/// The sample becomes Ready under the chart's RBAC, in a namespace that enforces the restricted profile. A
+/// real API server accepts every object.
 #[tokio::test]
 async fn k1_k2_k4_k32_the_sample_comes_to_ready() {
     let world = world::new("install").await;
@@ -93,7 +93,7 @@ async fn k1_k2_k4_k32_the_sample_comes_to_ready() {
         .await;
 }
 
-/// A steady cluster costs no write: neither requests nor changed versions.
+/// A cluster in steady state causes no write requests and no new resource versions.
 #[tokio::test]
 async fn a_steady_cluster_costs_no_writes() {
     let (world, operator) = world::serving(
@@ -108,7 +108,7 @@ async fn a_steady_cluster_costs_no_writes() {
     for _ in 0..20 {
         operator.pass(&world.get("demo").await).await.unwrap();
     }
-    // Another operator has nothing to say either, though it remembers nothing.
+    // A new operator without cached state writes nothing either.
     let other = world.operator();
     for _ in 0..5 {
         other.pass(&world.get("demo").await).await.unwrap();
@@ -118,7 +118,7 @@ async fn a_steady_cluster_costs_no_writes() {
     assert_eq!(world.versions().await, versions);
 }
 
-/// What somebody changed by hand is put right; what somebody added is left alone.
+/// Manual changes to managed fields are reverted, and added fields are preserved.
 #[tokio::test]
 async fn drift_is_put_right_and_additions_are_left() {
     let (world, operator) = world::serving("drift", json!({})).await;
@@ -140,7 +140,8 @@ async fn drift_is_put_right_and_additions_are_left() {
     world.api::<Service>().get("demo-client").await.unwrap();
 }
 
-/// K2: two operators that both believe to lead, pass by pass at the same time, end with one id, one layout and one ring.
+/// Two operators that both act as the leader and reconcile concurrently create one cluster ID, one layout and
+/// one ring.
 #[tokio::test]
 async fn k2_two_operators_at_once_make_one_ring() {
     for round in 0..5 {
@@ -165,7 +166,7 @@ async fn k2_two_operators_at_once_make_one_ring() {
     }
 }
 
-/// K2: a volume that another cluster has used stops the install before anything is minted, and is not touched.
+/// A volume from another cluster stops the installation before a ring is created, and is left untouched.
 #[tokio::test]
 async fn k2_a_volume_of_another_cluster_is_refused() {
     let world = world::new("foreign").await;
@@ -211,7 +212,7 @@ async fn k2_a_volume_of_another_cluster_is_refused() {
     world.happened(&["Warning ForeignVolume"]).await;
 }
 
-/// An object of another owner under a name that the cluster needs is not taken.
+/// The operator does not take over another owner's object, even if the cluster needs its name.
 #[tokio::test]
 async fn objects_of_others_are_not_taken() {
     let world = world::new("taken").await;
@@ -256,7 +257,7 @@ async fn objects_of_others_are_not_taken() {
     );
 }
 
-/// K33, K34: what an operator with an old cache, or a slow one, decides upon old versions changes nothing.
+/// Decisions based on stale objects, by a slow operator or one with an outdated cache, have no effect.
 #[tokio::test]
 async fn k34_decisions_upon_old_versions_change_nothing() {
     let (world, operator) = world::serving("stale", json!({})).await;
@@ -269,17 +270,18 @@ async fn k34_decisions_upon_old_versions_change_nothing() {
     world.kubelet.collect_garbage(&old.uid().unwrap()).await;
     world.create("demo", json!({"paused": true})).await.unwrap();
     let versions = world.versions().await;
-    // The cache still holds the cluster that was deleted: same name, other UID.
+    // The cache still holds the deleted cluster, which has the same name but another UID.
     operator.pass(&old).await.unwrap();
     assert_eq!(world.versions().await, versions);
 }
 
-/// K34: two operators decide upon the same pod; it is made again in between; the slower one's delete is refused.
+/// Two operators decide to restart the same pod. The pod is recreated in between, so the slower operator's
+/// delete is rejected.
 #[tokio::test]
 async fn k34_a_restart_decided_upon_an_older_pod_is_refused() {
     let (world, fast) = world::serving("preconditions", json!({})).await;
     world.change("demo", json!({"logLevel": "debug"})).await.unwrap();
-    // Writes the new template, which Kubernetes then sees.
+    // This pass writes the new pod template, which the kubelet then observes.
     fast.pass(&world.get("demo").await).await.unwrap();
     world.kubelet.turn().await;
 

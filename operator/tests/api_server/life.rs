@@ -1,4 +1,4 @@
-//! What happens to a cluster that serves.
+//! The lifecycle of a serving cluster: failures, restarts, pausing and deletion.
 
 use dynamo_operator::{controller::names, crd::DynamoCluster};
 use dynamo_operator_sim::{
@@ -26,7 +26,8 @@ async fn pass(world: &World, operator: &Operator) {
     operator.pass(&world.get("demo").await).await.unwrap();
 }
 
-/// K11, K18: pods fail, stay away and come back with other addresses: same members, same ring, nothing asked of nodes.
+/// Pods fail, stay down and return with new addresses. The members and the ring stay the same, and no node
+/// receives a join or bootstrap request.
 #[tokio::test]
 async fn k11_k18_pods_fail_and_return_and_the_ring_stays() {
     let (world, operator) = world::serving("fail", json!({})).await;
@@ -59,7 +60,6 @@ async fn k11_k18_pods_fail_and_return_and_the_ring_stays() {
     assert_eq!(asked(&operator), before);
 }
 
-/// K19: all pods at once.
 #[tokio::test]
 async fn k19_all_pods_deleted_at_once_come_back_without_the_operator_doing_anything() {
     let (world, operator) = world::serving("all", json!({})).await;
@@ -83,7 +83,7 @@ async fn k19_all_pods_deleted_at_once_come_back_without_the_operator_doing_anyth
     assert_eq!((world.nodes.rings_minted(), world.nodes.bootstraps()), (1, 1));
 }
 
-/// K1: a zone cut off keeps every quorum, two lose it, and both are told with the zones' names.
+/// Quorums survive one unreachable zone but not two. The status names the zones in both cases.
 #[tokio::test]
 async fn k1_quorum_lost_and_restored_are_told_with_names() {
     let (world, operator) = world::serving("quorum", json!({})).await;
@@ -119,7 +119,7 @@ async fn k1_quorum_lost_and_restored_are_told_with_names() {
         .await;
 }
 
-/// A lost volume: the pod comes back with an empty one and joins under its old name; no ring is minted.
+/// A pod that returns with an empty volume rejoins under its old name. No new ring is created.
 #[tokio::test]
 async fn a_lost_volume_joins_again() {
     let (world, operator) = world::serving("lost", json!({})).await;
@@ -139,7 +139,7 @@ async fn a_lost_volume_joins_again() {
     assert_eq!(world.nodes.bootstraps(), 1);
 }
 
-/// All volumes lost at once: nothing is minted over the loss.
+/// If all volumes are lost at once, the operator does not hide the loss by bootstrapping a new ring.
 #[tokio::test]
 async fn k2_when_every_volume_is_lost_no_new_ring_hides_it() {
     let (world, operator) = world::serving("gone", json!({})).await;
@@ -154,7 +154,7 @@ async fn k2_when_every_volume_is_lost_no_new_ring_hides_it() {
     assert_eq!(world.nodes.bootstraps(), 1);
 }
 
-/// K12: a change of configuration reaches every pod, one at a time, and only while the others serve.
+/// A configuration change restarts every pod, one at a time, and only while the others are serving.
 #[tokio::test]
 async fn k12_a_change_restarts_pods_one_by_one() {
     let (world, operator) = world::serving("roll", json!({})).await;
@@ -170,7 +170,7 @@ async fn k12_a_change_restarts_pods_one_by_one() {
             .filter(|pod| pod.metadata.deletion_timestamp.is_some())
             .count();
         assert!(deleting <= 1, "{deleting} pods were stopped at once");
-        // A second pass at once changes nothing: a pod is down.
+        // An immediate second pass restarts nothing, because a pod is down.
         pass(&world, &operator).await;
         let again = world
             .pods()
@@ -196,7 +196,8 @@ async fn k12_a_change_restarts_pods_one_by_one() {
     world.happened(&["Normal RollingRestart"]).await;
 }
 
-/// A bad image stops at the first pod with all quorums intact; putting it right needs no further help.
+/// The rollout of a bad image stops at the first pod, with all quorums intact. Correcting the image is enough
+/// to recover.
 #[tokio::test]
 async fn k12_a_bad_image_stops_at_one_pod_and_is_taken_back() {
     let (world, operator) = world::serving("image", json!({"image": "good:1"})).await;
@@ -227,7 +228,7 @@ async fn k12_a_bad_image_stops_at_one_pod_and_is_taken_back() {
     );
 }
 
-/// K23: a paused cluster is watched and reported on, and nothing of it is written.
+/// The operator keeps reporting a paused cluster's status, but writes none of its objects.
 #[tokio::test]
 async fn k23_paused_means_hands_off() {
     let (world, operator) = world::serving("paused", json!({})).await;
@@ -260,7 +261,7 @@ async fn k23_paused_means_hands_off() {
     world.api::<ConfigMap>().get("demo-config").await.unwrap();
 }
 
-/// K15: volumes stay when the cluster goes, and one of the same name takes them over with their ring.
+/// Volumes outlive a deleted cluster. A new cluster with the same name adopts them with their ring.
 #[tokio::test]
 async fn k15_volumes_outlive_the_cluster_and_are_taken_over() {
     let (world, operator) = world::serving("retain", json!({})).await;
@@ -291,7 +292,8 @@ async fn k15_volumes_outlive_the_cluster_and_are_taken_over() {
     assert_eq!((world.nodes.rings_minted(), world.nodes.bootstraps()), (1, 1));
 }
 
-/// With storage.whenDeleted: Delete the claims go with the cluster; a change of mind is followed.
+/// With `storage.whenDeleted: Delete`, the PVCs are deleted with the cluster. Changing the setting updates
+/// existing PVCs.
 #[tokio::test]
 async fn k15_claims_follow_when_deleted() {
     let (world, operator) = world::serving("delete", json!({"storage": {"whenDeleted": "Delete"}})).await;
@@ -329,7 +331,7 @@ async fn k15_claims_follow_when_deleted() {
     assert_eq!(owners().await, [] as [usize; 0]);
 }
 
-/// A larger size reaches the claims, or the status says who refused it.
+/// A larger size is applied to the PVCs, or the status reports the rejection.
 #[tokio::test]
 async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() {
     let (world, operator) = world::serving("grow", json!({})).await;
@@ -338,7 +340,7 @@ async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() 
         .await
         .unwrap();
     operator.pass(&world.get("demo").await).await.unwrap();
-    // No provisioner has made these, so the API server refuses to resize them.
+    // No provisioner created these PVCs, so the API server refuses to resize them.
     let status = world.status("demo").await;
     let text = message(&status, "Stalled");
     assert!(text.contains("claim data-demo-a-0"), "{text}");
@@ -347,7 +349,7 @@ async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() 
         ("VolumeNotChanged", "True")
     );
     assert_eq!(truth(&status, "QuorumAvailable"), "True");
-    // Taken back, it is as if nothing had been.
+    // Reverting the size clears the error.
     world
         .change("demo", json!({"storage": {"size": "1Gi"}}))
         .await
@@ -355,13 +357,13 @@ async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() 
     world.settle(&operator).await;
 }
 
-/// A k8s node that loses its zone, or changes it, never changes the cluster's zones.
+/// The cluster's zones do not change when a Kubernetes node's zone label is removed or changed.
 #[tokio::test]
 async fn k4_zones_are_remembered() {
     let (world, operator) = world::serving("zones", json!({})).await;
     let layout = world.get("demo").await.annotations()[names::LAYOUT].clone();
     let cluster = world.get("demo").await;
-    // The annotation is lost: it is found again from the StatefulSets.
+    // Lost annotations are recovered from the StatefulSets.
     let lost = json!({"metadata": {"annotations": {names::LAYOUT: null, names::CLUSTER_ID: null}}});
     let api = world.api::<DynamoCluster>();
     api.patch("demo", &PatchParams::default(), &kube::api::Patch::Merge(lost))

@@ -1,9 +1,8 @@
-//! The operator against a real kube-apiserver (K1, K2, K4-K11, K15, K18, K19, K23, K25, K26, K29, K32,
-//! K33, K34).
+//! Tests the operator against a real kube-apiserver.
 //!
-//! Only etcd and kube-apiserver run; StatefulSets are made pods by a small script, and nodes are fakes that keep their volumes
-//! (`dynamo-operator-sim`). The operator acts under the very RBAC rules of the chart. What takes thousands of runs is in
-//! `tests/simulated`.
+//! Only etcd and kube-apiserver run. `dynamo-operator-sim` creates the StatefulSets' pods and provides fake
+//! Dynamo nodes with persistent volumes. The operator runs under the chart's RBAC rules. Tests that need
+//! thousands of runs are in `tests/simulated`.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! The chart as users get it: one file, installed from a folder that holds nothing else.
+//! Tests the chart as users receive it: a single package, installed from an otherwise empty directory.
 
 use std::{path::Path, process::Command};
 
@@ -18,7 +18,7 @@ use super::server::{Server, repository, tool};
 
 const NAMESPACE: &str = "dynamo-system";
 
-/// Runs helm in this folder, as a user who has never run it, and returns what it printed.
+/// Runs Helm in `folder` with a fresh home directory, and returns its output.
 fn helm(folder: &Path, args: &[&str]) -> String {
     tried(folder, args).unwrap_or_else(|errors| panic!("helm {args:?}: {errors}"))
 }
@@ -43,7 +43,7 @@ fn tried(folder: &Path, args: &[&str]) -> Result<String, String> {
 
 #[tokio::test]
 async fn the_packed_chart_installs_from_an_empty_folder() {
-    // Not the shared one, which has the CRD already.
+    // The shared server already has the CRD, so start a new one.
     let server = Server::start();
     let (packed, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let chart = repository().join("charts/dynamo-operator");
@@ -67,7 +67,7 @@ async fn the_packed_chart_installs_from_an_empty_folder() {
         ],
     );
 
-    // What the pod of the operator needs.
+    // Check the objects that the operator's pod needs.
     let client = server.client();
     let deployment = Api::<Deployment>::namespaced(client.clone(), NAMESPACE)
         .get("dynamo-dynamo-operator")
@@ -87,7 +87,7 @@ async fn the_packed_chart_installs_from_an_empty_folder() {
         .unwrap();
     assert_eq!(binding.subjects.unwrap()[0].name, account);
 
-    // The CRD is in the package, and the sample that the notes show is taken.
+    // The package contains the CRD, and the API server accepts the sample from the chart's notes.
     let crds = Api::<CustomResourceDefinition>::all(client.clone());
     let name = "dynamoclusters.dynamo.rs";
     await_condition(crds, name, conditions::is_crd_established())
@@ -102,7 +102,8 @@ async fn the_packed_chart_installs_from_an_empty_folder() {
         .await
         .unwrap();
 
-    // The CRDs stay, and another release can take them over: by the commands that it says.
+    // The CRDs remain after an uninstall. Another release can adopt them with the commands in the error
+    // message.
     let on_server = ["--namespace", NAMESPACE, "--kubeconfig", kubeconfig];
     helm(empty.path(), &[&["uninstall", "dynamo"], &on_server[..]].concat());
     let again = [&["install", "another", &package], &on_server[..]].concat();

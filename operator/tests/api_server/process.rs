@@ -1,5 +1,5 @@
-//! The operator as a process, with the rights of the chart's ServiceAccount: waits for its CRD, leads by a lease, hands
-//! it over, stops on SIGTERM.
+//! Runs the operator as a process with the permissions of the chart's ServiceAccount. It waits for its CRD,
+//! acquires the leader lease, hands it over, and exits on SIGTERM.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -62,7 +62,7 @@ impl Process {
         process
     }
 
-    /// The next log line with this message.
+    /// Waits for the next log line with this message.
     fn log(&self, message: &str) -> Value {
         let deadline = Instant::now() + Duration::from_mins(1);
         loop {
@@ -98,7 +98,7 @@ impl Process {
         panic!("{path} never said {part:?}: {last}");
     }
 
-    /// Kubernetes kills what has not ended after 30 s.
+    /// Sends SIGTERM and waits for the exit. Kubernetes would kill the process after 30 s.
     async fn terminate(&mut self) -> ExitStatus {
         let pid = self.child.id().to_string();
         assert!(
@@ -143,7 +143,8 @@ async fn the_process_waits_for_its_crd_leads_hands_over_and_stops() {
         "it waits, it does not crash"
     );
 
-    // As after an upgrade whose new kinds are not installed: what they are for waits, and nothing else does.
+    // Install only one CRD, as after an upgrade that omitted the new ones. Only the controllers of the
+    // missing CRDs wait.
     server.install_crds(&["dynamoclusters"]).await;
     server.add_k8s_nodes(&["a"]).await;
     one.eventually("/readyz", "200 OK").await;
@@ -154,7 +155,7 @@ async fn the_process_waits_for_its_crd_leads_hands_over_and_stops() {
     assert!(two.get("/readyz").contains("200 OK"), "a standby is ready");
     assert!(two.get("/metrics").contains("dynamo_operator_leader 0"));
 
-    // The running loop answers to a new cluster by itself.
+    // The running controller reconciles a new cluster automatically.
     let clusters = Api::<DynamoCluster>::namespaced(server.client(), "default");
     let cluster = json!({
         "apiVersion": "dynamo.rs/v1alpha1", "kind": "DynamoCluster", "metadata": {"name": "demo"},
@@ -183,7 +184,7 @@ async fn the_process_waits_for_its_crd_leads_hands_over_and_stops() {
     one.eventually("/metrics", "dynamo_operator_reconcile_duration_seconds_count")
         .await;
 
-    // SIGTERM: clean end, and the lease is handed over at once.
+    // On SIGTERM the operator exits cleanly and releases the lease immediately.
     assert!(one.terminate().await.success());
     two.log("leading");
     let leases = Api::<Lease>::namespaced(server.client(), "dynamo-system");

@@ -1,4 +1,4 @@
-//! K42: a running pod is evicted only if every resource quota admits its replacement.
+//! A running pod is evicted only if every resource quota admits its replacement.
 //!
 //! No controller manager runs here, so the tests write the status of each quota themselves. Admission reads
 //! only that status. Each of the three pods requests 100m of CPU and 128Mi of memory.

@@ -1,4 +1,4 @@
-//! TLS under the chart's RBAC, with objects that a real API server takes, and its own keys of tokens.
+//! TLS under the chart's RBAC, with a real API server's validation and its token signing keys.
 
 use dynamo_operator_sim::world::truth;
 use dynamo_tls::nodes::TlsStep;
@@ -38,7 +38,7 @@ async fn a_cluster_goes_to_tls_and_back_and_its_nodes_know_the_keys_of_tokens() 
     assert_eq!(secrets.items.len(), 0);
 }
 
-/// K29: each of these is refused, and the message names the field and the way out.
+/// Each spec is rejected with a message that names the field and the remedy.
 #[tokio::test]
 async fn k29_bad_grants_and_cas_are_refused_with_messages_that_help() {
     let world = world::new("bad-security").await;

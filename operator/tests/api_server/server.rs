@@ -1,6 +1,8 @@
-//! etcd and kube-apiserver on free loopback ports, with the CRD and the chart's RBAC. They end, and their folder goes,
-//! when this process does, however it ends: a shell that waits for the end of its standard input kills them. (Asked to end
-//! in good order, kube-apiserver waits for minutes for an etcd that has ended sooner; nothing here is worth keeping.)
+//! Runs etcd and kube-apiserver on free loopback ports, with the CRDs and the chart's RBAC.
+//!
+//! A shell kills both and removes their directory when its stdin closes, which happens however this process
+//! exits. It uses SIGKILL because a graceful kube-apiserver shutdown waits minutes if etcd has exited first,
+//! and no data needs to survive.
 
 use std::{
     net::TcpListener,
@@ -29,7 +31,7 @@ use kube::{
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-/// Who the operator is under the chart's RBAC.
+/// The operator's user name under the chart's RBAC.
 pub const OPERATOR: &str = "system:serviceaccount:dynamo-system:op-dynamo-operator";
 
 pub const CRDS: [&str; 3] = ["dynamoclusters", "dynamobuckets", "dynamobackups"];
@@ -54,7 +56,7 @@ trap 'exit 0' INT TERM
 read -r _
 "#;
 
-/// The one server that the tests of this process share.
+/// Returns the server that all tests in this process share.
 pub async fn shared() -> &'static Server {
     static SERVER: OnceLock<Server> = OnceLock::new();
     static READY: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
@@ -131,13 +133,13 @@ impl Server {
     pub fn config(&self) -> Config {
         let mut config = Config::new(self.url.parse().unwrap());
         config.accept_invalid_certs = true;
-        // As the operator does.
+        // The operator also disables retries.
         config.default_retry = false;
         config.auth_info.token = Some("admin".to_owned().into());
         config
     }
 
-    /// The same as an ordinary user, with that user's rights and no more.
+    /// Returns a client configuration that impersonates `user`.
     pub fn config_as(&self, user: &str) -> Config {
         let mut config = self.config();
         config.headers.push((
@@ -186,7 +188,7 @@ impl Server {
         }
     }
 
-    /// What the chart gives the operator, rendered by helm.
+    /// Installs the operator's RBAC objects, as Helm renders them from the chart.
     pub async fn install_rbac(&self) {
         let namespace = Namespace {
             metadata: ObjectMeta {
@@ -230,12 +232,12 @@ impl Server {
         }
     }
 
-    /// Gives the roles view, edit and admin the rules of those that say so by their labels. The controller
-    /// manager does that, and none runs here.
-    /// <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#aggregated-clusterroles>
+    /// Aggregates the view, edit and admin ClusterRoles by label, in place of the controller manager, which
+    /// does not run here. See
+    /// <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#aggregated-clusterroles>.
     pub async fn aggregate_roles(&self) {
         let roles = Api::<ClusterRole>::all(self.client());
-        // Each is a part of the next.
+        // The order matters: each role is aggregated into the next.
         for name in ["view", "edit", "admin"] {
             let rule = roles.get(name).await.unwrap().aggregation_rule.unwrap();
             let mut rules = Vec::new();
@@ -256,7 +258,8 @@ impl Server {
         }
     }
 
-    /// A kubeconfig with a token of the operator's own ServiceAccount, as its pod would have.
+    /// Writes a kubeconfig with a token for the operator's ServiceAccount, as its pod would have, and returns
+    /// its path.
     pub async fn operators_kubeconfig(&self) -> PathBuf {
         let path = "/api/v1/namespaces/dynamo-system/serviceaccounts/op-dynamo-operator/token";
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"audiences": []}});
@@ -305,9 +308,9 @@ fn write_kubeconfig(path: &Path, url: &str, token: &str) {
     std::fs::write(path, text.unwrap()).unwrap();
 }
 
-/// Ports that nobody listens on now.
+/// Returns ports that are currently free.
 fn free_ports<const N: usize>() -> [u16; N] {
-    // All are held until all are found, so that none is found twice.
+    // Keep all listeners open until the end, so that the ports are distinct.
     let listeners: [TcpListener; N] = std::array::from_fn(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap().port())
 }

@@ -1,4 +1,4 @@
-//! The Services, as an API server with addresses of both families keeps them.
+//! Tests the Services against a dual-stack API server.
 
 use dynamo_operator_sim::world::{Operator, World};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
@@ -11,7 +11,7 @@ async fn service(world: &World, name: &str) -> ServiceSpec {
     world.api::<Service>().get(name).await.unwrap().spec.unwrap()
 }
 
-/// The operator has written the Services, and does not write them again.
+/// Reconciles until the cluster has settled, and asserts that another pass does not rewrite the Services.
 async fn rests(world: &World, operator: &Operator) {
     world.settle(operator).await;
     let writes = operator.faults.writes().len();
@@ -23,8 +23,8 @@ async fn rests(world: &World, operator: &Operator) {
     );
 }
 
-/// From each type to each other one. Clients keep the address that they know, and the port of the k8s nodes
-/// goes with the type that needs it.
+/// Changes the Service between all types. The cluster IP never changes, and a node port exists only for types
+/// that need one.
 #[tokio::test]
 async fn the_client_service_changes_its_type_and_keeps_its_address() {
     let (world, operator) = world::serving("types", json!({})).await;
@@ -50,7 +50,7 @@ async fn the_client_service_changes_its_type_and_keeps_its_address() {
     }
 }
 
-/// Also if they had one family before, as those of older releases have.
+/// Also covers existing single-stack Services, which older releases created.
 #[tokio::test]
 async fn both_services_have_both_families() {
     let (world, operator) = world::serving("families", json!({})).await;

@@ -1,4 +1,4 @@
-//! The simulated API server, which thousands of runs rely on, answers as the real one.
+//! Checks that the simulated API server, on which thousands of test runs rely, responds like the real one.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::world;
 
-/// Asks, and writes down what it is told, without what differs from server to server.
+/// Sends requests and records the responses, without server-specific details.
 struct Notes {
     client: Client,
     namespace: String,
@@ -61,7 +61,7 @@ impl Notes {
         answer.ok()
     }
 
-    /// What is there now, as far as both servers should agree.
+    /// Records the parts of an object's current state on which both servers should agree.
     async fn look<K: Kind>(&mut self, name: &str, parts: &[&str]) {
         let Some(found) = self.api::<K>().get_opt(name).await.unwrap() else {
             return self.told.push(format!("{name} is not there"));
@@ -283,7 +283,7 @@ async fn clusters(notes: &mut Notes) {
     .await;
     let old = json!({"resourceVersion": made.resource_version()});
     say(notes, "say of an old version", old, json!({"members": 3})).await;
-    // Not asked: whether the uid counts. It does not.
+    // The UID precondition is not compared here. Status writes ignore it.
     notes
         .merge::<DynamoCluster>("merge", "demo", json!({"spec": {"members": 5}}))
         .await;
@@ -306,7 +306,7 @@ async fn clusters(notes: &mut Notes) {
 }
 
 async fn pods_and_claims(notes: &mut Notes) {
-    // Nobody here makes the one that a namespace has.
+    // No controller creates the namespace's default ServiceAccount here.
     let account = json!({"metadata": {"name": "default"}});
     notes
         .apply::<ServiceAccount>("apply an account", "default", account)
@@ -371,7 +371,7 @@ async fn pods_and_claims(notes: &mut Notes) {
     notes.look::<PersistentVolumeClaim>("claim", &[]).await;
 }
 
-/// Evictions, other resources, and a StatefulSet that goes without its pods.
+/// Exercises evictions, resizes, and deleting a StatefulSet while orphaning its pods.
 async fn disruptions(notes: &mut Notes) {
     let security = json!({
         "runAsNonRoot": true, "runAsUser": 1, "allowPrivilegeEscalation": false,

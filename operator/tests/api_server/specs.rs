@@ -1,4 +1,4 @@
-//! What the API server itself refuses, fills in and shows: no webhook, no operator.
+//! Validation, defaulting and display by the API server alone, without a webhook or the operator.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ use super::{
     world,
 };
 
-/// K29: each of these is refused, and the message names the field and the way out.
+/// Each spec is rejected with a message that names the field and the remedy.
 #[tokio::test]
 async fn k29_bad_specs_are_refused_with_messages_that_help() {
     let world = world::new("bad").await;
@@ -111,7 +111,7 @@ async fn k29_bad_specs_are_refused_with_messages_that_help() {
     }
 }
 
-/// K29: the same for backups, and for clusters that begin with one.
+/// Invalid `DynamoBackup` specs and `spec.restore` values are rejected with the field and the remedy.
 #[tokio::test]
 async fn k29_bad_backups_are_refused_with_messages_that_help() {
     let world = world::new("backups").await;
@@ -164,7 +164,7 @@ async fn k29_bad_backups_are_refused_with_messages_that_help() {
     world.create("demo", from).await.unwrap();
 }
 
-/// K29, K25: what cannot be changed, and what can.
+/// Checks which fields are immutable and which can be changed.
 #[tokio::test]
 async fn k29_changes_are_refused_or_taken() {
     let world = world::new("change").await;
@@ -177,7 +177,7 @@ async fn k29_changes_are_refused_or_taken() {
         .await
         .unwrap();
     world.create("plain", json!({})).await.unwrap();
-    // As the operator says it, once the volumes have a size.
+    // Set the status as the operator does once the volumes have a size.
     let reached = kube::api::Patch::Merge(json!({"status": {"volumeSize": "1Gi"}}));
     world
         .api::<DynamoCluster>()
@@ -196,7 +196,7 @@ async fn k29_changes_are_refused_or_taken() {
     ];
     for (name, change, parts) in refused {
         match world.change(name, change.clone()).await {
-            // Taking a defaulted field away restores its default.
+            // Removing a defaulted field restores its default.
             Ok(_) if parts.is_empty() => {}
             Ok(_) => panic!("{change} was taken"),
             Err(error) => {
@@ -230,7 +230,7 @@ async fn k29_changes_are_refused_or_taken() {
     }
 }
 
-/// K29: quantities may be unquoted YAML numbers, with client-side and server-side apply.
+/// Quantities may be unquoted YAML numbers, with client-side and server-side apply.
 #[tokio::test]
 async fn k29_unquoted_quantities_reach_the_pods() {
     const MANIFEST: &str = "
@@ -272,7 +272,8 @@ spec:
     }
 }
 
-/// K29: the same in the chart's values, for the operator and for the clusters that the chart creates.
+/// Quantities may be unquoted in the chart's values too, for the operator and for the clusters that the chart
+/// creates.
 #[tokio::test]
 async fn k29_chart_values_accept_unquoted_quantities() {
     const VALUES: &str = "
@@ -313,7 +314,7 @@ async fn defaults_of_the_api_server_are_those_of_the_types() {
     }))
     .unwrap();
     assert_eq!(stored.spec, ours.spec);
-    // What users read with `-o yaml`: everything that was filled in, and nothing that was not.
+    // `-o yaml` shows all defaulted fields and no others.
     let raw = raw(&world.client, &world.namespace, "demo").await;
     assert_eq!(raw["spec"], serde_json::to_value(&ours.spec).unwrap());
 }
@@ -339,7 +340,7 @@ pub fn kubectl(server: &Server, args: &[&str]) -> (bool, String) {
     (output.status.success(), text)
 }
 
-/// K25: the shape that `kubectl scale`, HPA and KEDA read.
+/// The scale subresource has the fields that `kubectl scale`, HPA and KEDA read.
 #[tokio::test]
 async fn k25_the_scale_subresource_has_its_shape_and_obeys_the_rules() {
     let (world, _) = world::serving("scale", json!({})).await;
@@ -364,7 +365,7 @@ async fn k25_the_scale_subresource_has_its_shape_and_obeys_the_rules() {
     );
 }
 
-/// K25: whoever may edit a namespace may scale its clusters.
+/// A user who may edit a namespace may scale its clusters.
 #[tokio::test]
 async fn k25_edit_and_admin_may_scale_and_view_may_not() {
     let world = world::new("rights").await;
@@ -453,7 +454,7 @@ async fn kubectl_shows_what_users_look_for() {
     assert!(done, "{text}");
 }
 
-/// kubectl reads YAML 1.1, our generator writes 1.2: both must see the same definition.
+/// kubectl reads YAML 1.1, but the generator writes YAML 1.2. Both must see the same definition.
 #[tokio::test]
 async fn kubectl_reads_the_generated_crd_as_it_was_meant() {
     let server = server::shared().await;
@@ -470,7 +471,7 @@ async fn kubectl_reads_the_generated_crd_as_it_was_meant() {
     assert!(done, "{text}");
     let read: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(read["spec"], definition().unwrap()["spec"]);
-    // And the sample is taken as it is.
+    // The sample is also accepted unchanged.
     let sample = repository().join("operator/samples/dynamocluster.yaml");
     let args = [
         "create",

@@ -1,4 +1,4 @@
-//! Worlds on the real API server.
+//! Creates [`World`] fixtures on the real API server.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::server::{self, OPERATOR};
 
-/// A namespace of its own, in which operators act under the chart's RBAC.
+/// Creates a new namespace in which operators run under the chart's RBAC.
 pub async fn new(purpose: &str) -> World {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let server = server::shared().await;
@@ -29,7 +29,7 @@ pub async fn new(purpose: &str) -> World {
     World::new(server.client(), namespace, Arc::new(clients)).await
 }
 
-/// A namespace in which the DynamoCluster `demo` serves.
+/// Creates a new namespace with the serving DynamoCluster `demo`.
 pub async fn serving(purpose: &str, spec: Value) -> (World, Operator) {
     let world = new(purpose).await;
     let operator = world.serve(spec).await;

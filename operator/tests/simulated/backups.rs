@@ -1,4 +1,5 @@
-//! Backups by manifest, and a cluster that begins with one. The test itself is Kubernetes' controller of Jobs.
+//! `DynamoBackup` objects, and clusters that are restored from a backup. The tests play the role of the Job
+//! controller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +26,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-/// What `dynamoctl --output json backup create` prints.
+/// The output of `dynamoctl --output json backup create`.
 const COMPLETE: &str = r#"{"number":42,"records":7,"bytes":9,"new_bytes":3,"complete":true,"lacks":{}}"#;
 const INTERRUPTED: &str = r#"{"error":"cannot back up part 7 of the data: 503","hint":"to go on: dynamoctl backup create s3://acme/demo --resume 7f3a91bc"}"#;
 
@@ -53,7 +54,7 @@ async fn status(world: &World, name: &str) -> DynamoBackupStatus {
     object.unwrap().status.unwrap()
 }
 
-/// One pass. Returns why the DynamoBackup is Ready or not.
+/// Reconciles a DynamoBackup once, and returns the reason of its Ready condition.
 async fn pass(operator: &Operator, world: &World, name: &str) -> String {
     let api = world.api::<DynamoBackup>();
     let object = Arc::new(api.get(name).await.unwrap());
@@ -70,13 +71,13 @@ async fn jobs(world: &World) -> Vec<String> {
     jobs.iter().map(ResourceExt::name_any).collect()
 }
 
-/// The arguments of `dynamoctl`.
+/// Returns the `dynamoctl` arguments of a Job.
 async fn args(world: &World, job: &str) -> Vec<String> {
     let spec = world.api::<Job>().get(job).await.unwrap().spec.unwrap();
     spec.template.spec.unwrap().containers[0].args.clone().unwrap()
 }
 
-/// A CronJob has its turn.
+/// Creates a Job for one scheduled run of a CronJob, and returns its name.
 async fn turn(world: &World, name: &str, number: u32) -> String {
     let cron_job = world.api::<CronJob>().get(name).await.unwrap();
     let template = cron_job.spec.clone().unwrap().job_template;
@@ -95,7 +96,7 @@ async fn turn(world: &World, name: &str, number: u32) -> String {
     job
 }
 
-/// The Job has a pod, which prints something, and is in this state.
+/// Creates or updates the Job's pod with this log, phase and container state.
 async fn run(world: &World, job: &str, printed: &str, phase: &str, state: Value) {
     let (api, params) = (world.api::<Pod>(), PatchParams::default());
     let job = world.api::<Job>().get(job).await.unwrap();
@@ -119,7 +120,7 @@ async fn run(world: &World, job: &str, printed: &str, phase: &str, state: Value)
         .unwrap();
 }
 
-/// The Job ends. Kubernetes keeps the last words of those that fail alone.
+/// Finishes the Job. Kubernetes records a termination message only if it failed.
 async fn end(world: &World, job: &str, printed: Result<&str, &str>) {
     let (log, exit_code, phase, type_) = match printed {
         Ok(log) => (log, 0, "Succeeded", "Complete"),
@@ -147,7 +148,7 @@ async fn a_backup_without_a_schedule_is_made_once_and_told() {
     end(&world, "now-1", Ok(COMPLETE)).await;
     assert_eq!(pass(&operator, &world, "now").await, "Complete");
     let writes = operator.faults.writes().len();
-    // It is known for good, also when its Job has been cleaned up.
+    // Completion is permanent, even after the Job has been cleaned up.
     world
         .api::<Job>()
         .delete("now-1", &DeleteParams::default())
@@ -192,7 +193,7 @@ async fn a_scheduled_backup_that_fails_goes_on_where_it_stopped() {
     );
 }
 
-/// K33: whoever comes next finds what was made.
+/// A successor finds the Job that the crashed operator created.
 #[tokio::test(start_paused = true)]
 async fn k33_killed_at_every_call_there_is_one_job_for_one_backup() {
     let begun = serving().await;
@@ -217,7 +218,7 @@ async fn k33_killed_at_every_call_there_is_one_job_for_one_backup() {
     }
 }
 
-/// K42: a Secret that does not exist keeps a pod waiting, and every later turn behind it.
+/// A missing Secret keeps the pod waiting, which blocks all later scheduled runs.
 #[tokio::test(start_paused = true)]
 async fn k42_a_backup_that_cannot_begin_gives_way_to_the_corrected_one() {
     let world = serving().await.world;
@@ -243,7 +244,7 @@ async fn k42_a_backup_that_cannot_begin_gives_way_to_the_corrected_one() {
     assert_eq!(jobs(&world).await, ["nightly-2"]);
 }
 
-/// K42: a quota that asks for limits, say. Only the events of the Job tell.
+/// For example, a quota requires limits. Only the Job's events report the rejection.
 #[tokio::test(start_paused = true)]
 async fn k42_a_backup_whose_pod_is_refused_quotes_the_refusal() {
     let world = serving().await.world;
@@ -266,7 +267,7 @@ async fn k42_a_backup_whose_pod_is_refused_quotes_the_refusal() {
     assert!(message.contains("must specify limits.cpu"), "{message}");
 }
 
-/// `kubectl create job --from=cronjob/nightly` makes such a Job.
+/// `kubectl create job --from=cronjob/nightly` creates such a manual Job.
 #[tokio::test(start_paused = true)]
 async fn a_schedule_can_rest_and_a_backup_by_hand_counts() {
     let world = serving().await.world;
@@ -299,7 +300,7 @@ async fn a_schedule_can_rest_and_a_backup_by_hand_counts() {
     assert!(!rests().await);
 }
 
-/// K42: as with roles that somebody wrote for an earlier release.
+/// This happens with custom roles that were written for an earlier release.
 #[tokio::test(start_paused = true)]
 async fn k42_an_operator_that_may_not_make_jobs_says_so_and_does_all_else() {
     let world = serving().await.world;
@@ -350,7 +351,7 @@ async fn with_tls_the_nodes_know_who_makes_backups() {
     assert!(pod.volumes.unwrap()[0].projected.is_some());
 }
 
-// --- A cluster that begins with a backup
+// --- Restoring a new cluster from a backup
 
 fn restoring() -> Value {
     json!({
@@ -359,7 +360,7 @@ fn restoring() -> Value {
     })
 }
 
-/// Clients reach the pods.
+/// Returns true if the client Service selects the pods.
 async fn open(world: &World) -> bool {
     let service = world.api::<Service>().get("demo-client").await.unwrap();
     let selector = service.spec.unwrap().selector.unwrap();
@@ -371,7 +372,7 @@ async fn open(world: &World) -> bool {
     })
 }
 
-/// All members serve, and the backup is next.
+/// Returns a cluster whose members are serving and whose restore has not finished.
 async fn founded() -> (Simulated, Operator) {
     let simulated = Simulated::new().await;
     simulated.world.create("demo", restoring()).await.unwrap();
@@ -388,7 +389,8 @@ async fn a_new_cluster_lets_clients_in_once_it_has_its_backup_and_restores_nothi
         (jobs(world).await, open(world).await),
         (vec!["demo-restore".into()], false)
     );
-    // A backup of what is still empty would be the newest one.
+    // No backup is scheduled during the restore, because a backup of the empty cluster would become the
+    // latest.
     create(world, "nightly", Some("15 2 * * *")).await;
     assert_eq!(pass(&operator, world, "nightly").await, "Restoring");
     assert!(world.api::<CronJob>().get("nightly").await.is_err());
@@ -415,7 +417,7 @@ async fn a_new_cluster_lets_clients_in_once_it_has_its_backup_and_restores_nothi
     assert_eq!(status.restored.unwrap().number, 42);
     assert_eq!(pass(&operator, world, "nightly").await, "Scheduled");
 
-    // Not for more members, nor another operator, nor another word in the spec.
+    // A scale-out, a new operator or a changed `spec.restore` does not restore again.
     let (api, params) = (world.api::<Job>(), DeleteParams::default());
     api.delete("demo-restore", &params).await.unwrap();
     let other = json!({"members": 5, "restore": {"from": "s3://acme/demo/41"}});
@@ -425,7 +427,7 @@ async fn a_new_cluster_lets_clients_in_once_it_has_its_backup_and_restores_nothi
     world.rounds(&another, 2).await;
     assert_eq!((jobs(world).await.len(), open(world).await), (0, true));
 
-    // Nor for a DynamoCluster that takes over its volumes.
+    // Neither does a new DynamoCluster that adopts the volumes.
     let old = world.get("demo").await;
     world
         .api::<DynamoCluster>()
@@ -470,7 +472,7 @@ async fn k33_killed_at_every_write_a_restore_comes_to_its_end_once() {
     }
 }
 
-/// K42: what the status says of a cluster before it is founded does not make it an old one.
+/// A status written before the cluster is initialized does not make it count as an existing cluster.
 #[tokio::test(start_paused = true)]
 async fn k42_a_cluster_that_was_created_paused_gets_its_backup() {
     let world = Simulated::new().await.world;
@@ -487,7 +489,7 @@ async fn k42_a_cluster_that_was_created_paused_gets_its_backup() {
     );
 }
 
-/// How often members were told to give a restore up.
+/// Returns the number of requests to cancel a restore that were sent to members.
 fn called_off(operator: &Operator) -> usize {
     let writes = operator.faults.writes();
     writes
@@ -496,7 +498,8 @@ fn called_off(operator: &Operator) -> usize {
         .count()
 }
 
-/// K42: another place makes another Job, and without one the cluster begins empty. Members that have begun are told first.
+/// A new backup location starts a new Job, and removing the location leaves the cluster empty. In both cases
+/// the members first cancel the restore in progress.
 #[tokio::test(start_paused = true)]
 async fn k42_a_restore_can_be_corrected_and_given_up() {
     let (begun, _) = founded().await;
@@ -520,7 +523,7 @@ async fn k42_a_restore_can_be_corrected_and_given_up() {
     world.rounds(&operator, 1).await;
     assert_eq!((jobs(&world).await.len(), open(&world).await), (0, true));
     assert_eq!(called_off(&operator), 12);
-    // From then on it is a cluster like any other.
+    // From now on, `spec.restore` has no effect, as on any existing cluster.
     world.change("demo", restoring()).await.unwrap();
     world.settle(&operator).await;
     let status = world.status("demo").await;
@@ -531,7 +534,7 @@ async fn k42_a_restore_can_be_corrected_and_given_up() {
     assert_eq!((jobs(&world).await.len(), open(&world).await), (0, true));
 }
 
-/// K42: no client gets in before all members know.
+/// Clients are admitted only after all members have cancelled the restore.
 #[tokio::test(start_paused = true)]
 async fn k42_clients_wait_for_a_member_that_cannot_be_told_that_the_restore_is_given_up() {
     let (simulated, operator) = founded().await;
@@ -560,7 +563,7 @@ async fn k42_clients_wait_for_a_member_that_cannot_be_told_that_the_restore_is_g
     assert!(open(world).await);
 }
 
-/// K15: as `kubectl replace` does it, and Argo CD with `Replace=true`.
+/// `kubectl replace` removes the annotations, as does Argo CD with `Replace=true`.
 #[tokio::test(start_paused = true)]
 async fn k15_a_restore_goes_on_when_tools_take_the_annotations_away() {
     let (begun, _) = founded().await;
@@ -594,7 +597,7 @@ async fn k15_a_restore_goes_on_when_tools_take_the_annotations_away() {
     }
 }
 
-/// K15: data that was there before stays, until somebody says which is to count.
+/// Existing data is kept until the user chooses between it and the backup.
 #[tokio::test(start_paused = true)]
 async fn k15_volumes_of_an_earlier_cluster_are_not_restored_over() {
     let world = serving().await.world;

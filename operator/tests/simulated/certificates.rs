@@ -1,4 +1,4 @@
-//! Certificates, CAs and steps, with the times passed in.
+//! Certificates, CAs and TLS rollout steps, with an injected clock.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use super::random::Random;
 
 const DAY_S: i64 = 86_400;
-/// Some time in 2026.
+/// A Unix time in 2026.
 const BEGUN_S: i64 = 1_790_000_000;
 const MEMBERS: [&str; 3] = ["demo-0", "demo-1", "demo-2"];
 
@@ -52,11 +52,11 @@ impl TimeProvider for Clock {
 #[derive(Clone, Debug, Default)]
 struct Pod {
     mounted: bool,
-    /// Which of all contents that the nodes' Secret ever had its kubelet has seen.
+    /// Index of the last version of the nodes' Secret that the pod's kubelet has seen.
     seen: usize,
     loaded: Option<Arc<Loaded>>,
     silent: bool,
-    /// Its release knows no step `guard`.
+    /// Whether the pod runs an older release that lacks the `guard` step.
     older: bool,
     plaintext_clients: Vec<PlaintextClient>,
 }
@@ -87,12 +87,12 @@ impl Pod {
     }
 }
 
-/// A cluster whose Secrets, members and clock are in the hands of a test.
+/// A model cluster whose Secrets, members and clock the test controls.
 struct Town {
     source: DynamoCluster,
     observed: Observed,
     vault: Vault,
-    /// Every content that the nodes' Secret ever had.
+    /// Every version of the nodes' Secret, oldest first.
     contents: Vec<Files>,
     pods: BTreeMap<String, Pod>,
     mounts: bool,
@@ -100,7 +100,7 @@ struct Town {
 }
 
 impl Town {
-    /// In plaintext, and serving.
+    /// Returns a cluster that serves in plaintext.
     fn new(security: &Value) -> Self {
         let uid = "7d9a1f0c-6e1b-4a55-9a53-0a2f6b0c1d2e";
         let layout = json!([{"zone": "", "statefulSet": "demo"}]).to_string();
@@ -122,7 +122,7 @@ impl Town {
         }
     }
 
-    /// Everybody has taken every step.
+    /// Returns a cluster whose members have all completed the TLS rollout.
     fn settled(security: &Value) -> Self {
         let mut town = Self::new(security);
         town.settle();
@@ -141,7 +141,8 @@ impl Town {
         validate(&self.source, &self.observed, &defaults).unwrap()
     }
 
-    /// What the operator sees and decides; `None` if the cluster has nothing to do with TLS.
+    /// Runs the operator's certificate planning on the current state. Returns `None` if the cluster does not
+    /// use TLS.
     fn decide(&mut self) -> Option<(bool, Renewal)> {
         let observed = &mut self.observed;
         observed.at = Timestamp::from_second(self.now_s).unwrap();
@@ -163,7 +164,7 @@ impl Town {
         Some((mount, renewal::of(&valid, &self.observed)?.unwrap()))
     }
 
-    /// A pass of an operator that dies after so many writes.
+    /// Runs a reconcile pass of an operator that crashes after `writes_max` writes.
     fn pass(&mut self, writes_max: usize) -> Renewal {
         let Some((mount, renewal)) = self.decide() else {
             self.mounts = false;
@@ -190,8 +191,8 @@ impl Town {
         renewal
     }
 
-    /// The kubelet brings one of the contents that the Secret has had since the last one that it brought; to
-    /// a pod that starts the newest.
+    /// Delivers a version of the Secret to a pod, as the kubelet does. A running pod gets any version since
+    /// its last one, chosen by `which`. A starting pod gets the latest.
     fn bring(&mut self, member: usize, which: usize) {
         let (newest, now_s) = (self.contents.len() - 1, self.now_s);
         let pod = self.pods.get_mut(MEMBERS[member]).unwrap();
@@ -215,14 +216,14 @@ impl Town {
         self.bring(member, self.contents.len() - 1 - seen);
     }
 
-    /// A pod is made anew from the newest template.
+    /// Recreates a pod from the latest template.
     fn restart(&mut self, member: usize) {
         let pod = self.pods.get_mut(MEMBERS[member]).unwrap();
         (pod.mounted, pod.loaded) = (self.mounts, None);
         self.bring(member, 0);
     }
 
-    /// Passes, with every pod at the newest template and content, until nothing is left to do.
+    /// Reconciles until no work remains, updating every pod to the latest template and Secret.
     fn settle(&mut self) {
         self.pods.values_mut().for_each(|pod| pod.silent = false);
         for _ in 0..20 {
@@ -254,14 +255,14 @@ impl Town {
         nodes::policy(self.folder()).unwrap()
     }
 
-    /// Every member can speak to every other one.
+    /// Asserts that every member can connect to every other member.
     fn understand(&self) {
         let now = Clock(self.now_s).current_time().unwrap();
         let trusts = |a: &Loaded, b: &Loaded| {
             let shown = std::slice::from_ref(&b.certificate);
             a.revision == b.revision || a.signer(shown, now) == Some(Signer::OfPeers)
         };
-        // Without its Secret, a pod does not start.
+        // A pod does not start without its Secret.
         let running = || {
             self.pods
                 .iter()
@@ -372,7 +373,7 @@ fn clients_without_tls_are_shut_out_when_none_comes_any_more_or_somebody_says_so
     }
 }
 
-/// They need a moment to find the nodes again.
+/// Plaintext clients need a moment to reconnect after an outage.
 #[test]
 fn clients_without_tls_are_not_shut_out_after_an_outage_of_all_nodes() {
     let mut town = Town::settled(&json!({"tls": "Optional"}));
@@ -387,7 +388,7 @@ fn clients_without_tls_are_not_shut_out_after_an_outage_of_all_nodes() {
     assert_eq!(town.policy().step, TlsStep::Require);
 }
 
-/// Also with a Secret that an earlier operator has written, which says all that is known.
+/// This also holds for a Secret written by an earlier operator, which is the only record of the settings.
 #[test]
 fn what_security_leaves_out_stays_as_it_was() {
     let grants = json!([{"certificate": "billing", "read": ["*"]}]);
@@ -410,7 +411,8 @@ fn what_security_leaves_out_stays_as_it_was() {
     assert!(!town.mounts && town.decide().is_none());
 }
 
-/// Also if the same ones were there before, and others for a moment: members may still come to those.
+/// This also holds when grants are changed and then reverted, because members may still load the intermediate
+/// grants.
 #[test]
 fn grants_hold_when_all_members_have_taken_them_over() {
     let strict = json!({"tls": "Required", "grants": [{"certificate": "billing", "read": ["*"]}]});
@@ -445,7 +447,7 @@ fn the_nodes_certificate_is_renewed_monthly_and_when_signer_or_names_do_not_fit(
     assert!(town.pass(usize::MAX).writes.is_empty());
     town.now_s += DAY_S;
     assert!(news(&town.pass(usize::MAX)).contains(&"CertificateRenewed"));
-    // Of the same names, by another CA of the same name.
+    // A certificate with the same names, signed by another CA with the same name.
     let other = issue::authority("demo-ca", town.now_s).unwrap();
     let purpose = Purpose {
         names: facts.names,
@@ -502,7 +504,7 @@ fn a_ca_gives_way_to_the_next_after_two_overlaps() {
     assert!(news(&town.pass(usize::MAX)).contains(&"CaRollCompleted"));
     assert_eq!(text(town.folder(), "ca.crt"), second.certificate);
     town.settle();
-    // Nine years later it happens by itself.
+    // Nine years later, the CA is rotated automatically.
     town.now_s += 9 * 365 * DAY_S;
     assert!(news(&town.pass(usize::MAX)).contains(&"CaRollStarted"));
 }
@@ -529,7 +531,7 @@ fn what_is_deleted_is_made_again_and_members_go_on_understanding_each_other() {
     }
 }
 
-/// Without its own certificate, the operator hears from nobody which step they have taken.
+/// Without its own certificate, the operator cannot query the members' rollout steps.
 #[test]
 fn whom_nodes_refuse_they_still_refuse_when_all_secrets_are_gone() {
     for (tls, told, waits_for, step) in [
@@ -547,7 +549,7 @@ fn whom_nodes_refuse_they_still_refuse_when_all_secrets_are_gone() {
     }
 }
 
-/// No order of crashes, restarts and late members has two of them that do not understand each other.
+/// No interleaving of crashes, restarts and delayed Secret updates leaves two members unable to connect.
 #[test]
 fn members_always_understand_each_other() {
     for seed in 0..explored(2000, 15) {
@@ -573,7 +575,7 @@ fn members_always_understand_each_other() {
                 }
                 6..13 => town.bring(member, random.below(4) as usize),
                 13..16 => {
-                    // With the image of this release, or an older one.
+                    // Restart with this release's image or an older one.
                     town.pods.get_mut(MEMBERS[member]).unwrap().older = random.below(3) == 0;
                     town.restart(member);
                 }

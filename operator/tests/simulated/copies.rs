@@ -1,4 +1,4 @@
-//! K1, K10, K16, K22, K24: several volumes that are lost, or seem to be, within the time of a rebuild.
+//! Several volumes are lost, or appear to be lost, within the duration of one rebuild.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ async fn uids(world: &World) -> BTreeMap<String, String> {
     claims.map(|(name, uid, _)| (name, uid)).collect()
 }
 
-/// Each round, at most one member lacks something.
+/// Reconciles until `until` holds, asserting in each round that at most one member lacks data.
 async fn one_by_one(world: &World, operator: &Operator, until: impl AsyncFn() -> bool) {
     for _ in 0..90 {
         world.rounds(operator, 1).await;
@@ -41,7 +41,7 @@ async fn one_by_one(world: &World, operator: &Operator, until: impl AsyncFn() ->
 
 pub(crate) const ALL: [&str; 3] = ["demo-a-0", "demo-b-0", "demo-c-0"];
 
-/// K10, K22: the cluster stops only after each member has another volume, with all that it had.
+/// The cluster stops only after every member has a new volume with all its data.
 #[tokio::test(start_paused = true)]
 async fn k10_k22_claims_deleted_by_mistake_are_replaced_before_the_cluster_stops() {
     let (world, operator) = serving(json!({})).await;
@@ -70,7 +70,7 @@ async fn k10_k22_claims_deleted_by_mistake_are_replaced_before_the_cluster_stops
     assert_eq!(world.nodes.whole().len(), 3);
 }
 
-/// K16: a drain ends one pod whose claim is deleted, and the next one only once the first is whole again.
+/// A drain evicts one pod whose PVC is deleted, and evicts the next only after the first has fully recovered.
 #[tokio::test(start_paused = true)]
 async fn k16_a_drain_takes_no_second_volume_within_a_rebuild() {
     let (world, operator) = serving(json!({"members": 6})).await;
@@ -109,7 +109,8 @@ async fn k16_a_drain_takes_no_second_volume_within_a_rebuild() {
     assert!(evictions > 0);
 }
 
-/// K1, K10: two members lose all they have within a rebuild. A person hears what may be lost, and decides.
+/// Two members lose all their data within one rebuild. The status reports the possible data loss, and the
+/// user decides.
 #[tokio::test(start_paused = true)]
 async fn k1_k10_two_volumes_lost_at_once_wait_for_a_person() {
     let (world, operator) = serving(json!({})).await;
@@ -126,7 +127,7 @@ async fn k1_k10_two_volumes_lost_at_once_wait_for_a_person() {
         );
     }
     assert_eq!(world.nodes.losses_accepted(), 0);
-    // By a field of the spec the operator goes on by itself.
+    // With this setting, the operator accepts the loss automatically.
     let storage = json!({"storage": {"whenSeveralLost": "Continue"}});
     world.change("demo", storage).await.unwrap();
     world.settle(&operator).await;
@@ -136,7 +137,7 @@ async fn k1_k10_two_volumes_lost_at_once_wait_for_a_person() {
         .await;
 }
 
-/// The same with nodes that say nothing of each other: the operator counts by itself who is whole.
+/// Older nodes do not report cluster-wide availability, so the operator counts the intact members itself.
 #[tokio::test(start_paused = true)]
 async fn k1_older_nodes_are_no_reason_to_call_a_cluster_ready() {
     let (world, operator) = serving(json!({})).await;
@@ -156,8 +157,9 @@ async fn lose_two(world: &World, operator: &Operator) {
     world.rounds(operator, 20).await;
 }
 
-/// K10: the k8s node of one member is replaced, with its disk. That of another one is off, its object deleted, and its disk
-/// whole: it stays, for as long as it takes, and the first becomes whole by it.
+/// One member's Kubernetes node is replaced together with its disk. Another member's node is down and its
+/// Node object is deleted, but its disk is intact. That disk is kept for as long as necessary, and the first
+/// member recovers from it.
 #[tokio::test(start_paused = true)]
 async fn k10_a_disk_that_is_whole_outlives_its_k8s_node_s_object() {
     let (world, operator) = serving(json!({"storage": {"lostAfterSeconds": 10}})).await;
@@ -198,7 +200,7 @@ async fn k10_a_disk_that_is_whole_outlives_its_k8s_node_s_object() {
     assert_eq!((world.nodes.whole().len(), world.nodes.losses_accepted()), (3, 0));
 }
 
-/// Each volume can be used on one k8s node only.
+/// Pins each volume to one Kubernetes node.
 pub(crate) async fn on_local_disks(world: &World) {
     let (volumes, params) = (
         Api::<PersistentVolume>::all(world.client.clone()),
@@ -222,7 +224,7 @@ pub(crate) async fn on_local_disks(world: &World) {
     }
 }
 
-/// K24: a member is out for repair only while the others are whole.
+/// A member is taken down for repair only while the other members have all their data.
 #[tokio::test(start_paused = true)]
 async fn k24_a_repair_waits_for_a_rebuild() {
     let (world, operator) = serving(json!({"members": 4})).await;

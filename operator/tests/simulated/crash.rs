@@ -1,5 +1,5 @@
-//! K33: the operator is killed at each of its calls, before and after it arrives, and its successor, which may be killed
-//! likewise, comes to the same end. What else may become of a call changes nothing either.
+//! Kills the operator before and after each of its calls. Its successor, which may also be killed, must reach
+//! the same final state.
 
 use dynamo_operator_sim::faults::{Call, Fate, Faults};
 
@@ -14,7 +14,7 @@ async fn killed_at_every_call(story: Story) {
         "{calls:#?}"
     );
     for call in calls.iter().step_by(step()) {
-        // After a read it stands as before it.
+        // A crash after a read is equivalent to a crash before it.
         let after = call.write.map(|_| Fate::DiesAfter);
         for fate in [Fate::DiesBefore].into_iter().chain(after) {
             let end = story.told([Faults::at_call(call.number, fate)]).await;
@@ -63,13 +63,14 @@ async fn k14_killed_at_every_call_of_a_growth_of_volumes_the_end_is_the_same() {
     killed_at_every_call(Story::growth().await).await;
 }
 
-/// K10: and no claim is deleted, and no pod ended, that has the last whole copy of anything. The kubelet watches that in all runs.
+/// In addition, no PVC or pod with the last intact replica of a partition is deleted. The simulated kubelet
+/// asserts that in every run.
 #[tokio::test(start_paused = true)]
 async fn k10_killed_at_every_call_while_deleted_claims_are_replaced_the_end_is_the_same() {
     killed_at_every_call(Story::deleted_claims().await).await;
 }
 
-/// Two operators after each other are killed, each at any of its writes.
+/// Two successive operators are killed, each at any of its writes.
 #[tokio::test(start_paused = true)]
 async fn s_two_operators_killed_one_after_the_other_at_any_two_writes() {
     for story in [Story::scale_out().await, Story::scale_in().await] {

@@ -1,4 +1,4 @@
-//! What many clusters ask of the API server while nothing happens, and what they cost the operator.
+//! Measures the API server load and the operator's resource usage with many idle clusters.
 
 use std::time::Duration;
 
@@ -13,20 +13,21 @@ use tokio::time::sleep;
 
 use super::events::{Running, TURN};
 
-/// Clusters: in whole runs, and in every run of the tests.
+/// Number of clusters: (in full runs, in default runs).
 const CLUSTERS: (u64, u64) = (100, 10);
 const K8S_NODES_EACH: u64 = 10;
-/// Objects and lists that are read in a minute for each cluster: those of two passes.
+/// Budget of gets and lists per cluster per minute, which is the cost of two reconcile passes.
 const READS: f64 = 35.0;
 
-/// Of this process, in which the API server and all nodes are simulated, too.
+/// Returns the peak memory of this process, which includes the simulated API server and nodes.
 fn memory() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.lines().find(|line| line.starts_with("VmHWM"));
     peak.unwrap_or("no VmHWM here").to_owned()
 }
 
-/// With ten times as many k8s nodes. Then a member changes by itself, and is noticed soon.
+/// There are ten Kubernetes nodes per cluster. Afterwards a member's state changes, which the operator must
+/// notice promptly.
 #[tokio::test(start_paused = true)]
 async fn many_idle_clusters_ask_little_of_the_api_server() {
     let clusters = dynamo_history::explored(CLUSTERS.0, CLUSTERS.1);
@@ -58,7 +59,7 @@ async fn many_idle_clusters_ask_little_of_the_api_server() {
         "{clusters} clusters are ready after {calls} calls for each; {}",
         memory()
     );
-    // The first look at each that is steady.
+    // Allow for each cluster's first pass in steady state.
     sleep(Duration::from_mins(2)).await;
 
     let read = || {

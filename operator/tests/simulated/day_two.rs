@@ -1,4 +1,5 @@
-//! K13, K16, K22, K37: what a platform team does to a cluster that serves.
+//! Day-two operations on a serving cluster: drains, operator upgrades, stopping, repairs, resizes and bucket
+//! policies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ async fn uids(world: &World) -> Vec<(String, Option<String>)> {
     pods.iter().map(|pod| (pod.name_any(), pod.uid())).collect()
 }
 
-/// As `kubectl drain` asks, once.
+/// Requests one eviction, as `kubectl drain` does. Returns false if the disruption budget blocks it.
 async fn evicted(world: &World, pod: &str) -> bool {
     let answer = world.api::<Pod>().evict(pod, &EvictParams::default()).await;
     match answer {
@@ -42,7 +43,7 @@ async fn k16_a_whole_zone_is_drained_and_never_members_of_two() {
     let world = serving(6).await;
     let operator = world.operator();
     world.rounds(&operator, 2).await;
-    // Their k8s nodes are cordoned.
+    // The zone's Kubernetes nodes are cordoned.
     let zone = ["demo-a-0".to_owned(), "demo-a-1".to_owned()];
     world.kubelet.unschedulable.lock().unwrap().extend(zone.clone());
     assert!(evicted(&world, "demo-a-0").await);
@@ -66,7 +67,7 @@ async fn k16_a_whole_zone_is_drained_and_never_members_of_two() {
     assert!(evicted(&world, "demo-b-0").await);
 }
 
-/// K16: a newcomer that has no k8s node, and so serves nothing.
+/// The new member is unschedulable, so it serves no data.
 #[tokio::test(start_paused = true)]
 async fn k16_a_newcomer_that_does_not_come_holds_up_no_drain() {
     let world = serving(3).await;
@@ -129,7 +130,7 @@ async fn k22_a_stopped_cluster_starts_again_with_its_data_and_its_ring() {
     assert!(!world.events().await.contains(&"Warning QuorumLost".to_owned()));
 }
 
-/// K24: the ring stays, and the claim is free for a pod of the administrator's.
+/// The ring does not change, and the PVC is free for an administrator's pod to mount.
 #[tokio::test(start_paused = true)]
 async fn k24_a_member_is_out_for_repair_until_its_claim_says_no_more() {
     let world = serving(4).await;
@@ -146,7 +147,7 @@ async fn k24_a_member_is_out_for_repair_until_its_claim_says_no_more() {
     mark(json!("true")).await;
     world.rounds(&operator, 8).await;
     assert_eq!(world.pod("demo-a-0").await.spec.unwrap().node_name, None);
-    // A neighbour that fails meanwhile comes back.
+    // Another pod in the zone that fails during the repair is still recreated.
     world
         .api::<Pod>()
         .delete("demo-a-1", &DeleteParams::default())
@@ -187,7 +188,7 @@ async fn k37_raising_the_memory_limit_restarts_no_pod_and_removing_it_restarts_a
         let resources = pod.spec.unwrap().containers[0].resources.clone().unwrap();
         assert_eq!(resources.limits.unwrap()["memory"].0, "2Gi");
     }
-    // Kubernetes takes no limit away from a running pod.
+    // Kubernetes cannot remove a limit from a running pod.
     world
         .change("demo", amounts(json!({"memory": null})))
         .await
@@ -197,8 +198,8 @@ async fn k37_raising_the_memory_limit_restarts_no_pod_and_removing_it_restarts_a
     assert!(after.iter().all(|pod| !pods.contains(pod)), "{after:?}");
 }
 
-/// K27: a manifest sets a policy once; what somebody sets later stands, and the object says so; deleting it
-/// changes nothing.
+/// A manifest sets the policy once. A later manual change is kept and reported in the object's status.
+/// Deleting the object does not change the policy.
 #[tokio::test(start_paused = true)]
 async fn k27_a_bucket_s_policy_follows_its_manifest_when_that_changes() {
     let world = serving(3).await;
@@ -244,7 +245,7 @@ async fn k27_a_bucket_s_policy_follows_its_manifest_when_that_changes() {
     assert_eq!(world.nodes.bucket("likes"), Some(set));
 }
 
-/// Lists of StatefulSets: one for each pass.
+/// Returns the number of reconcile passes, each of which lists the StatefulSets once.
 fn passes(operator: &Operator) -> usize {
     let calls = operator.faults.calls();
     calls
@@ -253,7 +254,7 @@ fn passes(operator: &Operator) -> usize {
         .count()
 }
 
-/// The status differs after each pass, for hints come and go.
+/// The status changes on every pass, because the number of hints fluctuates.
 #[tokio::test(start_paused = true)]
 async fn a_pass_is_no_reason_for_another_and_k8s_nodes_are_listed_once() {
     let world = serving(3).await;

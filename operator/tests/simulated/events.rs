@@ -1,5 +1,5 @@
-//! K34: the running loop, with its watches and its pauses, in simulated time: events that it misses, and an API server that
-//! fails for long.
+//! Runs the controller loop, with its watches and requeue delays, in simulated time. Covers missed watch
+//! events and long API server outages.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tower::Layer as _;
 
 use super::{random::Random, step, stories::Story};
 
-/// A turn of Kubernetes.
+/// Duration of one kubelet turn.
 pub(crate) const TURN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Running {
@@ -45,7 +45,7 @@ impl Running {
     }
 }
 
-/// So many turns until everything is as the spec asks, and has been for some.
+/// Returns the number of turns until the cluster matches its spec and stays that way without further writes.
 async fn turns_until_settled(world: &World, operator: &Operator) -> u32 {
     let (mut since, mut writes) = (0, 0);
     for turn in 0..600 {
@@ -61,7 +61,8 @@ async fn turns_until_settled(world: &World, operator: &Operator) -> u32 {
     panic!("it did not settle: {:#?}", world.status("demo").await);
 }
 
-/// The story under a running loop that misses some events. Returns what came about and how many events were due.
+/// Runs a scenario under a controller loop that misses some watch events. Returns the final state and the
+/// total number of events.
 async fn told(
     story: &Story,
     misses: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -80,7 +81,7 @@ async fn told(
     (fork.world.end_state().await, server.due())
 }
 
-/// c2: state is what counts, not events.
+/// Reconciliation is level-triggered, so it does not depend on any single event.
 #[tokio::test(start_paused = true)]
 async fn k34_any_watch_event_may_be_missed() {
     for story in [Story::scale_out().await, Story::scale_in().await] {
@@ -119,7 +120,8 @@ async fn reconciliation_resumes_soon_after_an_api_server_outage() {
     assert!(turns < 90, "the scale-out finished {turns} s after the outage");
 }
 
-/// c2: for ten minutes three calls in ten fail, watches too. No hot loop; the end soon after; then not one write.
+/// For ten minutes, 30 % of all calls fail, including watches. The operator does not busy-loop, converges
+/// soon afterwards, and then stops writing.
 #[tokio::test(start_paused = true)]
 async fn s_an_api_server_that_fails_for_ten_minutes_sees_no_hot_loop_and_no_stop() {
     for (seed, story) in (0..).zip([Story::scale_out().await, Story::scale_in().await]) {

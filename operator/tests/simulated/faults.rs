@@ -1,12 +1,13 @@
-//! K33, K34: whatever becomes of an operator's calls, short of its death: refused, lost, or answered with what was so. One at
-//! a time at every call, and mixed at random.
+//! Faults other than crashes: the operator's calls are rejected, lose their responses, or return stale data.
+//! Faults are injected singly at every call, and in random combinations.
 
 use dynamo_history::explored;
 use dynamo_operator_sim::faults::{Call, Fate, Faults};
 
 use super::{random::Random, step, stories::Story};
 
-/// Each of these befalls each call by itself, and the operator goes on.
+/// Injects each fault from `befalls` into each call, one per run, and checks that the final state is
+/// unchanged.
 async fn at_every_call<F: IntoIterator<Item = Fate>>(stories: Vec<Story>, befalls: fn(&Call) -> F) {
     for story in stories {
         let whole = story.told([Faults::default()]).await;
@@ -16,7 +17,7 @@ async fn at_every_call<F: IntoIterator<Item = Fate>>(stories: Vec<Story>, befall
         for (call, fate) in befallen.step_by(step()) {
             println!("{}, {fate:?}: {call:?}", story.name);
             let end = story.told([Faults::at_call(call.number, fate)]).await;
-            // An old spec is followed, and then the newest again: that may take more rings.
+            // Acting on a stale spec and then on the latest may take extra ring changes, so ignore epochs.
             assert_eq!(
                 end.without_epochs(),
                 whole.without_epochs(),
@@ -31,7 +32,7 @@ fn reads(call: &Call) -> bool {
     call.what.starts_with("GET")
 }
 
-/// c2: the answer of a write is lost, and the next pass finds what it has done.
+/// A write's response is lost, and the next pass observes the write's effect.
 #[tokio::test(start_paused = true)]
 async fn s_the_answer_of_any_write_may_be_lost() {
     at_every_call(Story::all().await, |call| call.write.map(|_| Fate::AnswerLost)).await;
@@ -45,7 +46,7 @@ async fn s_any_call_may_be_refused() {
     .await;
 }
 
-/// K34: any read of the API server may be answered as it was up to five versions ago.
+/// Any read from the API server may be stale by up to five versions.
 #[tokio::test(start_paused = true)]
 async fn k34_any_read_may_be_old() {
     at_every_call(Story::all().await, |call| {
@@ -54,7 +55,7 @@ async fn k34_any_read_may_be_old() {
     .await;
 }
 
-/// K34, K9: pods and claims are listed apart, and only together say that a claim may go.
+/// Pods and PVCs are listed separately, but the decision to delete a PVC depends on both.
 #[tokio::test(start_paused = true)]
 async fn k34_pods_and_claims_may_be_listed_as_they_were_at_different_times() {
     let stories = vec![Story::evacuation().await, Story::deleted_claims().await];
@@ -68,7 +69,7 @@ async fn k34_pods_and_claims_may_be_listed_as_they_were_at_different_times() {
     .await;
 }
 
-/// K34, K33: of all calls some are refused, lost or old, and operators die, at random.
+/// Random calls are rejected, lose their responses or return stale data, and operators crash at random.
 #[tokio::test(start_paused = true)]
 async fn k34_calls_that_fail_at_random_change_nothing() {
     for (story, told) in Story::all().await.into_iter().zip(0..) {
@@ -86,7 +87,7 @@ async fn k34_calls_that_fail_at_random_change_nothing() {
     }
 }
 
-/// One call in eight, of the first two hundred; then the operator dies.
+/// Returns a schedule that fails one in eight of the first 200 calls, and then crashes the operator.
 fn at_random(seed: u64) -> Faults {
     let mut random = Random::new(seed);
     Faults::new(move |call| match random.below(8) {

@@ -1,4 +1,4 @@
-//! K6, K9-K11, K34: what was missed, what is old, and what is gone for good removes nobody.
+//! Missed events, stale state and permanent losses never cause the operator to remove a member.
 
 use dynamo_operator::{
     controller::{apply, names},
@@ -32,7 +32,8 @@ async fn kill(world: &World, pod: &str) {
     world.api::<Pod>().delete(pod, &now).await.unwrap();
 }
 
-/// c2: marks that somebody left from an earlier life, or put at another place than the pod that they mean.
+/// The annotations are left over from an earlier incarnation, or are on an object other than the pod that
+/// they refer to.
 #[tokio::test(start_paused = true)]
 async fn s_marks_of_an_earlier_life_remove_nobody() {
     let world = serving(4).await;
@@ -63,7 +64,7 @@ async fn s_marks_of_an_earlier_life_remove_nobody() {
         "and the mark is taken off"
     );
 
-    // A pod that was to be evacuated and was made anew meanwhile is another.
+    // An evacuation request does not carry over to a recreated pod.
     world.evacuate("demo-b-0").await;
     kill(&world, "demo-b-0").await;
     world.kubelet.turn().await;
@@ -72,7 +73,8 @@ async fn s_marks_of_an_earlier_life_remove_nobody() {
     assert_eq!(world.nodes.proposed(), Vec::<Vec<String>>::new());
 }
 
-/// `demo-b-0` is evacuated and has left the ring. Its operator was killed before it deleted anything.
+/// Returns a world in which `demo-b-0` is evacuated and has left the ring, and the operator crashed before
+/// deleting anything.
 async fn evacuated() -> World {
     let world = serving(4).await;
     world.evacuate("demo-b-0").await;
@@ -88,8 +90,8 @@ async fn evacuated() -> World {
     world
 }
 
-/// One pass for each age that the list of pods can have. Some of them still show the pod that was to be
-/// evacuated.
+/// Runs one pass for each staleness of the pod list, and asserts that no PVC is deleted. Some of the lists
+/// still show the evacuated pod.
 async fn old_pods_cost_no_claim(world: &World) {
     let claims = world.claims().await;
     for versions in 1..=8 {
@@ -143,7 +145,7 @@ async fn k9_an_evacuation_that_is_called_off_at_the_last_moment_costs_no_claim()
     old_pods_cost_no_claim(&world).await;
 }
 
-/// c2: who is to leave is down: before the change, which waits, and in the middle of it.
+/// A member to be removed is down before the transition, which then waits, and again during it.
 #[tokio::test(start_paused = true)]
 async fn s_a_member_that_is_to_leave_and_does_not_answer_is_waited_for() {
     let world = serving(5).await;
@@ -172,7 +174,8 @@ async fn s_a_member_that_is_to_leave_and_does_not_answer_is_waited_for() {
     assert_eq!(world.nodes.proposed().len(), 1);
 }
 
-/// c2: a pod and its claim are gone before anybody has seen them go; the member comes back empty, and nobody else is touched.
+/// A pod and its PVC disappear unobserved. The member returns with an empty volume, and other members are
+/// unaffected.
 #[tokio::test(start_paused = true)]
 async fn s_a_pod_and_its_claim_that_nobody_saw_go_come_back_empty() {
     let world = serving(3).await;
@@ -202,8 +205,9 @@ async fn s_a_pod_and_its_claim_that_nobody_saw_go_come_back_empty() {
     assert_eq!((world.nodes.bootstraps(), world.nodes.proposed().len()), (1, 0));
 }
 
-/// c2: a k8s node is heard of no more, and its pod ends never. The operator does not end it by force: a node may be at work
-/// there. Once Kubernetes has taken it away, it comes back.
+/// A Kubernetes node becomes unreachable, and its pod is stuck terminating. The operator does not
+/// force-delete the pod, because the Dynamo node may still be running. The pod is recreated once Kubernetes
+/// has removed it.
 #[tokio::test(start_paused = true)]
 async fn s_a_pod_that_ends_never_is_not_ended_by_force() {
     let world = serving(4).await;
@@ -212,7 +216,7 @@ async fn s_a_pod_that_ends_never_is_not_ended_by_force() {
     world.kubelet.unheard.lock().unwrap().insert("demo-b-0".into());
     world.nodes.stop(world.ip("demo-b-0").await);
     kill(&world, "demo-b-0").await;
-    // Not even when it is to be restarted, or to leave.
+    // The pod is not force-deleted for a restart or a scale-in either.
     world
         .change("demo", json!({"logLevel": "debug", "members": 3}))
         .await
@@ -242,8 +246,8 @@ async fn s_a_pod_that_ends_never_is_not_ended_by_force() {
     assert_eq!(world.pods().await.len(), 3);
 }
 
-/// c2: between a look and the word about it, the DynamoCluster is deleted and another of its name is created. What is said of
-/// the first, its ring above all, is not said of the second, which would wait for that ring for ever.
+/// The DynamoCluster is deleted and recreated between the observation and the status write. The old cluster's
+/// status must not be written to the new one, which would wait forever for the old ring.
 #[tokio::test(start_paused = true)]
 async fn k34_a_status_is_not_written_on_another_cluster_of_the_same_name() {
     let world = serving(3).await;

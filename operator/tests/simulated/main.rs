@@ -1,43 +1,43 @@
-//! The operator against an API server, kubelet and nodes in memory (`operator/sim`), for what takes thousands
-//! of runs. `the_simulated_api_server_answers_as_the_real_one` sends the same requests to it and to a real
-//! one.
+//! Tests the operator against an in-memory API server, kubelet and nodes (`operator/sim`), for tests that
+//! need thousands of runs. `the_simulated_api_server_answers_as_the_real_one` compares the simulated API
+//! server with a real one.
 //!
-//! The stories are an install, a scale-out, a scale-in, an evacuation, the removal of a zone, a restart of
-//! all pods, and the growth of all volumes. Each must end as it does without faults, and pods and claims that
-//! were to stay must be the same ones.
+//! The scenarios (`stories`) are an install, a scale-out, a scale-in, an evacuation, the removal of a zone, a
+//! restart of all pods, and the expansion of all volumes. Each must reach the same final state with and
+//! without faults, and must not recreate pods or PVCs that should be unaffected.
 //!
-//! | what goes wrong | where it is tested; `api_server` is `operator/tests/api_server` |
+//! | fault | test module (`api_server` is `operator/tests/api_server`) |
 //! |---|---|
 //! | the operator is killed before or after any of its calls | `crash`; `api_server/crash` |
-//! | two operators, one killed after the other, or both at once | `crash`; `api_server/install`, `change` |
-//! | the spec changes in the middle of a change | `mind`; `api_server/change` |
-//! | nodes remember marks of an earlier life | `loss` |
-//! | a member that is to leave, or a majority, does not answer | `loss`; `api_server/change` |
-//! | there is too little space, or there are too few zones or members | `api_server/change`, `specs` |
-//! | any read is up to five versions old | `faults`; `api_server/install` |
-//! | the cluster was deleted and created again under the same name | `loss` |
-//! | watch events are missed, one or all | `events` |
-//! | claims are deleted under running pods, and then the cluster is to stop | `copies`, `crash` |
-//! | two volumes are lost within one rebuild; a k8s node is gone, and its disk whole | `copies` |
-//! | all of that at random, with long rebuilds and a cluster that is made anew on copies of its claims | `people` |
-//! | a pod and its claim vanish, and nobody saw it | `loss` |
-//! | the answer of a write is lost; calls are refused, with conflicts and throttling | `faults` |
-//! | three calls in ten fail for ten minutes | `events` |
+//! | two operators are killed in succession, or run concurrently | `crash`; `api_server/install`, `change` |
+//! | the spec changes during a ring transition | `mind`; `api_server/change` |
+//! | annotations are left over from an earlier incarnation | `loss` |
+//! | a member to be removed, or a majority, is unreachable | `loss`; `api_server/change` |
+//! | there is too little disk space, or there are too few zones or members | `api_server/change`, `specs` |
+//! | any read is stale by up to five versions | `faults`; `api_server/install` |
+//! | the cluster was deleted and recreated under the same name | `loss` |
+//! | one or all watch events are missed | `events` |
+//! | PVCs are deleted under running pods, and then the cluster is stopped | `copies`, `crash` |
+//! | two volumes are lost within one rebuild; a Kubernetes node is gone but its disk is intact | `copies` |
+//! | random volume faults, with long rebuilds and a cluster recreated on copies of its PVCs | `people` |
+//! | a pod and its PVC disappear unobserved | `loss` |
+//! | a write's response is lost; calls fail with conflicts and throttling | `faults` |
+//! | 30 % of calls fail for ten minutes | `events` |
 //! | an image is bad | `api_server/life` |
-//! | pods are to restart while another one is down | `operator/src/controller/tests/plan.rs` |
-//! | a pod never ends, because its Kubernetes node is gone | `loss` |
-//! | a volume is lost, or its claim deleted by hand | `loss`; `api_server/change`, `life` |
-//! | a cluster is created over its old volumes, or over foreign ones | `api_server/life`, `install` |
+//! | pods need a restart while another pod is down | `operator/src/controller/tests/plan.rs` |
+//! | a pod is stuck terminating, because its Kubernetes node is gone | `loss` |
+//! | a volume is lost, or its PVC is deleted manually | `loss`; `api_server/change`, `life` |
+//! | a cluster is created over its old volumes, or over another cluster's | `api_server/life`, `install` |
 //! | all pods restart while no operator runs | `api_server/life`; `e2e/tests/kubernetes` |
-//! | a spec is bad | `api_server/specs` |
-//! | the API server refuses objects; a quota refuses pods; a size or class is mistyped | `refused` |
+//! | a spec is invalid | `api_server/specs` |
+//! | the API server rejects objects; a quota rejects pods; a size or class is mistyped | `refused` |
 //! | several quotas apply, or a quota has a scope | `api_server/quotas` |
 //! | the kubelet defers a resize or cannot complete it | `resources` |
-//! | k8s nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
-//! | backups fail, cannot begin, or may not be made; a new cluster begins with one | `backups` |
-//! | a cluster goes from plaintext to TLS and back, its Secrets vanish or are another one's | `security` |
+//! | Kubernetes nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
+//! | backups fail, cannot start, or are forbidden; a new cluster is restored from a backup | `backups` |
+//! | a cluster migrates to TLS and back; its Secrets are deleted or belong to another cluster | `security` |
 //!
-//! A steady cluster costs no writes to the API server (`api_server/install`), and few reads (`crowd`).
+//! A cluster in steady state causes no API server writes (`api_server/install`) and few reads (`crowd`).
 
 #![allow(
     clippy::unwrap_used,
@@ -66,7 +66,8 @@ mod resources;
 mod security;
 mod tokens;
 
-/// Of calls that something is to befall, one after the other: all, or, in every run of the tests, one in fifteen.
+/// Returns the stride between calls that get a fault: every call in full runs, and every fifteenth by
+/// default.
 fn step() -> usize {
     dynamo_history::explored(1, 15) as usize
 }

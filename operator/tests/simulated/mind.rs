@@ -1,5 +1,5 @@
-//! K8: the spec changes at any moment, nodes refuse, pods die, operators die and follow each other; it always comes to the
-//! last spec's end. That no pod goes which a ring lists, and no last copy of anything, is watched by the kubelet.
+//! The cluster converges on the latest spec despite random spec changes, rejected proposals, and pod and
+//! operator crashes. The simulated kubelet asserts that no ring member's pod and no last replica is removed.
 
 use dynamo_history::explored;
 use dynamo_operator_sim::world::Simulated;
@@ -33,7 +33,7 @@ async fn k8_s_changes_of_mind_at_random_moments_always_converge() {
                         world.api::<Pod>().delete(pod, &now).await.unwrap();
                     }
                     2 => operator = world.operator(),
-                    // Somebody deletes a claim, while nothing else is missing.
+                    // A user deletes a PVC while all other data is intact.
                     3 if world.nodes.whole().len() == world.claims().await.len() => {
                         let pods = world.pod_names().await;
                         world.delete_claim(&pods[0]).await;

@@ -1,5 +1,5 @@
-//! K1, K10, K15, K22: what people do to volumes, at random. None of it destroys a volume while the cluster needs it, so the
-//! kubelet's watch over last copies is one over the operator.
+//! Random user mistakes with volumes. None of them destroys a volume that the cluster still needs, so if the
+//! simulated kubelet detects the loss of a last replica, the operator is at fault.
 
 use dynamo_history::explored;
 use dynamo_operator::crd::DynamoCluster;
@@ -37,7 +37,7 @@ async fn k1_k10_mistakes_of_people_cost_no_last_copy_and_the_status_is_true() {
     assert!(rounds_lacking > 20, "few members had to be filled again");
 }
 
-/// Gives the number of rounds in which a member lacked data.
+/// Performs random user actions. Returns the number of rounds in which a member lacked data.
 async fn walk(world: &World, mut random: Random) -> u32 {
     let mut operator = world.operator();
     let (mut off, mut stopped, mut rounds_lacking) = (None, false, 0);
@@ -89,7 +89,8 @@ async fn walk(world: &World, mut random: Random) -> u32 {
     panic!("the cluster has not come back: {:#?}", world.status("demo").await);
 }
 
-/// A pass, whose conditions must be true, and a turn of Kubernetes. Gives the number of members that were whole.
+/// Runs a reconcile pass and a kubelet turn, and asserts that the status conditions are accurate. Returns the
+/// number of members with intact data.
 async fn round(world: &World, operator: &Operator) -> usize {
     let passed = operator.pass(&world.get("demo").await).await.is_ok();
     let (status, whole) = (world.status("demo").await, world.nodes.whole().len());
@@ -118,7 +119,7 @@ async fn claims(world: &World) -> Vec<PersistentVolumeClaim> {
     claims.list(&ListParams::default()).await.unwrap().items
 }
 
-/// For maintenance, and somebody deletes the k8s node's object. Its disk stays whole.
+/// Shuts down a Kubernetes node for maintenance and deletes its Node object. Its disk stays intact.
 async fn switch_off(world: &World, index: usize) {
     let nodes = Api::<Node>::all(world.client.clone());
     let name = k8s_node(ZONES[index]).name_any();
@@ -134,7 +135,7 @@ async fn switch_on(world: &World, index: Option<usize>) {
     let node = k8s_node(ZONES[index]);
     nodes.create(&PostParams::default(), &node).await.unwrap();
     world.kubelet.unschedulable.lock().unwrap().clear();
-    // The simulated scheduler looks at a pod only once.
+    // The simulated scheduler does not retry an unschedulable pod.
     for pod in world.pods().await {
         if pod.name_any() == ALL[index] && pod.spec.unwrap().node_name.is_none() {
             world.delete_pod(ALL[index]).await;
@@ -142,7 +143,7 @@ async fn switch_on(world: &World, index: Option<usize>) {
     }
 }
 
-/// As a tool for backups of Kubernetes does it: the claims are other objects, with the same contents.
+/// Recreates the cluster as a Kubernetes backup tool does: the PVCs are new objects with the same contents.
 async fn make_anew_on_copies(world: &World) {
     let (old, now) = (world.get("demo").await, DeleteParams::default());
     let (api, before) = (world.api::<PersistentVolumeClaim>(), claims(world).await);

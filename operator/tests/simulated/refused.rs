@@ -1,4 +1,4 @@
-//! K14, K42: whatever is refused stands in a condition, stops nothing else, and is undone by undoing it.
+//! A rejected change is reported in a condition, does not block other work, and can be reverted.
 
 use dynamo_operator::controller::names;
 use dynamo_operator_sim::{
@@ -17,7 +17,7 @@ async fn serving(members: u32) -> Simulated {
     Simulated::serving(json!({"members": members, "ring": {"partitions": 16}})).await
 }
 
-/// Name, size and class of every claim.
+/// Returns the name, size and storage class of every PVC.
 async fn claims(world: &World) -> Vec<(String, String, Option<String>)> {
     let claims = world.api::<PersistentVolumeClaim>();
     let claims = claims.list(&ListParams::default()).await.unwrap();
@@ -29,7 +29,7 @@ async fn claims(world: &World) -> Vec<(String, String, Option<String>)> {
     claims.iter().map(facts).collect()
 }
 
-/// A member lost its volume while every write of one kind of objects is refused: it gets its identity again.
+/// A member that lost its volume rejoins even while all writes to one kind of object are rejected.
 #[tokio::test(start_paused = true)]
 async fn k42_members_join_whatever_the_api_server_refuses() {
     let begun = serving(3).await;
@@ -77,7 +77,7 @@ async fn k42_members_join_whatever_the_api_server_refuses() {
     }
 }
 
-/// New pods are made as the old ones, until the template is one that can be.
+/// New pods use the previous template until the pod template is valid.
 #[tokio::test(start_paused = true)]
 async fn k36_k42_a_pod_template_that_cannot_be_does_not_stop_a_scale_out() {
     let world = serving(3).await.world;
@@ -122,7 +122,8 @@ async fn k42_a_pod_that_a_quota_refuses_says_so_and_comes_when_it_may() {
     world.settle(&operator).await;
 }
 
-/// As a quota, a `LimitRange`, a webhook or a policy would refuse the next pod; and webhooks that hold evictions back.
+/// Simulates a quota, `LimitRange`, webhook or policy that rejects the replacement pod, and a webhook that
+/// blocks evictions.
 #[tokio::test(start_paused = true)]
 async fn k42_no_pod_ends_for_a_successor_that_is_refused_or_against_a_policy_for_evictions() {
     let begun = serving(3).await;
@@ -194,7 +195,7 @@ async fn k42_a_mistyped_storage_class_is_taken_back_by_the_right_one() {
     assert_eq!(classes, vec![Some("fast".to_owned()); 3]);
 }
 
-/// K14: one field; no pod is made anew; members that come later have volumes of the new size.
+/// Changing one field expands the volumes without recreating any pod. Members added later get the new size.
 #[tokio::test(start_paused = true)]
 async fn k14_volumes_grow_under_running_pods_and_new_ones_are_as_large() {
     let world = serving(4).await.world;
@@ -224,8 +225,8 @@ async fn k14_volumes_grow_under_running_pods_and_new_ones_are_as_large() {
     assert_eq!(world.status("demo").await.volume_size, Some("2Gi".into()));
 }
 
-/// K41: Argo CD takes what has the name of an application among its labels for its own, and deletes what is
-/// in no manifest.
+/// Argo CD claims every object that has an application's name in its labels, and prunes those that are in no
+/// manifest.
 #[tokio::test(start_paused = true)]
 async fn k41_claims_say_that_nobody_may_prune_them() {
     let world = serving(3).await.world;

@@ -1,4 +1,4 @@
-//! K37: a change of `spec.resources` either takes effect or is reported.
+//! A change of `spec.resources` either takes effect or is reported.
 
 use std::time::Duration;
 
@@ -128,7 +128,7 @@ async fn k37_a_deferred_resize_is_reported_until_it_applies_or_is_reverted() {
     }
 }
 
-/// Earlier operators lowered memory limits in place. An operator upgrade restarts no pod (K13).
+/// Earlier operators lowered memory limits in place. An operator upgrade restarts no pod.
 #[tokio::test(start_paused = true)]
 async fn k13_k37_a_resize_that_stays_in_progress_is_reported() {
     let world = serving(json!({"limits": {"memory": "2Gi"}})).await;

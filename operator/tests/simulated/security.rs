@@ -1,5 +1,5 @@
-//! From plaintext to TLS and back, certificates and CAs, while operators die and Secrets vanish. That any two
-//! nodes can speak to each other is tried out by the kubelet after each turn, with real handshakes.
+//! TLS migration and the rotation of certificates and CAs, with operator crashes and deleted Secrets. After
+//! each turn, the simulated kubelet verifies with real handshakes that every pair of nodes can connect.
 
 use std::time::Duration;
 
@@ -171,8 +171,8 @@ async fn clients_without_tls_are_named_while_the_last_step_waits_for_them() {
     world.reach(&operator, Some(TlsStep::Require)).await;
 }
 
-/// It goes once the nodes guard their port themselves. Where the user's own policies are for the same pods, that would
-/// close ports, and the user decides.
+/// The NetworkPolicy is deleted once the nodes protect their peer port themselves. If the user's own policies
+/// select the same pods, deleting it would close ports, so the user decides.
 #[tokio::test(start_paused = true)]
 async fn the_network_policy_of_an_earlier_operator_goes_when_that_closes_and_opens_nothing() {
     let begun = Simulated::serving(spec(&Value::Null)).await;
@@ -252,7 +252,7 @@ async fn a_new_cluster_begins_where_it_is_to_be_and_costs_no_writes_later() {
     );
 }
 
-/// K33: and its successor comes to the same end.
+/// The successor also reaches the same final state.
 #[tokio::test(start_paused = true)]
 async fn an_operator_that_is_killed_at_any_write_of_the_way_leaves_no_node_alone() {
     let begun = Simulated::serving(spec(&Value::Null)).await;
@@ -327,7 +327,7 @@ async fn the_ca_is_rolled_without_a_restart() {
         .await;
 }
 
-/// As a backup brings it along that was made of another DynamoCluster of this name.
+/// Restoring a Kubernetes backup can bring a Secret from another DynamoCluster with the same name.
 #[tokio::test(start_paused = true)]
 async fn a_copied_secret_is_replaced() {
     let world = Simulated::new().await.world;
@@ -426,7 +426,8 @@ async fn a_new_key_of_the_api_server_reaches_the_nodes_within_a_minute() {
     }
 }
 
-/// K23: a paused cluster keeps its grants and its step, and its certificates are renewed in time.
+/// A paused cluster keeps its grants and its TLS rollout step, and its certificates are still renewed in
+/// time.
 #[tokio::test(start_paused = true)]
 async fn k23_certificates_of_a_paused_cluster_are_renewed_and_nothing_else_changes() {
     let grants = json!([{"everyone": true, "admin": ["*"]}, {"certificate": "billing", "read": ["*"]}]);

@@ -1,4 +1,5 @@
-//! What happens to a cluster, how an operator sees it through with faults of all kinds, and what it comes to.
+//! Test scenarios, called stories: an initial cluster and a user action, which operators with injected faults
+//! reconcile to a final state.
 
 use std::collections::BTreeMap;
 
@@ -10,33 +11,33 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{ResourceExt as _, api::ListParams};
 use serde_json::{Value, json};
 
-/// What somebody does.
+/// A user action.
 pub(crate) enum Happens {
     /// Creates the DynamoCluster.
     Create(Value),
     /// Changes its spec.
     Change(Value),
-    /// Gives up a pod.
+    /// Evacuates a pod.
     Evacuate(&'static str),
-    /// Deletes the claims of all members by mistake.
+    /// Deletes the PVCs of all members by mistake.
     DeleteClaims,
 }
 
-/// A cluster as it stands, and what happens to it.
+/// A scenario: an initial cluster and a user action.
 pub(crate) struct Story {
     pub(crate) name: &'static str,
     pub(crate) begun: Simulated,
     pub(crate) happens: Happens,
 }
 
-/// How a story ended.
+/// The outcome of a scenario.
 pub(crate) struct End {
     pub(crate) state: Value,
-    /// Calls of each operator.
+    /// The calls of each operator.
     pub(crate) calls: Vec<Vec<Call>>,
 }
 
-/// Few partitions: what is tested here does not depend on them.
+/// Uses few partitions, since their number does not matter for these tests.
 fn spec(mut spec: Value) -> Value {
     spec["ring"] = json!({"partitions": 16});
     spec
@@ -47,7 +48,7 @@ fn zones(names: &[&str]) -> Value {
 }
 
 impl End {
-    /// What came about, whichever rings it took.
+    /// Returns the final state without ring epochs, which depend on the number of ring changes.
     pub(crate) fn without_epochs(&self) -> Value {
         let mut state = self.state.clone();
         for volume in state["volumes"].as_array_mut().unwrap() {
@@ -132,7 +133,7 @@ impl Story {
         ]
     }
 
-    /// The story in a world of its own, as far as it is nobody's but the user's.
+    /// Forks the initial cluster and performs the user action. No operator has run yet.
     pub(crate) async fn begin(&self) -> Simulated {
         let fork = self.begun.fork();
         self.happen(&fork.world).await;
@@ -152,7 +153,8 @@ impl Story {
         }
     }
 
-    /// Seen through by one operator after the other, each until it is dead, and at last by one without faults.
+    /// Runs the scenario with one operator per fault schedule, each until it crashes or finishes, and finally
+    /// with an operator without faults.
     pub(crate) async fn told(&self, lives: impl IntoIterator<Item = Faults>) -> End {
         let world = self.begin().await.world;
         let mut calls = Vec::new();
@@ -160,7 +162,7 @@ impl Story {
             let operator = world.operator_with(faults);
             see_through(&world, &operator).await;
             calls.push(operator.faults.calls());
-            // Kubernetes and the nodes work on while nobody leads.
+            // Kubernetes and the nodes keep running while there is no leader.
             world.kubelet.turn().await;
         }
         see_through(&world, &world.operator()).await;
@@ -171,7 +173,7 @@ impl Story {
         }
     }
 
-    /// Nobody's pod or volume went who was to stay.
+    /// Asserts that no data loss was accepted and that unaffected pods and PVCs were not replaced.
     pub(crate) async fn judge(&self, world: &World) {
         assert_eq!(world.nodes.losses_accepted(), 0);
         let (before, after) = (uids(&self.begun.world).await, uids(world).await);
@@ -192,7 +194,8 @@ impl Story {
     }
 }
 
-/// Until everything is as the spec asks and a pass more has found nothing to do, or the operator is dead.
+/// Reconciles until the cluster matches its spec and a further pass writes nothing, or until the operator
+/// crashes.
 async fn see_through(world: &World, operator: &Operator) {
     loop {
         world.settle(operator).await;
@@ -205,7 +208,7 @@ async fn see_through(world: &World, operator: &Operator) {
     }
 }
 
-/// Which pods and claims there are.
+/// Returns the UIDs of all pods and PVCs, by name.
 async fn uids(world: &World) -> BTreeMap<String, String> {
     let pods = world
         .pods()

@@ -1,4 +1,4 @@
-//! The keys of service accounts' tokens.
+//! Rotation of the keys that sign service account tokens.
 
 use dynamo_operator::controller::certificates::tokens::{self, Tokens};
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! Compares `proto/src/generated` with what `build.rs` generates. `make protos` rewrites the folder.
+//! Checks that `proto/src/generated` matches the output of `build.rs`. `make protos` regenerates the
+//! directory.
 
 use std::{env, fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! The end of a stream that sends requests.
+//! The client side of a multiplexed stream: queues and batches requests, and matches responses to them by id.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -17,24 +17,24 @@ use tonic::Status;
 
 use crate::{MESSAGE_BYTES_MAX, MESSAGE_ITEMS_MAX, Protocol, Traffic};
 
-/// Requests that may wait to be sent; further ones are refused at once.
+/// The maximum number of unsent requests. Further requests fail immediately.
 const WAITING_MAX: usize = 4096;
-/// Their bytes; one alone may have more.
+/// The maximum total size of unsent requests. A single request may exceed it if the queue is empty.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// A stream of requests, opened when it is needed, and again when it has broken. Dropped, it ends.
+/// A multiplexed request stream. It is opened on demand, reopened after a failure, and closed on drop.
 pub struct Lane<P: Protocol> {
     shared: Arc<LaneShared<P>>,
 }
 
-/// Why there is no answer.
+/// The reason why a request received no response.
 #[derive(Debug, Clone)]
 pub enum Lost {
-    /// Too many requests wait to be sent.
+    /// The send queue is full.
     Full,
-    /// The stream broke before the request was sent, and why.
+    /// The stream failed with this status before the request was sent.
     Unsent(Status),
-    /// It broke later: the request may have been carried out.
+    /// The stream failed after the request was sent, so the request may have been executed.
     Sent(Status),
 }
 
@@ -48,11 +48,12 @@ struct LaneState<P: Protocol> {
     waiting: VecDeque<QueuedRequest<P>>,
     waiting_bytes: usize,
     sent: HashMap<u64, ResponseSender<P>>,
-    /// A task carries the stream.
+    /// True while a task is driving the stream.
     carried: bool,
-    /// Streams that are gone: what is left of one sends nothing any more.
+    /// The number of streams that have ended, which is also the generation of the current stream. Earlier
+    /// generations send nothing.
     broken: u64,
-    /// No more requests will come.
+    /// True once the [`Lane`] has been dropped.
     closed: bool,
     /// Wakes the task that sends queued requests.
     waker: Option<Waker>,
@@ -69,7 +70,7 @@ struct QueuedRequest<P: Protocol> {
 }
 
 impl<P: Protocol> Lane<P> {
-    /// Nothing is opened yet; `traffic` counts what will go over it.
+    /// Creates a lane without opening its stream. Its messages are counted in `traffic`.
     pub fn new(traffic: Arc<Traffic>) -> Self {
         let state = Mutex::new(LaneState::new());
         Self {
@@ -77,9 +78,8 @@ impl<P: Protocol> Lane<P> {
         }
     }
 
-    /// Sends a request and waits for its answer. A caller that gives up drops the future: what has not left
-    /// by then never will. `open` opens the stream, if there is none, and gives the answers that come back on
-    /// it.
+    /// Sends a request and waits for its response. Dropping the future cancels the request if it has not been
+    /// sent yet. If no stream is open, calls `open`, which must open one and return its responses.
     ///
     /// # Errors
     /// See [`Lost`].
@@ -130,7 +130,7 @@ impl<P: Protocol> fmt::Debug for Lane<P> {
     }
 }
 
-/// Forgets a request that nobody waits for any more.
+/// Removes a request from the lane when its caller stops waiting.
 struct WaitGuard<'a, P: Protocol> {
     shared: &'a LaneShared<P>,
     id: u64,
@@ -193,7 +193,7 @@ impl<P: Protocol> LaneState<P> {
         }
     }
 
-    /// The next message: as many as wait, belong together, and fit.
+    /// Takes as many consecutive queued requests of the same group as fit into one message.
     fn message(&mut self) -> Option<P::Requests> {
         let first = self.waiting.pop_front()?;
         let (group, mut bytes) = (first.group, first.bytes);
@@ -215,12 +215,13 @@ impl<P: Protocol> LaneState<P> {
 
     fn answered(&mut self, response: P::Response) {
         if let Some(waiter) = self.sent.remove(&P::id(&response)) {
-            // The caller may have given up.
+            // The caller may have stopped waiting.
             let _ = waiter.send(Ok(response));
         }
     }
 
-    /// A stream is gone: what was sent may have been done.
+    /// Fails all pending requests after a stream has ended. Sent requests may have been executed. Does
+    /// nothing if `stream` is not the current generation.
     fn broke(&mut self, stream: u64, status: &Status) {
         if self.broken != stream {
             return;
@@ -238,7 +239,7 @@ impl<P: Protocol> LaneState<P> {
     }
 }
 
-/// Hands out what comes back until the stream ends.
+/// Dispatches responses to their callers until the stream ends.
 async fn carry<P: Protocol, A: Stream<Item = Result<P::Responses, Status>> + Unpin>(
     stream: u64,
     opened: impl Future<Output = Result<A, Status>>,
@@ -268,12 +269,12 @@ fn ended() -> Status {
     Status::unavailable("the node has ended the stream")
 }
 
-/// What leaves: pulled by the connection whenever it can write.
+/// The stream of outgoing messages, which the connection polls whenever it is writable.
 pub struct OutgoingRequests<P: Protocol> {
     shared: Arc<LaneShared<P>>,
-    /// Streams that had broken before this one.
+    /// The generation of this stream: the number of streams that ended before it.
     stream: u64,
-    /// Others that are ready to run have had their turn, and added what they want to send.
+    /// True after yielding once, which lets other runnable tasks add their requests to the batch.
     yielded: bool,
 }
 
@@ -287,7 +288,8 @@ impl<P: Protocol> OutgoingRequests<P> {
         }
     }
 
-    /// Ends the stream if nobody needs it; the next request opens another.
+    /// Ends the stream if no request is pending, and returns true if it did. The next request opens a new
+    /// stream.
     pub(crate) fn retire(&self) -> bool {
         let mut state = self.shared.state.lock();
         let unused = state.broken == self.stream && state.waiting.is_empty() && state.sent.is_empty();

@@ -1,14 +1,16 @@
-//! Many requests on one long stream, both ends of it: as many leave in a message as wait, and are answered in any order.
+//! Multiplexes many requests over one long-lived stream (a "lane"). Implements both the client and the server
+//! side. Queued requests are batched into one message, and responses may arrive in any order.
 //!
 //! ```text
-//!   asking                                                                        serving
-//!   request() ─▶ waiting ──(the connection is free: up to 64, or 64 KiB)──▶ running, all at the same time
-//!      answer ◀─ sent    ◀────────────────(the same)───────────────────── done
+//!   client                                                                server
+//!   request() ─▶ queued ──(when writable: up to 64 items or 64 KiB)──▶ running concurrently
+//!     response ◀─ sent  ◀───────────(batched the same way)──────────── done
 //! ```
 //!
-//! Nothing waits for a timer, so a single request leaves at once. The price of a message is shared by all that came while
-//! the one before it was written. Clients and nodes speak so over gRPC ([`Clients`]), and nodes with each other over connections of
-//! their own ([`PeerProtocol`], [`link`]).
+//! Batching uses no timer, so a single request is sent immediately. The per-message overhead is amortized
+//! over all requests that were queued while the previous message was being written. Clients use such streams
+//! over gRPC ([`Clients`]). Nodes use them with each other over dedicated connections ([`PeerProtocol`],
+//! [`link`]).
 #![warn(missing_docs)]
 
 mod ask;
@@ -26,11 +28,11 @@ pub use protocol::{Clients, PeerProtocol, Protocol};
 pub use serve::{Bounds, Serves, Serving, StartedRequest, serve};
 pub use traffic::{Flow, Traffic};
 
-/// Requests, or responses, of one message.
+/// The maximum number of requests or responses in one message.
 pub const MESSAGE_ITEMS_MAX: usize = 64;
-/// Bytes of one message; a single request or response may be larger.
+/// The maximum size of a batched message. A message with a single request or response may be larger.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Clients send larger requests by calls of their own, so that they hold up nothing behind them.
+/// Clients send requests above this size as separate calls, to avoid head-of-line blocking.
 pub const REQUEST_BYTES_MAX: usize = 32 << 10;
-/// A node refuses larger messages of a client.
+/// The maximum size of a message that a node accepts from a client.
 pub const CLIENT_MESSAGE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;

@@ -1,8 +1,9 @@
-//! The same without gRPC, between nodes: a TCP connection on which each message follows its length. A message that nobody shares costs
-//! either end a third of what HTTP/2 takes for it.
+//! Multiplexed streams between nodes, as length-prefixed messages over TCP instead of gRPC. For a message
+//! with a single request, this costs each end a third as much as HTTP/2.
 //!
-//! A connection begins with [`PREFACE`], by which a port that also serves gRPC knows it, and each message with its length in four bytes,
-//! the highest first. There are no pings: a link on which no answer comes is given up, and so is one that nobody needs.
+//! A connection (a "link") starts with [`PREFACE`], which distinguishes it from gRPC on the same port. Each
+//! message is preceded by its length as a big-endian `u32`. There are no pings: a link is closed if it is
+//! unresponsive or idle.
 
 use std::{
     future::Future as _,
@@ -32,45 +33,49 @@ use tonic::Status;
 
 use crate::{Bounds, OutgoingRequests, Protocol, Serves, Traffic, serve::work};
 
-/// How a link begins: with as many bytes as HTTP/2 does.
+/// The first bytes of a link. It has the same length as the HTTP/2 connection preface.
 pub const PREFACE: [u8; 24] = *b"dynamo replica stream 1\n";
-/// The requesting end closes a link that was unused for this long.
+/// The client closes a link that has been idle for this long.
 const UNUSED: Duration = Duration::from_secs(10);
-/// The serving end closes one on which nothing has come for this long: the other end is gone.
+/// The server closes a link on which it has received nothing for this long, assuming that the client is gone.
 const ABANDONED: Duration = Duration::from_secs(30);
-/// Read at once.
+/// The size of the read buffer.
 const BUFFER_BYTES: usize = 16 << 10;
 const LENGTH_BYTES: usize = 4;
-/// Of what one asker has under way.
+/// The backpressure limits of one link.
 const BOUNDS: Bounds = Bounds {
     requests: 1024,
     bytes: 4 << 20,
 };
 
-/// What both ends agree on.
+/// The settings that both ends of a link share.
 #[derive(Debug, Clone, Copy)]
 pub struct Terms {
-    /// Of a message; a larger one ends the link.
+    /// The maximum message size. A larger message closes the link.
     pub message_bytes_max: usize,
-    /// A link that gives no answer for this long counts as dead, after twice that at the latest.
+    /// A link fails if it receives no response for this long after a request. Detection takes at most twice
+    /// as long.
     pub silence_max: Duration,
 }
 
-/// The answers to what a [`Lane`](crate::Lane) sends, which leaves while they are waited for.
+/// The client side of a link: a stream of responses. Polling it also sends the requests of its
+/// [`Lane`](crate::Lane).
 pub struct Link<P: Protocol, C> {
     connection: Framed<C, Frames<P::Responses, P::Requests>>,
     leaving: OutgoingRequests<P>,
     silence_max: Duration,
-    /// Something was asked since the last answer.
+    /// True if a request has been sent since the last response.
     asked: bool,
-    /// When it was, or else when that answer came.
+    /// The time of the first request since the last response, or of that response if there is no such
+    /// request.
     since: Instant,
-    /// To the next look at these two: a timer that moved with every message would cost more than the message's length.
+    /// The timer for the next check of `asked` and `since`. It is periodic, because resetting a timer for
+    /// every message would cost more than the framing.
     look: Pin<Box<Sleep>>,
 }
 
 impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Link<P, C> {
-    /// On a new connection.
+    /// Starts a link on a new connection.
     pub fn new(connection: C, leaving: OutgoingRequests<P>, terms: Terms) -> Self {
         let mut connection = Framed::with_capacity(connection, Frames::new(terms), BUFFER_BYTES);
         connection.write_buffer_mut().put_slice(&PREFACE);
@@ -84,7 +89,7 @@ impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Link<P, C> {
         }
     }
 
-    /// Sends what leaves. Ready when nothing more will.
+    /// Sends queued requests. Returns `Ready` once the request stream has ended.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while Pin::new(&mut self.connection).poll_ready(context)?.is_ready() {
             match self.leaving.poll_next_unpin(context) {
@@ -111,7 +116,8 @@ impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Link<P, C> {
         Poll::Ready(answer)
     }
 
-    /// Ready once it is to end: without an error if nobody needs it.
+    /// Returns `Ready` when the link must close: with an error if it is unresponsive, and with `Ok` if it is
+    /// idle.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         loop {
             ready!(self.look.as_mut().poll(context));
@@ -142,7 +148,8 @@ impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Stream for Link<P, C> {
     }
 }
 
-/// Carries out what arrives on a connection after its preface, until it ends or `stops` is ready: see [`serve`](crate::serve()).
+/// Serves a link whose preface has already been read, until the connection ends or `stops` completes. See
+/// [`serve`](crate::serve()).
 pub async fn serve<S: Serves>(
     service: S,
     connection: impl AsyncRead + AsyncWrite + Send + 'static,
@@ -171,7 +178,7 @@ pub async fn serve<S: Serves>(
     let sending = answers
         .map(Ok)
         .forward(FramedWrite::new(write, ServerFrames::<S::Protocol>::new(terms)));
-    // Stop working for a caller that has disconnected or reads no more answers.
+    // Cancel the requests of a client that has disconnected or no longer reads responses.
     select(pin!(gone.cancelled()), pin!(try_join(work.map(Ok), sending))).await;
 }
 
@@ -179,10 +186,10 @@ fn broke(error: &io::Error) -> Status {
     Status::unavailable(format!("the connection broke: {error}"))
 }
 
-/// At the end that serves.
+/// The codec of the server side.
 type ServerFrames<P> = Frames<<P as Protocol>::Requests, <P as Protocol>::Responses>;
 
-/// Messages on a connection: `I` come in, `O` go out.
+/// A codec for length-prefixed messages that decodes `I` and encodes `O`.
 struct Frames<I, O> {
     message_bytes_max: usize,
     messages: PhantomData<fn(O) -> I>,
@@ -215,7 +222,7 @@ impl<I: Message + Default, O> Decoder for Frames<I, O> {
         }
         let missing = (LENGTH_BYTES + bytes).saturating_sub(buffer.len());
         if missing > 0 {
-            // Room for what really comes, whatever the length says.
+            // Grow the buffer only as data arrives, because the length prefix is untrusted.
             buffer.reserve(missing.min(BUFFER_BYTES));
             return Ok(None);
         }

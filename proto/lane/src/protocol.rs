@@ -1,4 +1,4 @@
-//! The messages of both streams.
+//! The message types of client streams and peer streams.
 
 use std::sync::Arc;
 
@@ -8,47 +8,47 @@ use dynamo_proto::{
 };
 use prost::Message;
 
-/// What travels on a stream.
+/// The message types of a multiplexed stream.
 pub trait Protocol: 'static {
-    /// What all requests of one message share.
+    /// The data shared by all requests in one message. Only requests with equal groups are batched.
     type Group: PartialEq + Send;
-    /// A request without its number.
+    /// A request that has not been assigned an id yet.
     type Asked: Send;
-    /// A request.
+    /// A request with its id.
     type Request: Message;
-    /// A message of requests.
+    /// A batch of requests, sent as one message.
     type Requests: Message + Default + 'static;
     /// A response.
     type Response: Message + 'static;
-    /// A message of responses.
+    /// A batch of responses, sent as one message.
     type Responses: Message + Default + 'static;
 
-    /// Numbers a request.
+    /// Assigns an id to a request.
     fn request(id: u64, asked: Self::Asked) -> Self::Request;
 
-    /// Puts requests into a message.
+    /// Batches requests into a message.
     fn requests(group: Self::Group, requests: Vec<Self::Request>) -> Self::Requests;
 
-    /// How many requests a message has.
+    /// Returns the number of requests in a message.
     fn count(requests: &Self::Requests) -> usize;
 
-    /// The number of the request that is answered.
+    /// Returns the id of the request that a response belongs to.
     fn id(response: &Self::Response) -> u64;
 
-    /// Puts responses into a message,
+    /// Batches responses into a message.
     fn join(responses: Vec<Self::Response>) -> Self::Responses;
 
-    /// and takes them out.
+    /// Splits a message into its responses.
     fn split(responses: Self::Responses) -> Vec<Self::Response>;
 }
 
-/// `dynamo.v1.KeyValue/Serve`.
+/// The client protocol: `dynamo.v1.KeyValue/Serve`.
 #[derive(Debug)]
 pub struct Clients;
 
 impl Protocol for Clients {
     type Group = ();
-    /// With the milliseconds that the client waits, and its trace.
+    /// The client's timeout in milliseconds, the `traceparent`, and the request.
     type Asked = (u32, String, v1::request::Request);
     type Request = Request;
     type Requests = Requests;
@@ -85,13 +85,14 @@ impl Protocol for Clients {
     }
 }
 
-/// `ReplicaRequests` and `ReplicaResponses` of `dynamo.peer.v1`. Requests of one message go by the same rings.
+/// The peer protocol: `ReplicaRequests` and `ReplicaResponses` of `dynamo.peer.v1`. All requests in a message
+/// share one header, and therefore the same ring versions.
 #[derive(Debug)]
 pub struct PeerProtocol;
 
 impl Protocol for PeerProtocol {
     type Group = Arc<Header>;
-    /// With the trace that it belongs to.
+    /// The `traceparent` and the request.
     type Asked = (String, peer::replica_request::Request);
     type Request = ReplicaRequest;
     type Requests = ReplicaRequests;

@@ -1,4 +1,5 @@
-//! The end of a stream that serves requests.
+//! The server side of a multiplexed stream: runs requests concurrently, batches their responses and applies
+//! backpressure.
 
 use std::{
     collections::VecDeque,
@@ -17,27 +18,27 @@ use tonic::Status;
 
 use crate::{MESSAGE_BYTES_MAX, MESSAGE_ITEMS_MAX, Protocol, Traffic};
 
-/// This many requests are begun before everybody else has a turn: a caller that sends without end must not
-/// keep a node from its other work.
+/// The number of requests that a stream starts before it yields to other tasks, so that a client that sends
+/// continuously cannot starve the node.
 const TURN: usize = MESSAGE_ITEMS_MAX;
 
-/// What carries out requests.
+/// A handler for the requests of a stream.
 pub trait Serves: Send + 'static {
-    /// What it is asked in.
+    /// The message types of the stream.
     type Protocol: Protocol;
 
-    /// Begins all requests of a message.
+    /// Starts all requests in a message.
     fn begin(
         &self,
         message: <Self::Protocol as Protocol>::Requests,
     ) -> Vec<StartedRequest<<Self::Protocol as Protocol>::Response>>;
 }
 
-/// A request that is carried out.
+/// A request in progress.
 pub struct StartedRequest<R> {
-    /// Of the request.
+    /// The size of the request.
     pub bytes: usize,
-    /// None: there is to be no answer.
+    /// Resolves to the response, or to `None` if no response is to be sent.
     pub answer: BoxFuture<'static, Option<R>>,
 }
 
@@ -58,17 +59,18 @@ impl<R> fmt::Debug for StartedRequest<R> {
     }
 }
 
-/// Beyond any of these, no more requests of a stream are read before some are answered, and the answers taken.
+/// Backpressure limits. When either is reached, the stream is not read until responses have been sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Requests that run or whose answers wait to be sent.
+    /// The maximum number of running requests plus unsent responses.
     pub requests: usize,
-    /// Bytes of requests that run, and of answers that wait.
+    /// The maximum total size of running requests and unsent responses.
     pub bytes: usize,
 }
 
-/// Carries out what arrives on one stream until it ends, or `stops` is ready: then what has been read is still answered. Requests
-/// go on also while nobody takes answers, so that they end by their deadlines.
+/// Serves a stream until it ends or `stops` completes. Requests that were already read still receive a
+/// response. Requests run in a spawned task, so they meet their deadlines even if the responses are not being
+/// consumed.
 pub fn serve<S: Serves>(
     service: S,
     arriving: impl Stream<Item = Result<<S::Protocol as Protocol>::Requests, Status>> + Send + Unpin + 'static,
@@ -81,7 +83,7 @@ pub fn serve<S: Serves>(
     Serving { answers, work }
 }
 
-/// The work, and what comes of it.
+/// Returns the future that runs the requests, and the stream of their responses.
 pub(crate) fn work<S: Serves>(
     service: S,
     arriving: impl Stream<Item = Result<<S::Protocol as Protocol>::Requests, Status>> + Unpin,
@@ -113,39 +115,40 @@ pub(crate) fn work<S: Serves>(
     )
 }
 
-/// The answers. Dropped, as when the connection is gone, all that runs is dropped as well.
+/// The response stream returned by [`serve`]. Dropping it, for example on disconnect, cancels all running
+/// requests.
 pub struct Serving<P: Protocol> {
     answers: ResponseStream<P>,
     work: AbortHandle,
 }
 
-/// Answers as they are done, until all are.
+/// Yields batches of responses as they complete. Ends after the last response.
 pub(crate) struct ResponseStream<P: Protocol> {
     done: Arc<Mutex<ReadyResponses<P>>>,
     traffic: Arc<Traffic>,
 }
 
-/// Answers that wait to be sent.
+/// The queue of unsent responses.
 struct ReadyResponses<P: Protocol> {
     responses: VecDeque<(usize, P::Response)>,
     bytes: usize,
-    /// No more will come.
+    /// True once no more responses will be queued.
     ended: bool,
-    /// Of the work, once it waits for answers to be taken.
+    /// Wakes the request task when it is blocked by backpressure.
     taken: Option<Waker>,
-    /// Of whoever takes them.
+    /// Wakes the consumer of the responses.
     waker: Option<Waker>,
 }
 
 struct Work<S: Serves, A> {
     service: S,
     arriving: A,
-    /// The other end sends no more, or the service stops.
+    /// True once the client has stopped sending or the service is shutting down.
     ended: bool,
     stops: Pin<Box<dyn Future<Output = ()> + Send>>,
     bounds: Bounds,
     running: FuturesUnordered<StartedRequest<<S::Protocol as Protocol>::Response>>,
-    /// Of what runs.
+    /// The total size of the running requests.
     bytes: usize,
     done: Arc<Mutex<ReadyResponses<S::Protocol>>>,
     traffic: Arc<Traffic>,
@@ -156,7 +159,7 @@ where
     S: Serves,
     A: Stream<Item = Result<<S::Protocol as Protocol>::Requests, Status>> + Unpin,
 {
-    /// Ready when all is answered and nothing more comes.
+    /// Drives the requests. Returns `Ready` once the input has ended and all requests have completed.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut turn = TURN;
         loop {
@@ -166,7 +169,7 @@ where
                 context.waker().wake_by_ref();
                 break;
             }
-            // Each answer that leaves makes room for others.
+            // A completed request may have freed capacity for more requests.
             if idle || self.ended || !self.has_room(context) {
                 break;
             }
@@ -193,7 +196,7 @@ where
         room
     }
 
-    /// Begins what has arrived, as long as its turn lasts.
+    /// Starts received requests until the budget `turn` is spent or a backpressure limit is reached.
     fn take_in(&mut self, context: &mut Context<'_>, turn: &mut usize) {
         if !self.ended && self.stops.as_mut().poll(context).is_ready() {
             self.ended = true;
@@ -215,7 +218,7 @@ where
         }
     }
 
-    /// Lets all go on that can. True if no request ended.
+    /// Polls the running requests and queues their responses. Returns true if no request completed.
     fn carry_on(&mut self, context: &mut Context<'_>) -> bool {
         let mut idle = true;
         while let Poll::Ready(Some((bytes, response))) = self.running.poll_next_unpin(context) {
@@ -239,7 +242,7 @@ impl<P: Protocol> ReadyResponses<P> {
         }
     }
 
-    /// The next message: as many as wait and fit.
+    /// Takes as many queued responses as fit into one message.
     fn message(&mut self, traffic: &Traffic) -> Option<P::Responses> {
         let (mut bytes, first) = self.responses.pop_front()?;
         let mut responses = vec![first];

@@ -1,8 +1,8 @@
-//! What goes over streams, counted where it leaves and where it arrives.
+//! Traffic counters for multiplexed streams, updated by both the sender and the receiver.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Streams of one kind: those on which requests leave, and those on which they arrive.
+/// The counters for one kind of stream, covering both its client and its server side.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// Counted by the requesting end.
@@ -15,7 +15,7 @@ pub struct Traffic {
     pub answers_received: Flow,
 }
 
-/// One kind of message in one direction.
+/// The counters for one kind of message in one direction.
 #[derive(Debug, Default)]
 pub struct Flow {
     messages: AtomicU64,
@@ -24,30 +24,30 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Counts a message with the given number of requests or answers.
+    /// Counts a message that contains `entries` requests or responses.
     pub(crate) fn message(&self, entries: usize) {
         self.messages.fetch_add(1, Relaxed);
         self.entries.fetch_add(entries as u64, Relaxed);
     }
 
-    /// The same, with its encoded size: the sender counts the bytes, the receiver would only count the same
-    /// again.
+    /// Counts a message and its encoded size. Only senders count bytes, because receivers would count the
+    /// same bytes again.
     pub(crate) fn message_of(&self, entries: usize, bytes: usize) {
         self.message(entries);
         self.bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Messages.
+    /// Returns the number of messages.
     pub fn messages(&self) -> u64 {
         self.messages.load(Relaxed)
     }
 
-    /// Requests or answers in them.
+    /// Returns the number of requests or responses in all messages.
     pub fn entries(&self) -> u64 {
         self.entries.load(Relaxed)
     }
 
-    /// Their encoded bytes; of what was sent only.
+    /// Returns the encoded size of all messages. Always 0 for received messages.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }

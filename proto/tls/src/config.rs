@@ -1,4 +1,5 @@
-//! What all have in common that speak TLS here.
+//! TLS settings shared by clients and nodes, client-side handshakes, and the classification of handshake
+//! errors.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
@@ -21,14 +22,14 @@ use crate::Unusable;
 
 pub(crate) const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// gRPC's protocol. Some clients end a connection on which it was not agreed upon:
+/// Returns the ALPN protocols for gRPC. Some clients close a connection that has not negotiated `h2`:
 /// <https://github.com/grpc/grpc-go/pull/7184>.
 pub(crate) fn protocols() -> Vec<Vec<u8>> {
     vec![b"h2".to_vec()]
 }
 
-/// What costs least comes first: 128 bits are enough, and processors have instructions for SHA-256, but seldom for the SHA-384
-/// that rustls would choose.
+/// Returns the crypto provider, with the cheapest cipher suite first. AES-128 is sufficient, and CPUs
+/// accelerate SHA-256 but rarely SHA-384, which rustls would prefer.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![
@@ -40,7 +41,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// Certificates that are trusted to sign others, be they roots or not.
+/// Builds a trust store from CA certificates, which may be roots or intermediates.
 pub(crate) fn trusted(signers: Vec<CertificateDer<'_>>, file: &str) -> Result<RootCertStore, Unusable> {
     let mut store = RootCertStore::empty();
     for signer in signers {
@@ -49,17 +50,19 @@ pub(crate) fn trusted(signers: Vec<CertificateDer<'_>>, file: &str) -> Result<Ro
     Ok(store)
 }
 
-/// A connection that is resumed checks no certificate: <https://github.com/golang/go/issues/77217>.
+/// Sets ALPN and disables session resumption, because a resumed session skips certificate verification:
+/// <https://github.com/golang/go/issues/77217>.
 pub(crate) fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = protocols();
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
-/// Begins TLS on a connection to who must have a certificate for `host`, a name or an address.
+/// Performs a client TLS handshake, and verifies the server's certificate against `host`, a DNS name or IP
+/// address.
 ///
 /// # Errors
-/// If the other end does not prove that, or the connection breaks.
+/// If verification fails or the connection breaks.
 pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     config: &Arc<ClientConfig>,
     host: &str,
@@ -73,14 +76,15 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         .await
 }
 
-/// As [`connect`], to a server of HTTP/2, and waits for its verdict on the certificate that was shown.
+/// Like [`connect`], but also waits until an HTTP/2 server has accepted or rejected the client certificate.
 ///
-/// In TLS 1.3 a client is ready before the other end has seen its certificate (<https://github.com/rustls/rustls/issues/1707>). What
-/// it sends until then may break the connection before the refusal is read. Such a server speaks first (RFC 9113, section 3.4), so
-/// its first byte is the verdict. Some proxies wait for the client instead: with them the wait ends after `patience`.
+/// In TLS 1.3, the client completes the handshake before the server has verified the client certificate
+/// (<https://github.com/rustls/rustls/issues/1707>). Data sent in that window may break the connection before
+/// the alert is read. An HTTP/2 server sends its preface first (RFC 9113, section 3.4), so its first byte
+/// confirms acceptance. Some proxies wait for the client instead, so the wait is limited to `patience`.
 ///
 /// # Errors
-/// As [`connect`]; [`refusal`] tells what both ends may have against each other.
+/// See [`connect`]. Use [`refusal`] to find out whether either end rejected the other.
 pub async fn connect_judged<S: AsyncRead + AsyncWrite + Unpin>(
     config: &Arc<ClientConfig>,
     host: &str,
@@ -98,22 +102,22 @@ pub async fn connect_judged<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(stream)
 }
 
-/// Why there is no connection, and will be none before somebody changes something. Nothing was done then.
+/// A TLS failure that persists until the configuration changes. No request was executed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The node does not take what this client shows.
+    /// The node rejected the client's certificate.
     #[error("the node refuses this client's certificate: {0}")]
     OfClient(&'static str),
-    /// This client does not take what the node shows.
+    /// The client rejected the node's certificate.
     #[error("the node's certificate is refused: {0}")]
     OfNode(String),
-    /// No answer to this is TLS.
+    /// The node's response is not TLS.
     #[error("the node does not speak TLS")]
     Plaintext,
 }
 
 impl Refusal {
-    /// For programs.
+    /// Returns the machine-readable error reason.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -124,11 +128,11 @@ impl Refusal {
     }
 }
 
-/// What both ends have against each other, if that is why a connection failed.
+/// Returns the TLS rejection in an error's source chain, if there is one.
 pub fn refusal(error: &(dyn Error + 'static)) -> Option<Refusal> {
     let mut next = Some(error);
     while let Some(error) = next {
-        // An I/O error passes over what it holds when it is asked for its source.
+        // `io::Error::source` skips the wrapped error, so use `get_ref`.
         let held = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         if let Some(error) = held.and_then(|held| held.downcast_ref::<rustls::Error>()) {
             return match error {
@@ -143,11 +147,12 @@ pub fn refusal(error: &(dyn Error + 'static)) -> Option<Refusal> {
     None
 }
 
-/// What a server has against a client's certificate, by the alerts that rustls sends (`AlertDescription::from` in its `error.rs`).
+/// Describes why a server rejected the client certificate, given the alert that rustls sent
+/// (`AlertDescription::from` in its `error.rs`).
 fn of_alert(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
-        // The second if both authorities have the same name.
+        // `DecryptError` occurs if the untrusted CA has the same name as a trusted CA.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             "another authority has signed it than those that the cluster trusts"
         }

@@ -1,11 +1,11 @@
-//! The folder by which a client knows the nodes, and they know it:
+//! A client's credentials directory, which authenticates the nodes to the client and the client to the nodes:
 //!
-//! | file | what it holds |
+//! | file | content |
 //! |---|---|
-//! | `ca.crt` | who signs the certificates that nodes show |
-//! | `token` | optional: the client's token, as Kubernetes gives it to a pod |
-//! | `tls.crt`, `tls.key` | optional: the client's certificate, for clients elsewhere |
-//! | `endpoint` | optional: where the nodes are, as `host:port`; several have commas between them |
+//! | `ca.crt` | the CA of the nodes' certificates |
+//! | `token` | optional: the client's service account token, as Kubernetes mounts it in a pod |
+//! | `tls.crt`, `tls.key` | optional: a client certificate, for clients outside Kubernetes |
+//! | `endpoint` | optional: the nodes' addresses, as a comma-separated list of `host:port` |
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -17,7 +17,7 @@ use crate::{
     files::{self, Files},
 };
 
-/// Where pods have it.
+/// The path of the credentials directory in pods.
 pub const FOLDER: &str = "/var/run/dynamo";
 
 const CA: &str = "ca.crt";
@@ -26,7 +26,7 @@ const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 const ENDPOINT: &str = "endpoint";
 
-/// Who a client is, and whom it trusts. Two are equal if their files are.
+/// A client's identity and trusted CAs. Two values are equal if their files are equal.
 #[derive(Clone)]
 pub struct Credentials {
     files: Files,
@@ -36,19 +36,19 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Reads a client's folder.
+    /// Reads a credentials directory.
     ///
     /// # Errors
-    /// If a file is missing, or is not what it should be.
+    /// If a required file is missing, or a file is invalid.
     pub fn read(folder: &Path) -> Result<Self, Unusable> {
         let known = [CA, TOKEN, CERTIFICATE, KEY, ENDPOINT];
         Self::of(files::read(folder, |name| known.contains(&name))?)
     }
 
-    /// From its files.
+    /// Parses credentials from file contents.
     ///
     /// # Errors
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     pub fn of(files: Files) -> Result<Self, Unusable> {
         let trusted = trusted(files::certificates(&files, CA)?, CA)?;
         let config = ClientConfig::builder_with_details(provider(), Arc::new(DefaultTimeProvider))
@@ -81,23 +81,23 @@ impl Credentials {
         })
     }
 
-    /// How to speak TLS with nodes.
+    /// Returns the TLS configuration for connecting to nodes.
     pub fn tls(&self) -> &Arc<ClientConfig> {
         &self.tls
     }
 
-    /// What goes as `authorization` with each call; none without a token.
+    /// Returns the value of the `authorization` header, or `None` if there is no token.
     pub fn authorization(&self) -> Option<String> {
         (!self.token.is_empty()).then(|| format!("Bearer {}", self.token))
     }
 
-    /// Where the nodes are, if the folder says so.
+    /// Returns the addresses in the `endpoint` file. Empty if there is no such file.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 }
 
-/// A file that may be missing.
+/// Returns the trimmed text of an optional file, or an empty string if it is missing.
 fn text(files: &Files, name: &str) -> Result<String, Unusable> {
     let content = files.get(name).map(Vec::as_slice).unwrap_or_default();
     Ok(files::text(name, content)?.trim().to_owned())
@@ -109,7 +109,7 @@ impl PartialEq for Credentials {
     }
 }
 
-/// Nothing secret.
+/// Omits the token and the private key.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials")

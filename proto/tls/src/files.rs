@@ -1,4 +1,4 @@
-//! Folders whose files belong together.
+//! Reads a consistent snapshot of a directory, and parses its PEM and text files.
 
 use std::{
     borrow::Cow,
@@ -12,28 +12,30 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 use crate::Unusable;
 
-/// Files by their names.
+/// File contents by file name.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// Bytes of a file: a Secret has a mebibyte at most, all in all.
+/// The maximum size of a file. A whole Kubernetes Secret is limited to 1 MiB.
 const BYTES_MAX: u64 = 1 << 20;
-/// Where Kubernetes keeps the files of a volume. It writes new ones beside them and exchanges this link, so
-/// what it leads to never changes:
+/// The symlink to the current files of a Kubernetes volume. The kubelet writes updates to a new directory and
+/// swaps the link, so the files in a target directory never change:
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/volume/util/atomic_writer.go>.
 const SWAPPED: &str = "..data";
 
-/// How often a folder is read again that was exchanged meanwhile.
+/// The maximum number of attempts to read a directory that is being swapped concurrently.
 const ATTEMPTS: usize = 5;
 
-/// Reads files of a folder as they stood at one moment; those that are `wanted`, of what there is.
+/// Reads the files in `folder` whose names satisfy `wanted`. For a Kubernetes volume, all files come from the
+/// same version.
 ///
 /// # Errors
-/// If one cannot be read.
+/// If a file cannot be read, or the volume is swapped during every attempt.
 pub fn read(folder: &Path, wanted: impl Fn(&str) -> bool) -> Result<Files, Unusable> {
     let mut version = version_of(folder)?;
     for _ in 0..ATTEMPTS {
         let files = read_all(&version, &wanted);
-        // The files of an old version are removed one after the other, so some may be missing.
+        // Retry if the link was swapped: an old version is deleted file by file, so the result may be
+        // incomplete.
         let now = version_of(folder)?;
         if now == version {
             return files;
@@ -46,7 +48,7 @@ pub fn read(folder: &Path, wanted: impl Fn(&str) -> bool) -> Result<Files, Unusa
     ))
 }
 
-/// Where the files are now.
+/// Returns the directory with the current files: the target of `..data`, or else `folder` itself.
 fn version_of(folder: &Path) -> Result<PathBuf, Unusable> {
     match fs::canonicalize(folder.join(SWAPPED)) {
         Ok(version) => Ok(version),
@@ -82,7 +84,7 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// All certificates of a file; at least one.
+/// Parses all certificates in a PEM file. Fails if there is none.
 pub(crate) fn certificates(files: &Files, name: &str) -> Result<Vec<CertificateDer<'static>>, Unusable> {
     let text = pem(file(files, name)?);
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
@@ -98,9 +100,9 @@ pub(crate) fn certificates(files: &Files, name: &str) -> Result<Vec<CertificateD
 
 pub(crate) fn key(files: &Files, name: &str) -> Result<PrivateKeyDer<'static>, Unusable> {
     let text = pem(file(files, name)?);
-    // The library's error may show a part of what it could not read.
+    // Discard the library's error, because it may quote key material.
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
-        // PKCS #8, and what OpenSSL wrote before (RFC 1421).
+        // Encrypted PKCS #8, and OpenSSL's legacy format (RFC 1421).
         if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
             let why = format!("it has a password; `openssl pkey -in {name} -out FILE` writes it without one");
             return Unusable::new(name, why);
@@ -109,12 +111,13 @@ pub(crate) fn key(files: &Files, name: &str) -> Result<PrivateKeyDer<'static>, U
     })
 }
 
-/// Between its blocks PEM may have comments in any encoding.
+/// Decodes a PEM file, lossily if necessary, because comments between blocks may use any encoding.
 fn pem(content: &[u8]) -> Cow<'_, str> {
     decoded(content).unwrap_or_else(|| String::from_utf8_lossy(content))
 }
 
-/// `kubectl get secret -o yaml` shows files so.
+/// Returns a hint if `text` is base64-encoded PEM, as `kubectl get secret -o yaml` prints it. Returns
+/// `otherwise` if not.
 fn not_pem<'a>(text: &str, otherwise: &'a str) -> &'a str {
     let is_encoded = text.trim_start().starts_with("LS0tLS1CRUdJTi");
     if is_encoded {
@@ -128,7 +131,7 @@ pub(crate) fn text<'a>(name: &str, content: &'a [u8]) -> Result<Cow<'a, str>, Un
     decoded(content).ok_or_else(|| Unusable::new(name, "it is not text"))
 }
 
-/// Text as editors and shells save it: UTF-8, or UTF-16 as that of Windows PowerShell 5.1, each with a byte order mark or without.
+/// Decodes UTF-8 or UTF-16 (which Windows PowerShell 5.1 writes), with or without a byte order mark.
 fn decoded(content: &[u8]) -> Option<Cow<'_, str>> {
     let wide = |unit: fn([u8; 2]) -> u16, content: &[u8]| {
         let (units, rest) = content.as_chunks();
@@ -138,7 +141,7 @@ fn decoded(content: &[u8]) -> Option<Cow<'_, str>> {
     match content {
         [0xff, 0xfe, rest @ ..] => wide(u16::from_le_bytes, rest),
         [0xfe, 0xff, rest @ ..] => wide(u16::from_be_bytes, rest),
-        // All of these files begin with ASCII.
+        // All of these files start with an ASCII character, so a zero byte indicates UTF-16.
         [1..=255, 0, ..] => wide(u16::from_le_bytes, content),
         [0, 1..=255, ..] => wide(u16::from_be_bytes, content),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest).ok().map(Cow::Borrowed),

@@ -1,8 +1,14 @@
-//! How the programs of a cluster prove who they are to each other: certificates, tokens and grants, as files.
+//! File-based TLS and authentication configuration for nodes and clients: certificates, tokens and grants.
 //!
-//! Modules in reading order: [`files`] reads a folder whole; [`nodes`] is the folder that tells the nodes, on
-//! Kubernetes a Secret that the operator writes, and [`Loaded`] what a node makes of it; [`Credentials`] is
-//! the folder of a client. All speak TLS 1.3, and nothing older.
+//! Modules in reading order:
+//!
+//! - [`files`] reads a consistent snapshot of a directory.
+//! - [`nodes`] defines the nodes' security directory, which on Kubernetes is a Secret written by the
+//!   operator.
+//! - [`Loaded`] is the parsed and validated form of that directory.
+//! - [`Credentials`] is a client's credentials directory.
+//!
+//! Only TLS 1.3 is supported.
 #![warn(missing_docs)]
 
 pub mod files;
@@ -21,13 +27,13 @@ pub use loaded::{Loaded, Signer};
 pub use rustls;
 pub use tokio_rustls;
 
-/// Why a folder cannot be used. Nothing secret stands in it.
+/// An error for an unreadable or invalid security or credentials directory. It never contains secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}: {why}")]
 pub struct Unusable {
-    /// A file, or the folder.
+    /// The name of the offending file, or the path of the directory.
     pub file: String,
-    /// What is wrong with it.
+    /// The description of the problem.
     pub why: String,
 }
 

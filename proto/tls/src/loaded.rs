@@ -1,4 +1,5 @@
-//! What a node makes of its folder ([`nodes`](crate::nodes)): checked as a whole, before any of it is used.
+//! Builds a node's TLS configurations from its security directory ([`nodes`](crate::nodes)). All files are
+//! validated together before any of them is used.
 
 use std::{fmt, sync::Arc};
 
@@ -24,38 +25,39 @@ use crate::{
     },
 };
 
-/// A folder that is whole and fits together.
+/// The parsed and validated content of a security directory.
 pub struct Loaded {
-    /// Names it.
+    /// The hash that identifies the directory's content.
     pub revision: String,
-    /// Who may do what.
+    /// The TLS step, token settings and grants.
     pub policy: Policy,
-    /// What the node shows to others of its kind.
+    /// The leaf certificate that the node presents to its peers.
     pub certificate: CertificateDer<'static>,
-    /// For ports that are for everybody: who has no certificate is let in, who has a bad one is not.
+    /// The server configuration for the client and admin ports. A client certificate is optional, but must be
+    /// valid if presented.
     pub everybody: Arc<ServerConfig>,
-    /// For the port of nodes.
+    /// The server configuration for the peer port, which requires a certificate from the peer CA.
     pub peers: Arc<ServerConfig>,
-    /// To speak with other nodes.
+    /// The client configuration for connecting to peers.
     pub dial: Arc<ClientConfig>,
     signs_peers: Arc<dyn ClientCertVerifier>,
     signs_clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-/// Whose certificates somebody signs.
+/// The kind of CA that signed a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signer {
-    /// Of nodes and of the operator.
+    /// The CA of nodes and the operator.
     OfPeers,
-    /// Of clients.
+    /// The CA of clients.
     OfClients,
 }
 
 impl Loaded {
-    /// Takes a folder as it was read; `clock` says when certificates have expired.
+    /// Parses and validates the files of a security directory. `clock` is used to check certificate expiry.
     ///
     /// # Errors
-    /// What does not fit. The others would refuse a node that uses such a folder.
+    /// If a file is missing or invalid, or if peers would reject the node's certificate.
     pub fn new(files: &Files, clock: &Arc<dyn TimeProvider>) -> Result<Self, Unusable> {
         let policy = policy(files)?;
         let chain = files::certificates(files, CERTIFICATE)?;
@@ -105,8 +107,8 @@ impl Loaded {
         })
     }
 
-    /// Who has signed a certificate that somebody has shown; none if nobody who is trusted now, or it has
-    /// expired.
+    /// Verifies a presented certificate chain and returns the kind of its CA. Returns `None` if the CA is not
+    /// trusted or the certificate has expired.
     pub fn signer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<Signer> {
         let (shown, between) = chain.split_first()?;
         let by = |signer: &dyn ClientCertVerifier| signer.verify_client_cert(shown, between, now).is_ok();
@@ -127,7 +129,7 @@ impl fmt::Debug for Loaded {
     }
 }
 
-/// Other nodes must take this certificate at either end of a connection.
+/// Checks that peers would accept the chain both as a client certificate and as a server certificate.
 fn check(
     chain: &[CertificateDer<'_>],
     called: &dyn ClientCertVerifier,
@@ -174,7 +176,8 @@ fn dialled(signers: &Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, Un
     builder.build().map_err(|error| Unusable::new(PEERS_CA, error))
 }
 
-/// rustls refuses a client that names protocols and none of the server's (RFC 7301, 3.2).
+/// The ALPN names of HTTP/1. rustls rejects a client that offers ALPN protocols but none that the server
+/// lists (RFC 7301, 3.2).
 const HTTP_1: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
 
 fn served(
@@ -192,13 +195,14 @@ fn served(
     config
         .alpn_protocols
         .extend(besides_grpc.iter().map(|name| name.to_vec()));
-    // As at the other end: see `without_resumption`.
+    // Disable session resumption on the server too; see `without_resumption`.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
-/// Shows the public certificate to those who ask for a name that it has, and the nodes' own to all others.
+/// Selects the server certificate by SNI: the public certificate if it matches the requested name, and the
+/// nodes' certificate otherwise.
 #[derive(Debug)]
 struct ByName {
     own: Arc<CertifiedKey>,

@@ -1,15 +1,16 @@
-//! The folder that tells nodes how to prove who they are, whom to let in, and who may do what.
+//! The layout of the nodes' security directory, which holds their certificate, the trusted CAs and the
+//! grants.
 //!
-//! It holds these files, and nodes take them over together or not at all:
+//! Nodes load these files atomically:
 //!
-//! | file | what it holds |
+//! | file | content |
 //! |---|---|
 //! | [`POLICY`] | a [`Policy`], as JSON |
-//! | [`STEP`] | optional: the name of the step that counts. Releases that do not know this file take the one in [`POLICY`] |
-//! | [`CERTIFICATE`], [`KEY`] | what every node of the cluster shows; the chain without its root. Valid for `localhost`, too ([`PEER_NAME`]) |
-//! | [`PEERS_CA`] | who signs the certificates of nodes and of the operator; several while one gives way to the next |
-//! | [`CLIENTS_CA`] | optional: the same for certificates of clients |
-//! | [`PUBLIC_CERTIFICATE`], [`PUBLIC_KEY`] | optional: what clients see who ask for one of its names |
+//! | [`STEP`] | optional: the name of a [`TlsStep`], which overrides the step in [`POLICY`]. Older releases ignore this file |
+//! | [`CERTIFICATE`], [`KEY`] | the certificate chain (without the root) and key shared by all nodes. Must also be valid for `localhost` ([`PEER_NAME`]) |
+//! | [`PEERS_CA`] | the CA of node and operator certificates; several CAs during a rotation |
+//! | [`CLIENTS_CA`] | optional: the CAs of client certificates |
+//! | [`PUBLIC_CERTIFICATE`], [`PUBLIC_KEY`] | optional: the certificate for clients that request one of its names with SNI |
 
 use std::collections::BTreeMap;
 
@@ -21,46 +22,47 @@ use crate::{
     files::{self, Files},
 };
 
-/// See the module.
+/// The file that holds the [`Policy`].
 pub const POLICY: &str = "security.json";
-/// See the module.
+/// The optional file that overrides the policy's [`TlsStep`].
 pub const STEP: &str = "step";
-/// See the module.
+/// The file that holds the nodes' certificate chain.
 pub const CERTIFICATE: &str = "tls.crt";
-/// See the module.
+/// The file that holds the nodes' private key.
 pub const KEY: &str = "tls.key";
-/// See the module.
+/// The file that holds the CAs of node and operator certificates.
 pub const PEERS_CA: &str = "ca.crt";
-/// See the module.
+/// The optional file that holds the CAs of client certificates.
 pub const CLIENTS_CA: &str = "clients-ca.crt";
-/// See the module.
+/// The optional file that holds a certificate for public host names.
 pub const PUBLIC_CERTIFICATE: &str = "public.crt";
-/// See the module.
+/// The file that holds the private key for [`PUBLIC_CERTIFICATE`].
 pub const PUBLIC_KEY: &str = "public.key";
 
-/// What a node asks the certificate of another one to be valid for, whatever address it has: addresses are
-/// reused, and all nodes show the same certificate. Only theirs may be valid for it.
+/// The server name against which a node verifies a peer's certificate, regardless of the peer's address.
+/// Addresses are reused, and all nodes present the same certificate. Only the nodes' certificate may be valid
+/// for this name.
 pub const PEER_NAME: &str = "localhost";
 
-/// How far a cluster has come from plaintext to TLS. Nodes go one step at a time, forwards or back, and only
-/// when all of them have taken the last one: so each always understands the others.
+/// A stage in the rolling migration between plaintext and TLS. The cluster moves one step at a time in either
+/// direction, and only after all nodes have completed the previous step, so nodes can always communicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsStep {
-    /// Nodes take both, and speak plaintext to each other.
+    /// Nodes accept TLS and plaintext, and connect to peers in plaintext.
     Accept,
-    /// Nodes take both, and speak TLS to each other.
+    /// Nodes accept TLS and plaintext, and connect to peers with TLS.
     Dial,
-    /// Nodes take plaintext from clients and administrators, and from nobody on the port of nodes.
+    /// Nodes reject plaintext on the peer port, but still accept it from clients and administrators.
     Guard,
-    /// Nodes refuse plaintext.
+    /// Nodes reject plaintext.
     Require,
 }
 
 impl TlsStep {
     const ALL: [Self; 4] = [Self::Accept, Self::Dial, Self::Guard, Self::Require];
 
-    /// As files, nodes and events spell it.
+    /// Returns the name used in files, node status and events.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -71,61 +73,62 @@ impl TlsStep {
         }
     }
 
-    /// The step of this name.
+    /// Parses the name of a step.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|step| step.name() == name)
     }
 }
 
-/// Who may do what.
+/// The security policy: the TLS step, the settings for token verification, and the grants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
-    /// How far the cluster has come.
+    /// The cluster's stage in the migration to TLS.
     pub step: TlsStep,
-    /// What a token must be made for, such as `dynamo.rs/shop/demo`.
+    /// The audience that tokens must have, such as `dynamo.rs/shop/demo`.
     pub audience: String,
-    /// The namespace of service accounts that are named without one.
+    /// The default namespace for service accounts in grants.
     pub namespace: String,
-    /// Who signs tokens, as they name it.
+    /// The issuer (`iss` claim) that tokens must have.
     #[serde(default)]
     pub token_issuer: String,
-    /// The keys that tokens are signed with, as the issuer publishes them (a JSON Web Key Set, RFC 7517).
+    /// The issuer's public signing keys, as a JSON Web Key Set (RFC 7517).
     #[serde(default)]
     pub token_keys: serde_json::Value,
-    /// When the keys were last read from the issuer, in seconds since 1970.
+    /// The time at which the keys were last fetched from the issuer, in Unix seconds.
     #[serde(default)]
     pub token_keys_read_s: u64,
-    /// Rights only add up.
+    /// The grants. They are additive: there are no deny rules.
     pub grants: Vec<Grant>,
 }
 
-/// Rights of one caller, or of everybody. Exactly one of the first three fields is set.
+/// The permissions of one caller or of everyone. Exactly one of `service_account`, `certificate` and
+/// `everyone` must be set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Grant {
-    /// `name`, or `namespace/name`.
+    /// A service account, as `name` or `namespace/name`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_account: Option<String>,
     /// The common name of a client's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Everybody, also without TLS.
+    /// Applies the grant to all callers, including those without TLS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub everyone: bool,
     /// Buckets whose keys and values the caller may read: a name, a prefix such as `team-*`, or `*` for all.
     pub read: Vec<String>,
-    /// Buckets that the caller may put, update and delete in.
+    /// Buckets in which the caller may put, update and delete keys.
     pub write: Vec<String>,
-    /// Buckets whose policy the caller may set; with `*` all that administrators do.
+    /// Buckets whose policy the caller may set. `*` also allows all cluster administration.
     pub admin: Vec<String>,
 }
 
-/// Reads who may do what.
+/// Parses the policy from [`POLICY`], and applies the override in [`STEP`] if that file exists.
 ///
 /// # Errors
-/// If that cannot be read.
+/// If the policy file is missing, or either file is invalid.
 pub fn policy(files: &Files) -> Result<Policy, Unusable> {
     let text = files::text(POLICY, files::file(files, POLICY)?)?;
     let policy = serde_json::from_str(&text);
@@ -138,11 +141,13 @@ pub fn policy(files: &Files) -> Result<Policy, Unusable> {
     Ok(policy)
 }
 
-/// The files that [`policy`] reads. Releases that do not know the step `guard` take `dial` for it, which understands all that it
-/// does: they would not start with a word that they do not know.
+/// Serializes a policy into the files that [`policy`] reads.
+///
+/// Older releases fail to start on an unknown step, so `guard` is written to [`STEP`], and [`POLICY`] gets
+/// `dial`, which is compatible with `guard`.
 ///
 /// # Errors
-/// If it cannot be written as JSON.
+/// If the policy cannot be serialized as JSON.
 pub fn policy_files(policy: &Policy) -> serde_json::Result<Files> {
     let mut files = Files::new();
     let mut told = policy.clone();
@@ -154,8 +159,8 @@ pub fn policy_files(policy: &Policy) -> serde_json::Result<Files> {
     Ok(files)
 }
 
-/// What names a folder's content: the same for the operator, who writes it, and for the nodes, who report what
-/// they have taken over.
+/// Returns a hash that identifies a directory's content. The operator computes it for the files that it
+/// writes, and nodes report it for the files that they have loaded.
 #[must_use]
 pub fn revision(files: &BTreeMap<String, Vec<u8>>) -> String {
     let mut digest = Sha256::new();
@@ -201,7 +206,7 @@ mod tests {
             assert_eq!(policy(&files).unwrap(), written);
             let older: serde_json::Value = serde_json::from_slice(&files[POLICY]).unwrap();
             assert_eq!(older["step"], told);
-            // As people write it.
+            // A hand-written file ends with a newline.
             files.insert(STEP.to_owned(), format!("{step}\n").into());
             assert_eq!(policy(&files).unwrap(), written);
         }

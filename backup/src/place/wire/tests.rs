@@ -1,4 +1,5 @@
-//! Small servers that refuse as real ones do. Each error has to come at once, with its own advice.
+//! Tests against mock servers that imitate real failures. Each error must be returned immediately, with a
+//! specific hint.
 
 use std::{
     net::SocketAddr,
@@ -21,7 +22,7 @@ use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
 use super::*;
 use crate::{Error, Kind};
 
-/// The library alone would go on for minutes.
+/// Time limit for failing fast. `object_store` alone would retry for minutes.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 fn store(endpoint: &str) -> AmazonS3 {
@@ -37,7 +38,7 @@ fn store(endpoint: &str) -> AmazonS3 {
         .unwrap()
 }
 
-/// What a listing comes to.
+/// Lists the bucket at `endpoint` and returns the resulting error.
 async fn list(endpoint: String) -> Error {
     let store = store(&endpoint);
     let listed = tokio::time::timeout(AT_ONCE, store.list(None).try_collect::<Vec<_>>()).await;
@@ -56,7 +57,7 @@ async fn answer(mut line: impl AsyncRead + AsyncWrite + Unpin, text: &str) {
             Ok(0) | Err(_) => return,
             Ok(read) => request.extend_from_slice(&part[..read]),
         }
-        // What begins like TLS is no request, which servers say at once.
+        // A TLS handshake is not an HTTP request, and real servers reject it immediately.
         if request[0] == 22 {
             break;
         }
@@ -65,7 +66,7 @@ async fn answer(mut line: impl AsyncRead + AsyncWrite + Unpin, text: &str) {
     let _ = line.shutdown().await;
 }
 
-/// Serves each connection.
+/// Starts a server that runs `serve` for each connection.
 async fn start<F>(serve: impl Fn(TcpStream) -> F + Send + 'static) -> SocketAddr
 where
     F: Future<Output = ()> + Send + 'static,
@@ -93,7 +94,7 @@ fn response(status: &str, headers: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
 }
 
-/// As S3, Azure and Google have it.
+/// Builds an XML error body in the format of S3, Azure and Google.
 fn xml(code: &str, more: &str) -> String {
     format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>Told.</Message>{more}</Error>")
 }
@@ -203,7 +204,7 @@ async fn a_server_that_has_answered_is_asked_again() {
     }
 }
 
-/// A server with a certificate of its own.
+/// Starts a TLS server with a self-signed certificate.
 async fn with_tls(is_ca: bool) -> SocketAddr {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -219,7 +220,7 @@ async fn with_tls(is_ca: bool) -> SocketAddr {
     start(move |line| {
         let acceptor = acceptor.clone();
         async move {
-            // Some servers do not answer what is not TLS.
+            // Some TLS servers close non-TLS connections without a response.
             let mut first = [0];
             if line.peek(&mut first).await.is_ok()
                 && first == [22]
@@ -237,7 +238,7 @@ async fn tls_that_does_not_come_about_is_told_at_once() {
     let unknown = with_tls(false).await;
     let own = with_tls(true).await;
     let plain = saying(response("400 Bad Request", "", "what?")).await;
-    // What servers with TLS may say to others: an alert.
+    // Some TLS servers respond to non-TLS clients with a TLS alert.
     let alert = saying("\u{15}\u{3}\u{3}\0\u{2}\u{2}\n".to_owned()).await;
     for (endpoint, hint) in [
         (format!("https://{unknown}"), "SSL_CERT_FILE"),

@@ -1,4 +1,4 @@
-//! Changes of the ring: members join and leave.
+//! Ring transitions: adds and removes members.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use dynamo_proto::admin::{
 use tokio::time::sleep;
 use tonic::{Code, transport::Channel};
 
-/// Between two looks at a change under way.
+/// Polling interval during a transition.
 const LOOK: Duration = Duration::from_millis(50);
-/// For a ring that has just begun, or just changed, to take the next change.
+/// Timeout for a newly created or just changed ring to accept the next change.
 const COMMIT_LIMIT: Duration = Duration::from_mins(1);
-/// For a change. It waits for the data to move, at the pace that background work is given.
+/// Timeout for a transition, whose data transfer is throttled as background work.
 const CHANGE_LIMIT: Duration = Duration::from_hours(1);
 
 /// Plans and proposes a ring of the first `members` nodes; [`changed`] waits for it.
@@ -42,7 +42,7 @@ pub(crate) async fn commit(ring: &LocalRing, members: usize) -> Result<PlanRespo
         };
         match admin.commit(committing).await {
             Ok(_) => return Ok(plan),
-            // Members have still to meet, or to take note of the change before.
+            // The members have not all discovered each other, or have not yet seen the previous change.
             Err(status) if status.code() == Code::FailedPrecondition && began.elapsed() < COMMIT_LIMIT => {
                 sleep(LOOK).await;
             }
@@ -51,7 +51,7 @@ pub(crate) async fn commit(ring: &LocalRing, members: usize) -> Result<PlanRespo
     }
 }
 
-/// Waits until the first `members` nodes serve by the planned ring alone.
+/// Waits until the first `members` nodes use only the planned ring.
 pub(crate) async fn changed(ring: &LocalRing, members: usize, plan: &PlanResponse) -> Result<()> {
     let began = Instant::now();
     for number in 0..members {
@@ -73,7 +73,7 @@ async fn has_changed(ring: &LocalRing, number: usize, from_epoch: u64) -> Result
     Ok(at.next_epoch == 0 && at.base_epoch > from_epoch)
 }
 
-/// Hints that all nodes keep.
+/// Returns the total number of hints on all nodes.
 pub(crate) async fn hints(ring: &LocalRing) -> Result<u64> {
     let mut hints = 0;
     for node in ring.nodes() {

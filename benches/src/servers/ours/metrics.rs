@@ -1,4 +1,4 @@
-//! What nodes count themselves: their `/metrics`.
+//! Scrapes the nodes' `/metrics` endpoints.
 
 use std::net::SocketAddr;
 
@@ -9,12 +9,12 @@ use tokio::{
     net::TcpStream,
 };
 
-/// The metrics of all nodes at one moment.
+/// A snapshot of all nodes' metrics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Metrics(Vec<String>);
 
 impl Metrics {
-    /// Asks every node.
+    /// Scrapes every node.
     pub(crate) async fn read(ring: &LocalRing) -> Result<Self> {
         let mut pages = Vec::new();
         for node in ring.nodes() {
@@ -24,12 +24,13 @@ impl Metrics {
         Ok(Self(pages))
     }
 
-    /// The sum of a metric over all nodes and over all series with this label, or part of one; 0 if there are none yet.
+    /// Sums a metric over all nodes and all series whose labels contain the substring `label`. Returns 0 if
+    /// no series matches.
     pub(crate) fn sum(&self, name: &str, label: &str) -> f64 {
         self.0.iter().map(|page| sum(page, name, label)).sum()
     }
 
-    /// How much a counter has grown from `self` to `later`.
+    /// Returns the increase of a counter from `self` to `later`.
     pub(crate) fn growth(&self, later: &Self, name: &str, label: &str) -> f64 {
         later.sum(name, label) - self.sum(name, label)
     }
@@ -37,7 +38,7 @@ impl Metrics {
 
 async fn page(address: SocketAddr) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    // 1.0, so that the body comes in one piece.
+    // HTTP/1.0 avoids chunked encoding.
     let request = format!("GET /metrics HTTP/1.0\r\nhost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
@@ -55,7 +56,7 @@ fn sum(page: &str, name: &str, label: &str) -> f64 {
         let named = rest.is_empty() || rest.starts_with('{');
         (named && rest.contains(label)).then(|| value.parse::<f64>().ok())?
     };
-    // Not `sum`, which makes a negative zero of nothing.
+    // `sum` would return negative zero for an empty iterator.
     page.lines().filter_map(of_series).fold(0.0, |all, one| all + one)
 }
 

@@ -1,5 +1,5 @@
-//! hints, exchanges, repair, finish-upgrade, tasks, bucket, locate: what keeps replicas whole, and how to
-//! look at it.
+//! Arguments of the repair and maintenance commands: `hints`, `exchanges`, `repair`, `accept-loss`,
+//! `salvage`, `finish-upgrade`, `tasks`, `bucket` and `locate`.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use clap::{Args, Subcommand, ValueEnum};
 use super::Key;
 use crate::values;
 
-/// Show the hints that nodes keep for members they could not reach
+/// Show the hinted handoff backlog
 ///
-/// A hint is a write that a node keeps for another member. The node delivers it as soon as that member
-/// answers.
+/// A hint is a write that a node stores on behalf of an unreachable member. The node delivers it as soon as
+/// that member is reachable again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -19,14 +19,15 @@ Examples:
   dynamoctl hints --all                     # asks every member itself
   dynamoctl hints --all --output json | jq '[.nodes[].hints[].hints] | add'")]
 pub(crate) struct Hints {
-    /// Ask every member that the node knows, each at its own admin address
+    /// Query every member known to the node, each at its own admin address
     #[arg(long)]
     pub(crate) all: bool,
 }
 
-/// Show when a node last compared its partitions with the other replicas
+/// Show when a node last ran anti-entropy with the other replicas of its partitions
 ///
-/// An exchange compares the Merkle trees of two replicas, and copies the keys that differ in both directions.
+/// An anti-entropy exchange compares the Merkle trees of two replicas, and copies the keys that differ in
+/// both directions.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,7 +35,7 @@ Examples:
   dynamoctl exchanges --partitions          # every partition
   dynamoctl exchanges --all --output json")]
 pub(crate) struct Exchanges {
-    /// Ask every member that the node knows, each at its own admin address
+    /// Query every member known to the node, each at its own admin address
     #[arg(long)]
     pub(crate) all: bool,
     /// List every partition
@@ -42,10 +43,10 @@ pub(crate) struct Exchanges {
     pub(crate) partitions: bool,
 }
 
-/// Compare and repair the replicas of a partition now
+/// Run anti-entropy repair on a partition now
 ///
-/// The first primary of the partition that can be reached compares its copy with those of the other
-/// primaries. Keys that differ are copied in both directions.
+/// The first reachable primary of the partition compares its replica with those of the other primaries. Keys
+/// that differ are copied in both directions.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -54,18 +55,18 @@ Examples:
   dynamoctl repair --key 17                 # the partition of the key \"17\"
   dynamoctl repair 17 --timeout 5m")]
 pub(crate) struct Repair {
-    /// Number of the partition, or a key in it
+    /// Partition number, or a key in the partition
     #[arg(value_name = "PARTITION|KEY")]
     pub(crate) target: String,
-    /// The argument is a key, even if it looks like a number
+    /// Treat the argument as a key, even if it looks like a number
     #[arg(long)]
     pub(crate) key: bool,
-    /// The argument is a key in hexadecimal digits
+    /// Treat the argument as a hexadecimal key
     #[arg(long)]
     pub(crate) hex: bool,
 }
 
-/// Let a node that lost data answer reads again, although no member can give the data back
+/// Accept the loss of data that no member can recover, so that the affected partitions serve reads again
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -77,7 +78,7 @@ they cannot, because they are gone for good or have lost the data as well. It ac
 you ask: each member first takes what all others have that answer. What none of them has is lost, also acknowledged writes.
 `dynamoctl status` counts the partitions that wait in its column SUSPECT.")]
 pub(crate) struct AcceptLoss {
-    /// Numbers of the partitions [default: all]
+    /// Partition numbers [default: all]
     #[arg(value_name = "PARTITION")]
     pub(crate) partitions: Vec<u32>,
     /// Confirm that acknowledged writes may be lost
@@ -85,7 +86,7 @@ pub(crate) struct AcceptLoss {
     pub(crate) yes: bool,
 }
 
-/// Merge the records of a store that a node has set aside back into the cluster
+/// Merge the records of a quarantined (set-aside) store back into the cluster
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -101,16 +102,16 @@ pub(crate) struct Salvage {
     /// Directory of the store in the node's data directory, such as set-aside-1
     #[arg(value_name = "STORE")]
     pub(crate) store: String,
-    /// Merge the records, although deleted values may come back
+    /// Merge the records, even though deleted values may reappear
     #[arg(long)]
     pub(crate) yes: bool,
 }
 
-/// Finish an upgrade: from then on no node can go back to an older release
+/// Finalize an upgrade, after which no node can be downgraded
 ///
-/// Before that, every node can go back to the previous release and keep its data. Afterwards the cluster may
-/// write formats that older releases cannot read, and it refuses nodes that run an older release. This cannot
-/// be undone.
+/// Until the upgrade is finalized, every node can be rolled back to the previous release and keep its data.
+/// Afterwards the cluster may write formats that older releases cannot read, and it rejects nodes that run an
+/// older release. This cannot be undone.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -119,7 +120,7 @@ Examples:
 
 The command is refused while a member runs an older release or does not answer.")]
 pub(crate) struct FinishUpgrade {
-    /// Finish the upgrade: no node can go back to an older release
+    /// Finalize the upgrade; no node can be downgraded afterwards
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -133,7 +134,7 @@ Examples:
   dynamoctl tasks pause exchange
   dynamoctl tasks resume exchange --all")]
 pub(crate) struct Tasks {
-    /// Ask every member that the node knows, each at its own admin address
+    /// Apply to every member known to the node, each at its own admin address
     #[arg(long, global = true)]
     pub(crate) all: bool,
     #[command(subcommand)]
@@ -148,7 +149,8 @@ Examples:
   dynamoctl tasks pause exchange
   dynamoctl tasks pause hints --all")]
     Pause {
-        /// Name of the task: hints, exchange, recovery, reap or rebuild
+        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, reap (tombstone garbage
+        /// collection) or rebuild
         name: String,
     },
     /// Resume a paused task
@@ -156,12 +158,13 @@ Examples:
 Examples:
   dynamoctl tasks resume exchange")]
     Resume {
-        /// Name of the task: hints, exchange, recovery, reap or rebuild
+        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, reap (tombstone garbage
+        /// collection) or rebuild
         name: String,
     },
 }
 
-/// Show buckets with their sizes, set or delete the policy of a bucket, or delete all its keys
+/// Manage buckets: list them, set or delete a policy, or delete all keys
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -179,7 +182,7 @@ pub(crate) struct Bucket {
 pub(crate) enum BucketAction {
     Set(BucketSet),
     Ensure(BucketEnsure),
-    /// List every bucket with its policy, its number of keys, and the size of one copy of them
+    /// List every bucket with its policy, key count and data size before replication
     #[command(after_help = "\
 Examples:
   dynamoctl bucket list
@@ -188,7 +191,7 @@ Examples:
 
 To count the keys, the nodes read every record once. That takes about a second for each million records.")]
     List {
-        /// List only the buckets that have a policy of their own, and count nothing
+        /// List only buckets that have an explicit policy, without counting keys
         #[arg(long)]
         no_count: bool,
     },
@@ -196,11 +199,12 @@ To count the keys, the nodes read every record once. That takes about a second f
     DeletePolicy(BucketDeletePolicy),
 }
 
-/// Delete all keys of a bucket, after asking
+/// Delete all keys in a bucket, after confirmation
 ///
-/// The command deletes the keys that it has listed. What is written meanwhile or later stays, and so does the
-/// bucket's policy, which `dynamoctl bucket delete-policy` deletes. The disk space is free again once every
-/// member has agreed to the removal. `dynamoctl bucket list` shows how much space the deleted keys still take.
+/// The command lists the keys and deletes the ones it listed. Concurrent and later writes are kept. So is the
+/// bucket's policy; use `dynamoctl bucket delete-policy` to delete it. Disk space is reclaimed by tombstone
+/// garbage collection, which needs the agreement of every member. `dynamoctl bucket list` shows how much
+/// space the deleted keys still use.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -209,7 +213,7 @@ Examples:
 pub(crate) struct BucketDrop {
     /// Name of the bucket
     pub(crate) name: String,
-    /// Delete the keys without asking
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -245,19 +249,19 @@ Examples:
 pub(crate) struct BucketEnsure {
     /// Name of the bucket: 1 to 63 characters of a-z, 0-9 and -
     pub(crate) name: String,
-    /// What happens to concurrent writes of a key
+    /// Conflict resolution rule for concurrent writes to a key
     #[arg(long, value_enum)]
     pub(crate) conflict: Conflict,
-    /// Time after which values without their own TTL count as deleted, such as 30s, 1h or 7d; or never
+    /// Default TTL for values without their own, such as 30s, 1h or 7d; or never
     #[arg(long, value_name = "DURATION", value_parser = values::ttl_or_never, default_value = "never")]
     pub(crate) ttl: values::Ttl,
 }
 
-/// Set the policy of a bucket; options that you leave out stay as they are
+/// Set a bucket's policy; omitted options keep their current values
 ///
-/// When the command returns, every node that can be reached uses the new policy. Stored values keep their
-/// type: if you make a bucket hold counters, a get still shows its plain values as plain values, and the
-/// other way round.
+/// When the command returns, every reachable node uses the new policy. Stored values keep their type: if you
+/// switch a bucket to counters, a get still returns its existing plain values as plain values, and vice
+/// versa.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -268,22 +272,22 @@ Examples:
 pub(crate) struct BucketSet {
     /// Name of the bucket: 1 to 63 characters of a-z, 0-9 and -
     pub(crate) name: String,
-    /// What happens to concurrent writes of a key
+    /// Conflict resolution rule for concurrent writes to a key
     #[arg(long, value_enum)]
     pub(crate) conflict: Option<Conflict>,
-    /// When a read repairs replicas that are out of date
+    /// When read repair updates stale replicas
     #[arg(long, value_enum)]
     pub(crate) read_repair: Option<ReadRepair>,
-    /// Time after which values without their own TTL count as deleted, such as 30s, 1h or 7d; or never
+    /// Default TTL for values without their own, such as 30s, 1h or 7d; or never
     #[arg(long, value_name = "DURATION", value_parser = values::ttl_or_never)]
     pub(crate) ttl: Option<values::Ttl>,
-    /// N: number of replicas of every key; 0: as many as the ring says
+    /// N: number of replicas of each key; 0 uses the ring's replication factor
     #[arg(long, short)]
     pub(crate) n: Option<u32>,
-    /// R: replicas that must answer a read; 0: as the nodes are configured
+    /// R: replicas that must respond to a read; 0 uses the nodes' configured default
     #[arg(long, short)]
     pub(crate) r: Option<u32>,
-    /// W: replicas that must accept a write; 0: as the nodes are configured
+    /// W: replicas that must acknowledge a write; 0 uses the nodes' configured default
     #[arg(long, short)]
     pub(crate) w: Option<u32>,
 }
@@ -292,34 +296,34 @@ pub(crate) struct BucketSet {
 pub(crate) enum Conflict {
     /// All values are kept as siblings, for the client to merge
     Siblings,
-    /// The last write wins, by the clocks of the nodes
+    /// Last write wins, using the nodes' clocks
     Lww,
-    /// Values are counters, and all changes add up
+    /// Values are counters; concurrent increments are summed
     Counter,
-    /// Values are sets, and an addition wins over a concurrent removal
+    /// Values are sets; an add wins over a concurrent removal
     Set,
-    /// Values are maps, whose fields have data types that merge by themselves
+    /// Values are maps; each field is a data type that merges automatically
     Map,
-    /// Values are flags, and enabling wins over a concurrent disabling
+    /// Values are flags; an enable wins over a concurrent disable
     Flag,
-    /// Values are registers, and the last write wins, by the clocks of the nodes
+    /// Values are registers; last write wins, using the nodes' clocks
     Register,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ReadRepair {
-    /// After the reply to the client
+    /// After responding to the client
     Async,
-    /// Before the reply to the client
+    /// Before responding to the client
     Blocking,
-    /// Never; the comparison of replicas in the background still repairs them
+    /// Never; background anti-entropy still repairs the replicas
     Off,
 }
 
 /// Search the members for copies of a key: primaries, hints and strays
 ///
-/// The request goes from member to member, to each one only once, and the answers come back the same way. A
-/// stray is a copy on a member that is not among the key's primaries.
+/// The request is forwarded from member to member and visits each at most once. Responses return along the
+/// same path. A stray is a copy on a member that is not one of the key's primaries.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -328,12 +332,12 @@ Examples:
 pub(crate) struct Locate {
     #[command(flatten)]
     pub(crate) key: Key,
-    /// Maximum number of hops that the request travels
+    /// Maximum number of forwarding hops
     #[arg(long, default_value_t = 3, value_name = "HOPS", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) ttl: u32,
 }
 
-/// A time to live, to the millisecond; zero: none.
+/// Converts a TTL to milliseconds. Returns 0 for no expiry.
 pub(crate) fn ttl_ms(ttl: values::Ttl) -> u64 {
     let ms = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     ttl.0.map_or(0, ms)

@@ -1,4 +1,4 @@
-//! backup: copies of a whole cluster, outside of it.
+//! Arguments of `backup`, which copies a whole cluster to external storage and restores it.
 
 use std::time::Duration;
 
@@ -6,14 +6,15 @@ use clap::{Args, Subcommand};
 
 use crate::values;
 
-/// Back up the whole cluster, and restore it
+/// Back up and restore the cluster
 ///
-/// A PLACE is a directory, s3://BUCKET/PATH for S3 and its like, gs://BUCKET/PATH for Google or az://CONTAINER/PATH
-/// for Azure. A BACKUP is a place and a number, such as s3://acme/demo/42, or s3://acme/demo/latest for the newest
-/// complete one. Credentials come from the environment, as in AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and
+/// A PLACE is a backup destination: a directory, s3://BUCKET/PATH for S3-compatible storage, gs://BUCKET/PATH
+/// for Google Cloud Storage or az://CONTAINER/PATH for Azure. A BACKUP is a destination followed by a backup
+/// number, such as s3://acme/demo/42, or s3://acme/demo/latest for the newest complete backup. Credentials
+/// come from environment variables such as AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and
 /// AWS_SECRET_ACCESS_KEY.
 ///
-/// The command speaks with all members itself, at the admin addresses that they announce.
+/// The command connects directly to every member, at its advertised admin address.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -36,19 +37,20 @@ pub(crate) enum BackupAction {
     Delete(BackupDelete),
 }
 
-/// How a place is reached.
+/// Authentication options for a backup destination.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Credentials {
-    /// Without credentials in the environment, use those of this machine or pod
+    /// Use the cloud identity of this machine or pod if the environment has no credentials
     #[arg(long)]
     pub(crate) identity: bool,
 }
 
-/// Write a backup of all buckets
+/// Back up all buckets
 ///
-/// Only what has changed since the last backup of the same place is written. Clients read and write meanwhile. The
-/// backup has everything that was acknowledged before it began. If members did not answer, what only they had
-/// acknowledged is missing, and `list` names them.
+/// Backups are incremental: only the changes since the last backup in the same destination are written. The
+/// cluster keeps serving reads and writes. The backup contains every write that was acknowledged before it
+/// started. If members did not respond, writes that only they acknowledged are missing, and `list` shows
+/// those members.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -56,121 +58,123 @@ Examples:
   dynamoctl backup create s3://acme/demo --keep 14
   dynamoctl backup create s3://acme/demo --resume 7f3a91bc")]
 pub(crate) struct BackupCreate {
-    /// Where the backups are
+    /// Backup destination: a directory, or an s3://, gs:// or az:// URL
     #[arg(value_name = "PLACE")]
     pub(crate) place: String,
-    /// Then delete older backups of this cluster, but for so many complete ones
+    /// After the backup, delete this cluster's backups that are older than its newest NUMBER complete ones
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep: Option<u64>,
-    /// Go on with a backup that was interrupted; the error message named it
+    /// Resume an interrupted backup, using the id from its error message
     #[arg(long, value_name = "ID")]
     pub(crate) resume: Option<String>,
-    /// Parts of the data under way at a time
+    /// Number of slices of the data to back up concurrently
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub(crate) concurrency: u32,
-    /// How long to keep trying while no node that has some data answers
+    /// How long to keep retrying while no replica of a partition responds
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "2m")]
     pub(crate) give_up_after: Duration,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }
 
-/// List the backups in a place
+/// List the backups in a destination
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl backup list /mnt/backups")]
 pub(crate) struct BackupList {
-    /// Where the backups are
+    /// Backup destination: a directory, or an s3://, gs:// or az:// URL
     #[arg(value_name = "PLACE")]
     pub(crate) place: String,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }
 
-/// Read all of a backup, and check it
+/// Read a whole backup and verify its integrity
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl backup verify /mnt/backups/latest")]
 pub(crate) struct BackupVerify {
-    /// Which backup
+    /// Backup to verify: PLACE/NUMBER or PLACE/latest
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }
 
-/// Restore a backup into a new cluster, or one bucket into any
+/// Restore a backup into a new cluster, or a single bucket into any cluster
 ///
-/// The whole backup goes into a cluster without data, whatever its members, zones, partitions and replicas. It takes
-/// writes at once, and answers reads when everything is there. If the command is interrupted, run it again: it goes on
-/// with the same backup, also if there is a later one by now. `dynamoctl backup cancel-restore` gives it up.
+/// A full restore needs an empty cluster, which may have different members, zones, partitions and replicas.
+/// The cluster accepts writes immediately, and serves reads once the restore is complete. If the command is
+/// interrupted, run it again: it resumes with the same backup, even if a newer one exists by then. `dynamoctl
+/// backup cancel-restore` cancels the restore.
 ///
-/// If files of the backup are damaged or missing, everything else is restored. The command names them, and fails.
+/// If backup files are corrupt or missing, the command restores everything else, lists those files, and
+/// fails.
 ///
-/// With --only, one bucket comes back into a running cluster, by default only the keys that are not there.
+/// With --only, one bucket is restored into a running cluster. By default, existing keys are left unchanged.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl backup restore s3://acme/demo/latest
   dynamoctl backup restore /mnt/backups/42 --only carts --prefix user-7 --into carts-old")]
 pub(crate) struct BackupRestore {
-    /// Which backup
+    /// Backup to restore: PLACE/NUMBER or PLACE/latest
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
-    /// Restore this bucket alone, into a cluster that may have data
+    /// Restore only this bucket; the cluster does not have to be empty
     #[arg(long, value_name = "BUCKET")]
     pub(crate) only: Option<String>,
-    /// Only keys that begin with this text
+    /// Restore only keys with this prefix
     #[arg(long, requires = "only", default_value = "")]
     pub(crate) prefix: String,
-    /// Put them into another bucket
+    /// Restore the keys into a different bucket
     #[arg(long, requires = "only", value_name = "BUCKET")]
     pub(crate) into: Option<String>,
-    /// Also replace the values of keys that are there
+    /// Also overwrite existing keys
     #[arg(long, requires = "only")]
     pub(crate) replace: bool,
-    /// Give up the restore of another backup that has begun here, and restore this one in its place
+    /// Cancel an unfinished restore of another backup, and restore this backup instead
     #[arg(long, conflicts_with = "only")]
     pub(crate) instead: bool,
-    /// How long to keep trying while the cluster takes nothing
+    /// How long to keep retrying while the cluster accepts no data
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "2m")]
     pub(crate) give_up_after: Duration,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }
 
-/// Give up the restore of a whole backup, and let the cluster answer reads without it
+/// Cancel a full restore, so that the cluster serves reads without the backup
 ///
-/// What the backup has brought so far is removed, and what clients have written meanwhile stays. If the command is
-/// interrupted, run it again. To restore another backup in its place, use `dynamoctl backup restore --instead`.
+/// The data restored so far is removed. Data that clients wrote during the restore is kept. If the command is
+/// interrupted, run it again. To restore a different backup, use `dynamoctl backup restore --instead`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl backup cancel-restore")]
 pub(crate) struct BackupCancelRestore {
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
-    /// How long to keep trying while a member does not answer
+    /// How long to keep retrying while a member does not respond
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "2m")]
     pub(crate) give_up_after: Duration,
 }
 
 /// Delete a backup
 ///
-/// Files that other backups need stay. While somebody writes or reads a backup in the same place, all files stay; the
-/// next deletion removes them.
+/// Files shared with other backups are kept. If a backup in the same destination is being written or read,
+/// all files are kept, and the next deletion removes them.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl backup delete /mnt/backups/40")]
 pub(crate) struct BackupDelete {
-    /// Which backup
+    /// Backup to delete: PLACE/NUMBER
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]

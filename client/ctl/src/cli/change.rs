@@ -1,14 +1,15 @@
-//! change: the ring as it shall be, planned, committed and watched.
+//! Arguments of `change`, which plans, commits and monitors ring changes.
 
 use clap::{Args, Subcommand};
 use dynamo_core::{ring::WEIGHT_MAX, types::MemberId};
 
-/// Change the members, weights, zones or partitions of the ring
+/// Change the ring: add, remove or replace members, or change weights, zones or partitions
 ///
-/// `plan` shows what a change would move, `commit` starts the change, and `status` shows how far it is. After
-/// a commit the members carry out the change by themselves, and serve requests all the time. They take three
-/// steps: known (all have heard of the new ring), synced (each has its data), reading (all read from the new
-/// ring). Until the last member reads from the new ring, another commit can replace the change.
+/// `plan` previews the data movement, `commit` starts the change, and `status` shows its progress. After a
+/// commit, the members rebalance on their own and keep serving requests. A change has three steps: known
+/// (every member has received the new ring), synced (every member has its data), and reading (every member
+/// reads from the new ring). Until the last member reads from the new ring, another commit can supersede the
+/// change.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,7 +28,7 @@ pub(crate) enum ChangeAction {
     Status(ChangeStatus),
 }
 
-/// Show what a change would move, without changing anything
+/// Preview the data movement of a change, without applying it
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,10 +44,10 @@ pub(crate) struct ChangePlan {
     pub(crate) differences: Differences,
 }
 
-/// Start a change: show its plan, ask, and propose the new ring
+/// Start a change: show the plan, ask for confirmation, and propose the new ring
 ///
-/// With --epoch and --hash, the command commits exactly what `change plan` showed, or nothing, and does not
-/// ask. You can safely repeat such a commit.
+/// With --epoch and --hash, the command commits exactly the ring that `change plan` showed, or fails, and
+/// does not prompt. Such a commit is idempotent.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -56,21 +57,21 @@ Examples:
 pub(crate) struct ChangeCommit {
     #[command(flatten)]
     pub(crate) differences: Differences,
-    /// Commit without asking
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Epoch that the plan begins from, as `change plan` prints it
+    /// Ring epoch that the plan is based on, as printed by `change plan`
     #[arg(long, value_name = "EPOCH", requires = "hash")]
     pub(crate) epoch: Option<u64>,
-    /// Hash of the new ring, as `change plan` prints it
+    /// Hash of the new ring, as printed by `change plan`
     #[arg(long, value_name = "HASH", requires = "epoch", value_parser = hash)]
     pub(crate) hash: Option<u64>,
-    /// Show the progress, and return when all members read from the new ring
+    /// Show progress, and wait until all members read from the new ring
     #[arg(long)]
     pub(crate) wait: bool,
 }
 
-/// Show how far a change is, as one node sees it
+/// Show the progress of a change, as seen by one node
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -78,74 +79,74 @@ Examples:
   dynamoctl change status --watch                       # ends when no change is under way
   dynamoctl change status --output json | jq -r .step")]
 pub(crate) struct ChangeStatus {
-    /// Show the progress, and return when no change is under way
+    /// Show progress, and wait until no change is in progress
     #[arg(long)]
     pub(crate) watch: bool,
 }
 
-/// In what the ring shall differ from the newest one.
+/// The requested changes, relative to the newest ring.
 #[derive(Debug, Default, Clone, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Differences {
-    /// Add a member that has joined before; repeatable
+    /// Add a member that has already joined (see `join`); repeatable
     ///
-    /// Without ZONE the member's own zone counts, and without WEIGHT its weight is 1.
+    /// ZONE defaults to the member's own zone, and WEIGHT to 1.
     #[arg(long, value_name = "MEMBER[:ZONE[:WEIGHT]]", value_parser = added)]
     pub(crate) add: Vec<Added>,
-    /// Remove a member; it leaves once others hold its data; repeatable
+    /// Decommission a member; it leaves once other members have its data; repeatable
     #[arg(long, value_name = "MEMBER", value_parser = member)]
     pub(crate) remove: Vec<String>,
-    /// Remove a member that is gone for good; repeatable
+    /// Remove a member that is permanently lost; repeatable
     ///
-    /// The other members do not wait for it. Data that only this member held are lost.
+    /// The other members do not wait for it. Data that was stored only on this member is lost.
     #[arg(long, value_name = "MEMBER", value_parser = member)]
     pub(crate) dead: Vec<String>,
-    /// Replace a member by a new one, which takes over exactly its tokens; repeatable
+    /// Replace a member with a new one, which takes over exactly its tokens; repeatable
     #[arg(long, value_name = "OLD=NEW", value_parser = replaced)]
     pub(crate) replace: Vec<Replaced>,
     /// Set a member's share of the tokens relative to the others, 1..=100; repeatable
     #[arg(long, value_name = "MEMBER=WEIGHT", value_parser = weighed)]
     pub(crate) weight: Vec<Weighed>,
-    /// Set the zone of a member that stays, for example after its machine was moved; repeatable
+    /// Set the zone of an existing member, for example after its machine was moved; repeatable
     #[arg(long, value_name = "MEMBER=ZONE", value_parser = moved)]
     pub(crate) zone: Vec<Moved>,
-    /// Remove all members that are in a zone of the ring that serves now; repeatable
+    /// Remove all members that the currently serving ring places in this zone; repeatable
     #[arg(long, value_name = "ZONE", conflicts_with = "members")]
     pub(crate) evacuate: Vec<String>,
-    /// Double the number of partitions; this moves no data, and must be a change of its own
+    /// Double the number of partitions; this moves no data, and cannot be combined with other changes
     #[arg(long, conflicts_with_all = ["add", "remove", "dead", "replace", "weight", "zone", "evacuate", "members"])]
     pub(crate) double_partitions: bool,
-    /// Name all members that the new ring has; every other member is removed
+    /// Complete list of the new ring's members; every other member is removed
     #[arg(long, value_name = "MEMBER,...", value_delimiter = ',', value_parser = member,
         conflicts_with_all = ["add", "remove", "replace"])]
     pub(crate) members: Vec<String>,
 }
 
-/// A new member.
+/// A member to add (`--add`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Added {
     pub(crate) id: String,
-    /// Empty: as it says itself.
+    /// Empty means the zone that the member itself reports.
     pub(crate) zone: String,
-    /// 0: left to the node.
+    /// 0 lets the node choose the default.
     pub(crate) weight: u32,
 }
 
-/// Whose tokens pass to whom.
+/// A member and the replacement that takes over its tokens (`--replace`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Replaced {
     pub(crate) old: String,
     pub(crate) new: String,
 }
 
-/// A member that stays, with another weight.
+/// A new weight for an existing member (`--weight`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Weighed {
     pub(crate) id: String,
     pub(crate) weight: u32,
 }
 
-/// A member that stays, in another zone.
+/// A new zone for an existing member (`--zone`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Moved {
     pub(crate) id: String,
@@ -153,7 +154,7 @@ pub(crate) struct Moved {
 }
 
 impl Differences {
-    /// The options that say the same.
+    /// Converts the changes back to command-line options.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let mut arguments = Vec::new();
         let mut say = |option: &str, value: String| arguments.push(format!("--{option} {value}"));
@@ -250,7 +251,7 @@ fn weight(text: &str) -> Result<u32, String> {
 fn hash(text: &str) -> Result<u64, String> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let hash = digits.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-    // Zero would let a node commit whatever the target comes to.
+    // A zero hash would make the node skip the check and commit any resulting ring.
     hash.filter(|hash| *hash != 0).ok_or_else(|| {
         format!("{text:?} is not the hash of a ring, as a plan prints it: up to 16 hexadecimal digits")
     })

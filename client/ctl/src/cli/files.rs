@@ -1,4 +1,4 @@
-//! Files that records are read from and written to.
+//! Arguments of `import` and `export`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,23 +13,23 @@ use crate::{
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RecordFormat {
-    /// One JSON object a line, with key or key_b64, and value or value_b64
+    /// One JSON object per line, with key or key_b64, and value or value_b64
     Ndjson,
-    /// A header with key or key_b64, and value or value_b64, then one record a line
+    /// A header row with key or key_b64, and value or value_b64, then one record per line
     Csv,
 }
 
-/// Load records from a file
+/// Import records from a file
 ///
-/// The import overwrites nothing: if a key exists already, the record becomes a sibling of its values, unless
-/// the same record was imported before. With --overwrite the import reads each key first and replaces its
-/// values. NDJSON files that `export` has written restore siblings, expiry times and data types as they were.
+/// By default nothing is overwritten: if a key already exists, the record becomes a sibling of its values,
+/// unless the same record was imported before. With --overwrite, the import reads each key first and replaces
+/// its values. NDJSON files written by `export` preserve siblings, expiry times and data types.
 ///
-/// The import reads files as spreadsheets and other programs save them: with semicolons or tabs, in UTF-16,
-/// with a title above the names of the columns, as a JSON array, or compressed with gzip or zstd. It reads
-/// what Redis (redis-dump, RIOT), DynamoDB, etcd, Consul and CouchDB export, and any other table with
-/// --key-column. In a bucket of counters, flags or other data types, values become that type. While the
-/// cluster is overloaded or does not answer, the import slows down and tries again.
+/// Common variants from spreadsheets and other tools are accepted: semicolon or tab delimiters, UTF-16, a
+/// title above the header row, a JSON array, and gzip or zstd compression. So are exports from Redis
+/// (redis-dump, RIOT), DynamoDB, etcd, Consul and CouchDB, and any other table with --key-column. In a bucket
+/// of counters, flags or another data type, values are converted to that type. If the cluster is overloaded
+/// or unavailable, the import backs off and retries.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -46,46 +46,46 @@ Lines:
 pub(crate) struct Import {
     /// File to read; - is standard input
     pub(crate) file: PathBuf,
-    /// Format of the file [default: by the ending of its name, or its first character]
+    /// File format [default: detected from the file extension or the first character]
     #[arg(long, value_enum)]
     pub(crate) format: Option<RecordFormat>,
-    /// Column, field or attribute that is the key; of several, the key has all parts
+    /// Column, field or attribute to use as the key; repeat it for a composite key
     #[arg(long, value_name = "NAME")]
     pub(crate) key_column: Vec<String>,
-    /// What stands between several parts of a key
+    /// Separator between the parts of a composite key
     #[arg(long, value_name = "TEXT", default_value = ":", requires = "key_column")]
     pub(crate) key_separator: String,
-    /// Column that is the value; several make one JSON object [default: all others do]
+    /// Column to use as the value; several are combined into a JSON object [default: all other columns]
     #[arg(long, value_name = "NAME")]
     pub(crate) value_column: Vec<String>,
-    /// Column with the time when the record expires: seconds or milliseconds since 1970, or a date
+    /// Column with the record's expiry time: Unix seconds, Unix milliseconds or a date
     #[arg(long, value_name = "NAME")]
     pub(crate) expires_column: Option<String>,
     /// Number of batches in flight
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) concurrency: u32,
-    /// Go on after malformed lines and failed puts; the exit code is still 1
+    /// Continue after malformed lines and failed puts; the exit code is still 1
     #[arg(long)]
     pub(crate) continue_on_error: bool,
-    /// Read each key first and replace its values; if a key comes several times, the last line wins
+    /// Read each key first and replace its values; if a key occurs more than once, the last line wins
     #[arg(long)]
     pub(crate) overwrite: bool,
-    /// Encoding of the text, such as windows-1252 or shift_jis; UTF-8 and UTF-16 are detected
+    /// Text encoding, such as windows-1252 or shift_jis; UTF-8 and UTF-16 are detected automatically
     #[arg(long, value_name = "NAME", value_parser = formats::encoding::named)]
     pub(crate) encoding: Option<&'static Encoding>,
-    /// In quoted values of CSV, \" stands for a quote and \\ for a backslash
+    /// In quoted CSV values, treat \" as a quote and \\ as a backslash
     #[arg(long)]
     pub(crate) backslash_escapes: bool,
-    /// How long to keep trying while the cluster stores nothing, such as 30s or 5m
+    /// How long to keep retrying while the cluster accepts no writes, such as 30s or 5m
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "5m")]
     pub(crate) give_up_after: Duration,
-    /// Which nodes get the requests
+    /// How to route requests to nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
 }
 
 impl Import {
-    /// Which columns are what, if the file is a table with its own.
+    /// Returns the user's column mapping, or `None` if no column option was given.
     pub(crate) fn chosen(&self) -> Option<Chosen> {
         let told =
             !self.key_column.is_empty() || !self.value_column.is_empty() || self.expires_column.is_some();
@@ -103,11 +103,11 @@ impl Import {
     }
 }
 
-/// Write all records of a bucket to a file
+/// Export all records in a bucket to a file
 ///
-/// The records are in the order of the ring, and each sibling has a line of its own. `import` reads the file
-/// back. An existing file is replaced only when the new one is complete. A file whose name ends in .gz or .zst
-/// is compressed.
+/// Records are written in ring (hash) order, one line per sibling, in a format that `import` can read. An
+/// existing file is replaced only once the new one is complete. The output is compressed if the file name
+/// ends in .gz or .zst.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -118,16 +118,16 @@ pub(crate) struct Export {
     /// File to write; - is standard output
     #[arg(default_value = "-")]
     pub(crate) file: PathBuf,
-    /// Format of the file [default: by the ending of its name; ndjson for standard output]
+    /// File format [default: from the file extension; ndjson for standard output]
     #[arg(long, value_enum)]
     pub(crate) format: Option<RecordFormat>,
-    /// Export only keys that begin with this text
+    /// Export only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
-    /// Leave out keys that cannot be read; the exit code is still 1
+    /// Skip keys that cannot be read; the exit code is still 1
     #[arg(long)]
     pub(crate) continue_on_error: bool,
-    /// Which nodes get the requests
+    /// How to route requests to nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
 }

@@ -8,10 +8,10 @@ use dynamo_client::Replicas;
 use super::{Key, WriteQuorum};
 use crate::values;
 
-/// Put a value
+/// Write a value
 ///
 /// With --context, the new value replaces the values that the context covers. Without it, the put replaces
-/// nothing: if the key has values already, the new value becomes a sibling of them.
+/// nothing: if the key already has values, the new value becomes their sibling.
 ///
 /// With --if-absent or --if-unchanged, normally only one of several concurrent puts succeeds. The others exit
 /// with code 4 and show the current values. This is not a lock: two puts can both succeed during a network
@@ -36,16 +36,16 @@ pub(crate) struct Put {
     /// File to read the value from; - is standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) value_file: Option<PathBuf>,
-    /// Context that a get or put of this key printed: the put replaces the values that it covers
+    /// Causal context from an earlier get or put of this key; the put replaces the values that it covers
     #[arg(long, value_name = "TOKEN")]
     pub(crate) context: Option<String>,
     /// Put only if the key has no value
     #[arg(long, conflicts_with_all = ["context", "if_unchanged"])]
     pub(crate) if_absent: bool,
-    /// Put only if nobody has written or deleted the key since the get or put that printed --context
+    /// Put only if the key has not been written or deleted since the get or put that returned --context
     #[arg(long, requires = "context")]
     pub(crate) if_unchanged: bool,
-    /// Time after which the value counts as deleted, such as 30s, 1h or 7d [default: the bucket's TTL]
+    /// Time to live (TTL) of the value, such as 30s, 1h or 7d [default: the bucket's TTL]
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) ttl: Option<Duration>,
     /// Keep the key's current expiry, if it has one; this reads the key first
@@ -55,10 +55,10 @@ pub(crate) struct Put {
     pub(crate) quorum: WriteQuorum,
 }
 
-/// Give a value a new time to live
+/// Set a new time to live (TTL) on a value
 ///
-/// The value is not changed. A key that was deleted concurrently with its last write counts as deleted, and
-/// is not renewed.
+/// The value itself is not changed. A key that was deleted concurrently with its last write is treated as
+/// deleted, and is not renewed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -66,15 +66,15 @@ Examples:
 pub(crate) struct Touch {
     #[command(flatten)]
     pub(crate) key: Key,
-    /// Time from now after which the value counts as deleted, such as 30s, 1h or 7d
+    /// New TTL, counted from now, such as 30s, 1h or 7d
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) ttl: Duration,
 }
 
-/// Get all values of a key
+/// Read all values of a key
 ///
-/// A key can have several values, for example after two puts at the same time. They are called siblings. The
-/// command shows all of them, and one context: a put with this context replaces them all.
+/// A key can have several values (siblings), for example after two concurrent puts. The command shows all
+/// siblings and one causal context. A put with that context replaces them all.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -89,13 +89,13 @@ pub(crate) struct Get {
     /// Print only the value, byte for byte; fail with exit code 3 if there are siblings
     #[arg(long)]
     pub(crate) raw: bool,
-    /// Also give the value this time to live, such as 30m; a deleted or expired value is never revived
+    /// Also set this TTL on the value, such as 30m; a deleted or expired value is never revived
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) touch: Option<Duration>,
-    /// R: replicas that must answer: a number, one, quorum or all [default: the bucket's R]
+    /// R: replicas that must respond: a number, one, quorum or all [default: the bucket's R]
     #[arg(long, short, value_name = "REPLICAS")]
     pub(crate) r: Option<Replicas>,
-    /// How many of these replicas must be primaries, not fallbacks [default: 0]
+    /// Number of responses that must come from primaries, not fallback nodes [default: 0]
     #[arg(long, value_name = "REPLICAS")]
     pub(crate) pr: Option<Replicas>,
 }

@@ -1,12 +1,13 @@
-//! `set-aside`: older copies of a node's data.
+//! Arguments of `set-aside`, which lists and deletes quarantined stores.
 
 use clap::{Args, Subcommand};
 
-/// Show the old stores that nodes have set aside, or delete them
+/// List or delete quarantined (set-aside) stores
 ///
-/// A node sets its store aside if the store is damaged, or older than what the node once acknowledged. The node
-/// then gets its data back from the other members. It keeps up to three old stores, and deletes the oldest by
-/// itself when the disk has no room for them. `dynamoctl salvage` brings data of an old store back.
+/// A node quarantines its store if the store is corrupt, or older than writes that the node has acknowledged.
+/// The node then recovers its data from the other members. It keeps up to three quarantined stores, and
+/// deletes the oldest automatically when disk space is low. Use `dynamoctl salvage` to recover data from a
+/// quarantined store.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -14,7 +15,7 @@ Examples:
   dynamoctl set-aside --all
   dynamoctl set-aside delete set-aside-1")]
 pub(crate) struct SetAside {
-    /// Ask every member that the node knows, each at its own admin address
+    /// Query every member known to the node, each at its own admin address
     #[arg(long)]
     pub(crate) all: bool,
     #[command(subcommand)]
@@ -26,9 +27,9 @@ pub(crate) enum SetAsideAction {
     Delete(SetAsideDelete),
 }
 
-/// Delete old stores of one node, after asking
+/// Delete quarantined stores on one node, after confirmation
 ///
-/// Nobody can bring back data that only the old store held.
+/// Data that exists only in a deleted store is lost permanently.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -36,10 +37,10 @@ Examples:
   dynamoctl set-aside delete --yes          # all that the node has
   dynamoctl set-aside delete --yes --admin cart-b-0.cart-nodes:7702")]
 pub(crate) struct SetAsideDelete {
-    /// Name of the store, such as set-aside-1 [default: all of the node]
+    /// Name of the store, such as set-aside-1 [default: all quarantined stores on the node]
     #[arg(value_name = "STORE")]
     pub(crate) store: Option<String>,
-    /// Delete without asking
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
 }

@@ -1,4 +1,4 @@
-//! What holds where the command line and variables both say something.
+//! Precedence between command-line options and environment variables.
 
 use std::env;
 
@@ -6,7 +6,8 @@ use clap::{ArgMatches, Command, parser::ValueSource};
 
 use super::Global;
 
-/// A variable that is set and empty is a template without a value: it says nothing.
+/// Treats empty environment variables as unset, because they usually come from a template with a missing
+/// value.
 pub(crate) fn without_empty(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         let empty = argument
@@ -17,8 +18,11 @@ pub(crate) fn without_empty(command: Command) -> Command {
     command.mut_subcommands(without_empty)
 }
 
-/// A cluster on Kubernetes and addresses exclude each other, unless both are typed: then the addresses are those of its
-/// members. Else what is typed holds, and the cluster among variables.
+/// Resolves conflicts between `--cluster` and explicit addresses.
+///
+/// They are mutually exclusive unless both are on the command line, in which case the addresses refer to the
+/// cluster's members. Otherwise the command line overrides the environment, and within the environment the
+/// cluster overrides the addresses.
 pub(crate) fn settle(matches: &ArgMatches, global: &mut Global) {
     let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
     if !typed("cluster") && (typed("endpoint") || typed("admin")) {

@@ -1,4 +1,4 @@
-//! `update`: operations on values of data types.
+//! Arguments of `update`, which operates on replicated data types (CRDTs).
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use dynamo_client::OpId;
 use super::{Key, WriteQuorum};
 use crate::values;
 
-/// Update a value of a data type: counter, set, flag, register or map
+/// Update a replicated data type (CRDT): counter, set, flag, register or map
 ///
-/// The policy of the bucket sets the type (`dynamoctl bucket set`). Many clients can update the same key at
-/// the same time without a conflict.
+/// The bucket's policy determines the type (`dynamoctl bucket set`). Clients can update the same key
+/// concurrently without conflicts.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -35,13 +35,13 @@ pub(crate) enum UpdateOperation {
     Map(UpdateMap),
 }
 
-/// Options of every update.
+/// Options shared by all updates.
 #[derive(Debug, Args)]
 pub(crate) struct UpdateOptions {
-    /// Context that a get or update of this key printed; without it, a removal reads the key first
+    /// Causal context from an earlier get or update of this key; without it, a removal reads the key first
     #[arg(long, value_name = "TOKEN")]
     pub(crate) context: Option<String>,
-    /// Id of this update, 32 hexadecimal digits: if you repeat the update with the same id, it counts once
+    /// Idempotency key, 32 hexadecimal digits: an update repeated with the same id is applied only once
     #[arg(long, value_name = "HEX", value_parser = values::op_id)]
     pub(crate) op_id: Option<OpId>,
     /// Time to live from now, such as 30s, 1h or 7d [default: the bucket's TTL, or else the current expiry]
@@ -71,9 +71,9 @@ pub(crate) struct UpdateCounter {
     pub(crate) options: UpdateOptions,
 }
 
-/// Add members to a set, or remove them
+/// Add or remove members of a set
 ///
-/// If one client adds a member while another one removes it, the set keeps the member.
+/// An add wins over a concurrent removal of the same member.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -95,7 +95,7 @@ pub(crate) struct UpdateSet {
 
 /// Enable or disable a flag
 ///
-/// If one client enables the flag while another one disables it, the flag is enabled.
+/// An enable wins over a concurrent disable.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -119,7 +119,7 @@ pub(crate) enum FlagState {
 
 /// Write a value to a register
 ///
-/// If several clients write at the same time, the last write wins, by the clocks of the nodes.
+/// Concurrent writes are resolved by last-write-wins, using the nodes' clocks.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -153,11 +153,11 @@ pub(crate) struct UpdateMap {
     pub(crate) options: UpdateOptions,
 }
 
-/// One of them; --add and --remove may come together.
+/// The operation on a map field. The options are mutually exclusive, except for --add and --remove.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct FieldOperation {
-    /// Add this number to a field that is a counter
+    /// Add this number to a counter field
     #[arg(
         long,
         value_name = "BY",
@@ -165,19 +165,19 @@ pub(crate) struct FieldOperation {
         conflicts_with_all = ["add", "remove", "enable", "disable", "register", "drop"]
     )]
     pub(crate) increment: Option<i64>,
-    /// Add this member to a field that is a set; repeatable
+    /// Add this member to a set field; repeatable
     #[arg(long, value_name = "MEMBER", conflicts_with_all = ["enable", "disable", "register", "drop"])]
     pub(crate) add: Vec<String>,
-    /// Remove this member from a field that is a set; repeatable
+    /// Remove this member from a set field; repeatable
     #[arg(long, value_name = "MEMBER", conflicts_with_all = ["enable", "disable", "register", "drop"])]
     pub(crate) remove: Vec<String>,
-    /// Enable a field that is a flag
+    /// Enable a flag field
     #[arg(long, conflicts_with_all = ["disable", "register", "drop"])]
     pub(crate) enable: bool,
-    /// Disable a field that is a flag
+    /// Disable a flag field
     #[arg(long, conflicts_with_all = ["register", "drop"])]
     pub(crate) disable: bool,
-    /// Write this value to a field that is a register
+    /// Write this value to a register field
     #[arg(long, value_name = "VALUE", conflicts_with = "drop")]
     pub(crate) register: Option<String>,
     /// Remove the field

@@ -1,18 +1,18 @@
-//! watch.
+//! Arguments of `watch`.
 
 use clap::Args;
 
 use super::Route;
 
-/// Follow a key, or all keys with a prefix: what is there, then each change
+/// Watch a key or a prefix: print the current values, then each change
 ///
-/// The command prints a line for each event, with tabs between its parts: `value KEY VALUE...` with all
-/// siblings, and `absent KEY` for a key that is not there, was deleted or has expired. With --prefix, `ready`
-/// follows the keys that were there at the start. Control characters are escaped, and what is not text is
-/// shown in base64; --output json gives everything exactly.
+/// Prints one tab-separated line per event: `value KEY VALUE...` with all siblings, or `absent KEY` for a key
+/// that does not exist, was deleted or has expired. With --prefix, `ready` marks the end of the initial
+/// snapshot. Control characters are escaped and binary data is shown in base64; use --output json for the
+/// exact bytes.
 ///
-/// Changes that last are shown, perhaps twice; of several in quick succession perhaps only the last. When a
-/// node fails, the command goes on at another one. It runs until you press Ctrl-C.
+/// Each key's latest value is delivered at least once; intermediate values may be skipped. If a node fails,
+/// the watch fails over to another node. The command runs until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -23,13 +23,13 @@ pub(crate) struct Watch {
     /// The key: text, or hexadecimal digits with --hex
     #[arg(required_unless_present = "prefix")]
     pub(crate) key: Option<String>,
-    /// Follow every key that begins with this text; empty: the whole bucket
+    /// Watch every key with this prefix; an empty prefix watches the whole bucket
     #[arg(long, conflicts_with = "key")]
     pub(crate) prefix: Option<String>,
-    /// Read the key or prefix as hexadecimal digits, for keys that are not text
+    /// Parse the key or prefix as hexadecimal, for binary keys
     #[arg(long)]
     pub(crate) hex: bool,
-    /// Which nodes get the requests
+    /// How to route requests to nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
 }

@@ -1,15 +1,15 @@
-//! Questions to a person at the terminal.
+//! Interactive confirmation prompts.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
 use crate::failure::Failure;
 
-/// Whether somebody can be asked.
+/// Returns true if standard input and standard error are terminals, so that the user can be prompted.
 pub(super) fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Whether a person at the terminal says yes.
+/// Prompts for confirmation. Returns true if the user enters `y` or `yes`.
 pub(super) async fn proceed() -> Result<bool, Failure> {
     let failed = |error: &io::Error| Failure::io("cannot ask whether to proceed", error);
     let _ = write!(io::stderr(), "Proceed? [y/N] ");

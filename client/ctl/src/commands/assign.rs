@@ -1,4 +1,4 @@
-//! bootstrap and join: what an administrator does where no operator does it.
+//! The `bootstrap` and `join` commands, which set up a cluster manually where there is no operator.
 
 use bytes::Bytes;
 use dynamo_proto::admin::{BootstrapRequest, JoinRequest, Member};

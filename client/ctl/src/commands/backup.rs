@@ -1,4 +1,7 @@
-//! backup: makes, lists, verifies, restores and deletes backups.
+//! The `backup` command, which creates, lists, verifies, restores and deletes backups.
+//!
+//! A "place" is a backup destination, a "shelf" is the backup repository stored there, and a "mark" is a
+//! lease that protects files from concurrent deletion.
 
 mod cancel;
 
@@ -41,12 +44,12 @@ use crate::{
     values,
 };
 
-/// How long a place is asked again that does not answer, or asks to slow down.
+/// How long to keep retrying when the destination is unavailable or throttles requests.
 const PATIENCE: Duration = Duration::from_hours(1);
-/// Slices that are read at a time, each with a file in memory.
+/// Number of slices read concurrently. Each holds one file in memory.
 const READS: usize = 4;
 
-/// Runs the command that was asked for.
+/// Runs the selected `backup` subcommand.
 pub(crate) async fn backup(global: &Global, backup: &Backup, output: Output) -> Result<ExitCode, Failure> {
     match &backup.action {
         BackupAction::Create(options) => create::create(global, options, output).await,
@@ -58,7 +61,7 @@ pub(crate) async fn backup(global: &Global, backup: &Backup, output: Output) -> 
     }
 }
 
-/// A failure at a place, with advice.
+/// Converts an error from the backup destination into a failure with a hint.
 fn failed(attempted: impl Into<String>, error: &Error) -> Failure {
     let failure = Failure::new(attempted, error.to_string());
     if let Some(hint) = error.hint() {
@@ -75,7 +78,8 @@ fn failed(attempted: impl Into<String>, error: &Error) -> Failure {
     }
 }
 
-/// Opens a place that is to answer at once; then it has [`PATIENCE`].
+/// Opens the backup repository at `address`. The first request fails fast; later requests retry for up to
+/// [`PATIENCE`].
 async fn shelf(
     address: &str,
     credentials: Credentials,
@@ -86,7 +90,7 @@ async fn shelf(
         identity: credentials.identity,
         create,
     };
-    // The error names it.
+    // The error already includes the address.
     let attempted = "cannot open the place";
     let is_new = create && !address.contains("://") && !FilePath::new(address).exists();
     let place = Place::open(address, access).map_err(|error| failed(attempted, &error))?;
@@ -101,7 +105,7 @@ async fn shelf(
     })
 }
 
-/// Splits `s3://acme/demo/42`.
+/// Splits a backup address such as `s3://acme/demo/42` into the destination and the backup selector.
 fn wanted(address: &str) -> Result<(&str, Wanted), Failure> {
     let split = address.trim_end_matches('/').rsplit_once('/');
     let named = split.and_then(|(place, name)| Some((place, name.parse().ok()?)));
@@ -112,10 +116,10 @@ fn wanted(address: &str) -> Result<(&str, Wanted), Failure> {
     })
 }
 
-/// A backup whose files stay until it is closed.
+/// A backup opened for reading. A lease protects its files from deletion until it is closed.
 struct Reading {
     shelf: Shelf,
-    /// `None` if the place takes no mark.
+    /// The lease, or `None` if it could not be written to the destination.
     opened: Option<Opened>,
     name: Name,
     backup: Contents,
@@ -128,7 +132,7 @@ impl Reading {
         Self::of(shelf, address, &wanted, output).await
     }
 
-    /// `address` is for errors.
+    /// Acquires a lease and loads the backup's manifest. `address` is used only in error messages.
     async fn of(shelf: Shelf, address: &str, wanted: &Wanted, output: Output) -> Result<Self, Failure> {
         let failed = |error: &Error| {
             let failure = failed(format!("cannot open the backup {address}"), error);
@@ -140,7 +144,8 @@ impl Reading {
                 _ => failure,
             }
         };
-        // First the mark, then the look: whoever deletes goes the other way.
+        // Write the lease before looking up the backup. Deletion works in the opposite order, so one side
+        // always sees the other.
         let opened = match shelf.open(&new_id(), "reading\n".into()).await {
             Ok(opened) => Some(opened),
             Err(error) if matches!(error.kind, Kind::Full | Kind::Refused | Kind::Other) => {
@@ -153,7 +158,7 @@ impl Reading {
         };
         let found = shelf.find(wanted).await.map_err(|error| failed(&error));
         if let (Wanted::Latest, Ok((name, backup))) = (wanted, &found) {
-            // Several clusters may have backups there.
+            // Name the cluster, because several clusters may share a destination.
             let (number, began, cluster) = (name.number, time(backup.began_ms), &backup.cluster);
             output.note(&format!(
                 "the latest is backup {number} of cluster {cluster}, begun {began}"
@@ -163,7 +168,8 @@ impl Reading {
             (Ok((name, backup)), opened) => {
                 if let Some(opened) = &opened {
                     opened.say(reading(&name.to_string()));
-                    // Until the next time, the mark keeps more than it has to.
+                    // If this write fails, the lease only protects more files than necessary until its next
+                    // renewal.
                     let _ = opened.save().await;
                 }
                 Ok(Self {
@@ -182,21 +188,22 @@ impl Reading {
         }
     }
 
-    /// Lets go of the files; a mark that stays keeps them for less than a minute.
+    /// Releases the lease. If that fails, the lease expires within a minute.
     async fn close(self) {
         if let Some(opened) = self.opened {
             let _ = opened.close().await;
         }
     }
 
-    /// Has later backups write anew what cannot be read. Without a note, most find it by themselves.
+    /// Records damaged files in the repository, so that later backups rewrite their records. Best effort:
+    /// later backups detect most damage on their own.
     async fn note(&self, damages: &[Damage]) {
         let files = damages.iter().map(|damage| damage.file.as_str());
         let _ = self.shelf.note_damage(files).await;
     }
 }
 
-/// For people.
+/// Formats the damaged files for display, one per line.
 fn told_of(damages: &[Damage]) -> String {
     let line = |damage: &Damage| match damage.records {
         0 => damage.error.to_string(),
@@ -241,7 +248,7 @@ async fn list(options: &BackupList, output: Output) -> Result<ExitCode, Failure>
     Ok(ExitCode::SUCCESS)
 }
 
-/// For programs.
+/// Returns the JSON summary of a backup.
 fn told(name: &Name, backup: &Contents) -> Value {
     let (bytes, new_bytes) = backup.bytes();
     json!({
@@ -286,7 +293,7 @@ fn listed(all: &[(Name, Result<Contents, Error>)], output: Output) -> String {
     output.table(&columns) + &notes
 }
 
-/// By its number, and in full if another one has the same.
+/// Returns the backup's number, or its full name if another backup has the same number.
 fn shown(name: &Name, all: &[(Name, Result<Contents, Error>)]) -> String {
     let twins = all.iter().filter(|(other, _)| other.number == name.number);
     match twins.count() {
@@ -302,7 +309,7 @@ fn time(ms: u64) -> String {
     at.map_or_else(String::new, |at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-/// What is missing, for people.
+/// Describes the writes that an incomplete backup may be missing.
 fn lacking(backup: &Contents) -> String {
     let lacks = backup.lacks();
     let members: Vec<&str> = lacks.keys().copied().collect();
@@ -354,7 +361,7 @@ async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Fail
     )))
 }
 
-/// What is wrong with a backup.
+/// Reads every file of a backup and returns those that are missing or damaged.
 async fn check(reading: &Reading, output: Output) -> Result<Vec<Damage>, Failure> {
     let bar = output.progress(
         Some(reading.backup.slices.len() as u64),

@@ -1,4 +1,4 @@
-//! bench-lite: a closed or an open loop of puts and gets, and how long they took.
+//! The `bench-lite` command, which measures the latency of puts and gets under closed-loop or open-loop load.
 
 use std::{
     collections::BTreeMap,
@@ -24,40 +24,40 @@ use crate::{
     output::{Columns, Output},
 };
 
-/// Longest latency that is told apart: a minute, in microseconds.
+/// Upper bound of the latency histograms: one minute, in microseconds.
 const LATENCY_US_MAX: u64 = 60_000_000;
-/// Tasks that get to know their keys at the same time.
+/// Number of tasks that preload their keys concurrently.
 const PREPARING: usize = 64;
-/// Digits of a latency that are kept.
+/// Significant digits of the latency histograms.
 const DIGITS: u8 = 3;
 
-/// What one task, or all of them, measured.
+/// Latencies and error counts, for one task or merged across all tasks.
 struct Measured {
     puts: Histogram<u64>,
     gets: Histogram<u64>,
-    /// By operation and reason.
+    /// Error counts by operation and reason.
     errors: BTreeMap<(&'static str, String), u64>,
 }
 
-/// When to begin, and when to stop.
+/// The schedule and stop conditions shared by all tasks.
 struct Limits {
     began: Instant,
     until: Instant,
-    /// Operations a second that are to begin, answered or not.
+    /// Open-loop rate: operations to start per second, whether or not earlier ones have completed.
     rate: Option<u32>,
-    /// Of these, how many a task has taken.
+    /// Number of scheduled operations that tasks have claimed.
     taken: AtomicU64,
-    /// Operations that may still begin.
+    /// Number of operations left to start, with `--operations`.
     left: Option<AtomicU64>,
     done: AtomicU64,
 }
 
-/// One closed loop.
+/// A worker with one request in flight.
 struct Task {
     client: Client,
     value: Bytes,
     put_percent: u32,
-    /// Its own keys, with the context of its last operation on each; none before the first.
+    /// The task's keys, each with the context of its last operation, or `None` if that is unknown.
     keys: Vec<(String, Option<Context>)>,
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(global: &Global, bench: &BenchLite, output: Output) -> R
     }
     let mut tasks = tasks(bench, &clients);
     if bench.rate.is_some() {
-        // An open loop shall measure nothing else.
+        // Preload the keys, so that an open loop does not measure that work.
         tasks = stream::iter(tasks)
             .map(Task::prepared)
             .buffer_unordered(PREPARING)
@@ -80,7 +80,7 @@ pub(crate) async fn run(global: &Global, bench: &BenchLite, output: Output) -> R
         began,
         rate: bench.rate,
         taken: AtomicU64::new(0),
-        // A bench of operations may still meet a cluster that serves none.
+        // Bound a run with `--operations` too, because the cluster may not complete any.
         until: began
             + bench
                 .operations
@@ -115,7 +115,7 @@ pub(crate) async fn run(global: &Global, bench: &BenchLite, output: Output) -> R
     Ok(())
 }
 
-/// Shares the keys out, at least one for each task.
+/// Creates the tasks and divides the keys among them, at least one per task.
 fn tasks(bench: &BenchLite, clients: &[Client]) -> Vec<Task> {
     let value: Bytes = (0..bench.value_bytes)
         .map(|_| rand::random::<u8>())
@@ -141,13 +141,13 @@ impl Task {
             tokio::time::sleep_until(begin.into()).await;
             let chosen = rand::random_range(0..self.keys.len());
             let put = rand::random_range(0..100) < self.put_percent;
-            // What was there before is read, unmeasured, so that puts supersede it and gets find something.
+            // Read the existing value first, unmeasured, so that puts supersede it and gets find a value.
             let Some(context) = self.prepare(chosen, put).await else {
                 measured.count_error("prepare", "unreadable key");
                 continue;
             };
             let key = &self.keys[chosen].0;
-            // An open loop that is late has waited all the same.
+            // In an open loop, measure from the scheduled time, so that queueing delay counts.
             let begin = if limits.rate.is_some() {
                 begin
             } else {
@@ -170,7 +170,7 @@ impl Task {
                 }
                 Err(error) => {
                     measured.count_error(if put { "put" } else { "get" }, reason(&error));
-                    // What was not written has changed nothing.
+                    // The context stays valid unless the failed put may have been applied.
                     (!put || error.outcome() == Outcome::NotApplied).then_some(context)
                 }
             };
@@ -179,7 +179,7 @@ impl Task {
         Ok(measured)
     }
 
-    /// Knows all of its keys.
+    /// Preloads the contexts of all of the task's keys.
     async fn prepared(mut self) -> Self {
         for chosen in 0..self.keys.len() {
             self.keys[chosen].1 = self.prepare(chosen, false).await;
@@ -205,7 +205,7 @@ impl Task {
 }
 
 impl Limits {
-    /// When another operation may begin; `None`: no more.
+    /// Returns the start time of the next operation, or `None` if the run is over.
     fn begin(&self) -> Option<Instant> {
         let now = Instant::now();
         let begin = self.rate.map_or(now, |rate| {
@@ -224,7 +224,7 @@ impl Limits {
     }
 }
 
-/// Moves the bar until it is stopped.
+/// Updates the progress bar until the task is aborted.
 async fn show(limits: Arc<Limits>, duration: Duration, operations: Option<u64>, output: Output) {
     let total = operations.unwrap_or(duration.as_millis() as u64);
     let template = if operations.is_some() {
@@ -243,7 +243,7 @@ async fn show(limits: Arc<Limits>, duration: Duration, operations: Option<u64>, 
     }
 }
 
-/// Takes the bar away when the task that shows it is stopped.
+/// Clears the progress bar when the task that owns it is aborted.
 struct Cleared(indicatif::ProgressBar);
 
 impl Drop for Cleared {

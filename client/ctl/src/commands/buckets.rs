@@ -1,4 +1,4 @@
-//! bucket and locate: what holds for keys, and where copies of one are.
+//! The `bucket` command, which manages bucket policies, and `locate`, which finds the copies of a key.
 
 use std::{collections::BTreeMap, process::ExitCode};
 
@@ -164,7 +164,7 @@ async fn ensure(global: &Global, wanted: &BucketEnsure, output: Output) -> Resul
     })
 }
 
-/// Every bucket that has a policy of its own, or keys.
+/// Pairs policies with counts, for every bucket that has an explicit policy or any keys.
 fn with_contents(policies: Vec<Policy>, contents: &Contents) -> Vec<(Policy, BucketCount)> {
     let mut all: BTreeMap<String, Policy> = policies
         .into_iter()
@@ -190,7 +190,7 @@ async fn list(admin: &Admin) -> Result<Vec<Policy>, Failure> {
     Ok(reply.buckets)
 }
 
-/// What is left out stays.
+/// Applies the options of `bucket set` to `policy`. Omitted options keep their values.
 fn change(mut policy: Policy, set: &BucketSet) -> Policy {
     policy.name.clone_from(&set.name);
     if let Some(conflict) = set.conflict {
@@ -218,7 +218,7 @@ fn change(mut policy: Policy, set: &BucketSet) -> Policy {
     policy
 }
 
-/// What has to be given to `bucket set` for `now` to become like `then`; none if they are alike.
+/// Returns the `bucket set` options that turn policy `now` into `then`, or `None` if they are equivalent.
 pub(super) fn differing(now: &Policy, then: &Policy) -> Option<String> {
     let ttl = match then.ttl_ms {
         0 => "never".to_owned(),
@@ -253,7 +253,7 @@ pub(super) fn differing(now: &Policy, then: &Policy) -> Option<String> {
     (!given.is_empty()).then(|| given.concat())
 }
 
-/// What happens to concurrent writes, in a word.
+/// Returns the name of the policy's conflict rule, as accepted by `--conflict`.
 pub(super) fn conflict(policy: &Policy) -> &'static str {
     match policy.conflict() {
         WireConflict::Unspecified | WireConflict::Siblings => "siblings",

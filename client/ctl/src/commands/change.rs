@@ -1,4 +1,4 @@
-//! change: plans a change of the ring, shows the plan, commits it, watches it.
+//! The `change` command, which plans, commits and monitors ring changes.
 
 mod target;
 
@@ -32,18 +32,19 @@ const PLAN: &str = "cannot plan the change";
 const COMMIT: &str = "cannot commit the change";
 const AGAIN: &str = "plan again, check the new plan, and commit it";
 
-/// A change, worked out by a node.
+/// A ring change, with the plan that a node computed for it.
 #[derive(Debug)]
 struct Planned {
     target: RingTarget,
     plan: PlanResponse,
-    /// The plan takes the place of a change that is under way.
+    /// True if the plan supersedes a change in progress.
     instead: bool,
-    /// The command that commits it.
+    /// The command line that commits the plan.
     next: String,
 }
 
-/// The exit code is 1 if a commit was declined, or if another change took its place.
+/// Runs a `change` subcommand. The exit code is 1 if the user declines a commit, or if another change
+/// supersedes it.
 pub(crate) async fn change(global: &Global, change: &Change, output: Output) -> Result<ExitCode, Failure> {
     match &change.action {
         ChangeAction::Plan(options) => {
@@ -87,7 +88,7 @@ async fn plan(
         }
         failure.hint("`dynamoctl ring` shows the members with their zones and weights, `dynamoctl members` shows who has joined")
     })?;
-    // Otherwise the target would undo what somebody else committed in between.
+    // With a stale epoch, the target would undo a change that was committed concurrently.
     if plan.expected_epoch != newest.epoch {
         return Err(Failure::new(
             PLAN,
@@ -182,7 +183,8 @@ async fn commit(global: &Global, options: &ChangeCommit, output: Output) -> Resu
     )
 }
 
-/// Before the question. JSON is one object, which has the plan too: there, a person who is asked sees it on standard error.
+/// Shows the plan before the confirmation prompt. JSON output is a single object that includes the plan, so
+/// in that mode the text goes to standard error, and only if the user is prompted.
 fn show(planned: &Planned, asks: bool, output: Output) -> Result<(), Failure> {
     let text = shown::plan_text(planned, false, output);
     if !output.is_json() {
@@ -194,7 +196,8 @@ fn show(planned: &Planned, asks: bool, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Commits what an earlier plan showed. A commit that was done already is not an error, so that it can be repeated.
+/// Commits exactly the ring that an earlier plan showed. Idempotent: succeeds if that ring was already
+/// committed.
 async fn as_planned(
     admin: &Admin,
     newest: &Newest,

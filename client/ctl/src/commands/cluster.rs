@@ -1,4 +1,4 @@
-//! ring, members, preference-list, inspect: what the cluster is made of.
+//! The commands that show topology and replicas: `ring`, `members`, `preference-list` and `inspect`.
 
 use std::fmt::Write as _;
 
@@ -16,7 +16,7 @@ use crate::{
     values,
 };
 
-/// Width of the bars of `ring`, for the member with the largest share.
+/// Width of the longest bar in the SHARE column of `ring`.
 const BAR_CELLS: u32 = 20;
 
 pub(crate) async fn ring(global: &Global, options: &Ring, output: Output) -> Result<(), Failure> {
@@ -239,14 +239,14 @@ pub(crate) async fn inspect(global: &Global, options: &Inspect, output: Output) 
     })
 }
 
-/// Unknown while one of them could not be read.
+/// Returns whether all replicas have the same digest, or `None` if any replica could not be read.
 fn agree(replicas: &[ReplicaState]) -> Option<bool> {
     let same = |pair: &[ReplicaState]| pair[0].present == pair[1].present && pair[0].digest == pair[1].digest;
     let readable = replicas.iter().all(|replica| replica.error.is_empty());
     readable.then(|| replicas.windows(2).all(same))
 }
 
-/// A dot as people compare them: the end of the incarnation, the epoch, the counter.
+/// Formats a dot for display: the low 32 bits of the incarnation id, the epoch and the counter.
 fn dot(incarnation: u64, epoch: u64, counter: u64) -> String {
     format!("{:08x}.{epoch}:{counter}", incarnation & 0xffff_ffff)
 }

@@ -1,4 +1,4 @@
-//! What buckets hold: the numbers of bucket list, and bucket drop.
+//! Key counts and sizes for `bucket list`, and the `bucket drop` command.
 
 use std::{collections::BTreeMap, process::ExitCode};
 
@@ -22,14 +22,15 @@ use crate::{
 const COUNT: &str = "cannot count what the buckets hold";
 const PROGRESS: &str = "counting {wide_bar} {pos} of {len} partitions {elapsed}";
 
-/// What buckets hold, as far as it could be counted.
+/// Key counts and sizes per bucket, for the partitions that could be counted.
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) buckets: BTreeMap<String, BucketCount>,
     last: CountBucketsResponse,
 }
 
-/// Counts one bucket, or all. None: the node is of a release that does not count.
+/// Counts one bucket, or all buckets if `bucket` is empty. Returns `None` if the node's release does not
+/// support counting.
 pub(super) async fn count(admin: &Admin, bucket: &str, output: Output) -> Result<Option<Contents>, Failure> {
     let send = |mut stub: AdminClient<_>, request| async move {
         match stub.count_buckets(request).await {
@@ -79,7 +80,7 @@ pub(super) async fn count(admin: &Admin, bucket: &str, output: Output) -> Result
 }
 
 impl Contents {
-    /// What a person must know to take the numbers for what they are.
+    /// Returns caveats about the counts: uncounted partitions, and disk space still used by deleted keys.
     pub(super) fn remark(&self) -> String {
         let CountBucketsResponse {
             not_counted,
@@ -97,7 +98,7 @@ impl Contents {
             .collect()
     }
 
-    /// When the room of deleted keys returns.
+    /// Returns a note on when the disk space of deleted keys is reclaimed.
     fn room(&self) -> String {
         match self.last.waits_for.as_slice() {
             [] => format!(

@@ -1,4 +1,4 @@
-//! new-cluster and moved: what becomes of a copy of a member's data.
+//! The `new-cluster` and `moved` commands, which activate a node that runs on a copy of a member's data.
 
 use std::process::ExitCode;
 
@@ -17,7 +17,7 @@ use crate::{
     values::{ClusterIdArg, show_cluster_id},
 };
 
-/// Gives the word to every node that `--admin` names, and tells them where the others are.
+/// Sends the new-cluster request to every node in `--admin`, with the other nodes' peer addresses as seeds.
 pub(crate) async fn new_cluster(
     global: &Global,
     options: &NewCluster,
@@ -46,12 +46,14 @@ pub(crate) async fn new_cluster(
             said,
         });
     }
-    // The first ones have not heard of the last ones. A node answers a second word when it has heard from the other copies.
+    // Repeat the request, because the first nodes did not get the later nodes' addresses. A node responds to
+    // the repeated request once it has contacted the other copies.
     let mut warning = None;
     for answer in answers.iter().filter(|answer| answer.said.is_ok()) {
         match say(global, &answer.address, &request).await {
             Ok(_) if warning.is_none() => warning = warning_of(global, &answer.address).await,
-            // The last one knows all seeds. It may have ended its process to begin anew.
+            // Ignore a failure of the last node: it already has all seeds, and may have exited in order to
+            // restart.
             Err(failure) if Some(&answer.address) != addresses.last() => return Err(failure),
             _ => {}
         }
@@ -101,7 +103,7 @@ async fn say(
         .await
 }
 
-/// What the node has found out about the copies, if deleted keys can come back with them.
+/// Returns the node's status warning, which reports that deleted keys may reappear from the copies.
 async fn warning_of(global: &Global, address: &str) -> Option<String> {
     let admin = Admin::at(address, global).await.ok()?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };

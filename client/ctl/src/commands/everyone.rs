@@ -1,4 +1,4 @@
-//! One question to one node, or to every member.
+//! Sends an admin request to one node, or fans it out to every member.
 
 use std::process::ExitCode;
 
@@ -8,19 +8,20 @@ use serde_json::{Map, Value, json};
 
 use crate::{cli::Global, connect::Admin, failure::Failure};
 
-/// Nodes asked at once.
+/// Maximum number of nodes queried concurrently.
 const NODES_ASKED_AT_ONCE: usize = 32;
 
-/// What one node said.
+/// One node's response or error.
 #[derive(Debug)]
 pub(super) struct Answer<T> {
-    /// Empty where only an address was given.
+    /// The member id. Empty if only the address is known.
     pub(super) member: String,
     pub(super) address: String,
     pub(super) said: Result<T, Failure>,
 }
 
-/// Asks the first node that can be reached, or with `all` every member that it knows, each at its own admin address.
+/// Runs `question` against the first reachable node or, with `all`, against every member known to that node,
+/// each at its own admin address.
 pub(super) async fn ask<T, F>(
     global: &Global,
     all: bool,
@@ -62,7 +63,7 @@ where
     Ok(stream::iter(asked).buffered(NODES_ASKED_AT_ONCE).collect().await)
 }
 
-/// The members as one node sees them.
+/// Returns one node's view of the membership.
 pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
     let send = |mut stub: dynamo_proto::admin::admin_client::AdminClient<_>, request| async move {
         stub.peers(request).await
@@ -70,7 +71,7 @@ pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
     admin.call("cannot list the members", PeersRequest {}, send).await
 }
 
-/// A member, by the admin address that it has announced.
+/// Connects to a member at its advertised admin address.
 pub(super) async fn reach(global: &Global, address: &str) -> Result<Admin, Failure> {
     if address.is_empty() {
         return Err(Failure::new(
@@ -81,7 +82,7 @@ pub(super) async fn reach(global: &Global, address: &str) -> Result<Admin, Failu
     Admin::at(address, global).await
 }
 
-/// 1 if a node could not be asked.
+/// Returns exit code 1 if any node's request failed, and 0 otherwise.
 pub(super) fn code<T>(answers: &[Answer<T>]) -> ExitCode {
     if answers.iter().all(|answer| answer.said.is_ok()) {
         ExitCode::SUCCESS
@@ -91,7 +92,7 @@ pub(super) fn code<T>(answers: &[Answer<T>]) -> ExitCode {
 }
 
 impl<T> Answer<T> {
-    /// For a table.
+    /// Returns the name to show in a table: the member id, or the address if the id is unknown.
     pub(super) fn name(&self) -> String {
         if self.member.is_empty() {
             self.address.clone()
@@ -100,7 +101,8 @@ impl<T> Answer<T> {
         }
     }
 
-    /// `told` with the node's name, or why there is nothing to tell.
+    /// Returns the fields that `told` builds from the response, or the error, plus the node's member id and
+    /// address.
     pub(super) fn json(&self, told: impl FnOnce(&T) -> Map<String, Value>) -> Value {
         let mut object = match &self.said {
             Ok(said) => told(said),
@@ -111,20 +113,20 @@ impl<T> Answer<T> {
         object.into()
     }
 
-    /// Why the node said nothing, in a line.
+    /// Returns the first line of the error, if the request failed.
     pub(super) fn why_not(&self) -> Option<String> {
         let failure = self.said.as_ref().err()?;
         Some(failure.to_string().lines().next().unwrap_or_default().to_owned())
     }
 }
 
-/// `{"nodes": [...]}`.
+/// Returns the responses as `{"nodes": [...]}`.
 pub(super) fn nodes_json<T>(answers: &[Answer<T>], told: impl Fn(&T) -> Map<String, Value>) -> Value {
     let nodes = answers.iter().map(|answer| answer.json(&told));
     json!({ "nodes": nodes.collect::<Vec<_>>() })
 }
 
-/// Lines under a table that name the nodes that said nothing.
+/// Returns one error line for each node whose request failed, to print below a table.
 pub(super) fn silent<T>(answers: &[Answer<T>]) -> String {
     let lines = answers
         .iter()

@@ -1,4 +1,4 @@
-//! export: all records of a bucket into a file.
+//! The `export` command, which writes all records of a bucket to a file.
 
 mod target;
 
@@ -26,19 +26,19 @@ use crate::{
     values,
 };
 
-/// Keys of one page, whose values are held in memory together.
+/// Number of keys per page. The values of a page are held in memory together.
 const PAGE_KEYS: u32 = 100;
 
-/// Which is there before anybody uses it.
+/// The default bucket, which exists even if it has never been used.
 const DEFAULT_BUCKET: &str = "default";
 
-/// How it went so far.
+/// Running totals of an export.
 #[derive(Debug, Default)]
 struct Tally {
     keys: u64,
     records: u64,
     failed: u64,
-    /// Values that expire, and keys with siblings.
+    /// Counts of expiring values and of keys with siblings, neither of which CSV can represent.
     expiring: u64,
     siblings: u64,
 }
@@ -109,10 +109,10 @@ async fn all(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether nobody has ever made the bucket or written to it. Only the admin port knows; without it, the bucket may be
-/// an empty one.
+/// Returns true if the bucket has no policy, keys or tombstones. This needs the admin port; without it, the
+/// bucket is assumed to exist and be empty.
 async fn is_unknown(global: &Global, bucket: &str, output: Output) -> bool {
-    // Whoever names endpoints alone may mean another cluster than the one at the usual admin port.
+    // With only `--endpoint` given, the default admin address may belong to a different cluster.
     let elsewhere = global.admin.is_empty() && !global.endpoint.is_empty();
     if bucket == DEFAULT_BUCKET || elsewhere {
         return false;
@@ -130,11 +130,11 @@ async fn is_unknown(global: &Global, bucket: &str, output: Output) -> bool {
         return false;
     };
     let held = contents.buckets.get(bucket);
-    // What was not counted may be in the bucket.
+    // Partitions that could not be counted may contain keys of the bucket.
     !has_policy && contents.remark().is_empty() && held.is_none_or(|held| held.keys + held.deleted == 0)
 }
 
-/// Why there is nothing to export.
+/// Returns the message for an export that found no keys.
 fn nothing(client: &Client, export: &Export) -> String {
     let bucket = client.bucket();
     match export.prefix.as_str() {
@@ -172,7 +172,7 @@ async fn write(
                         tally.records += 1;
                     }
                 }
-                // Deleted since it was listed.
+                // The key was deleted after it was listed.
                 Err(Error::NotFound { .. }) => {}
                 Err(error) => {
                     let failure = Failure::client(format!("cannot get {:?}", values::show(&key)), &error);
@@ -192,8 +192,8 @@ async fn write(
     Ok(tally)
 }
 
-/// A record for each sibling, in the order of their bytes, so that equal states make equal files; or one of a
-/// data type.
+/// Converts a key to records: one per sibling, or a single one for a CRDT value. Siblings are sorted by
+/// value, so that equal states produce identical files.
 fn records(
     key: bytes::Bytes,
     (found, typed_expires_at_ms): (Found, Option<u64>),
@@ -249,7 +249,7 @@ fn summary(export: &Export, tally: &Tally, format: RecordFormat, output: Output)
     let text = format!("exported {} records of {} keys", tally.records, tally.keys);
     let json = json!({ "records": tally.records, "keys": tally.keys, "failed": tally.failed });
     if is_stdout(&export.file) {
-        // Standard output holds the records.
+        // Standard output carries the records, so print the summary to standard error.
         output.tell(&json, &text);
         return Ok(());
     }

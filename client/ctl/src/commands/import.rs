@@ -1,4 +1,4 @@
-//! import: records of a file into a bucket, in batches.
+//! The `import` command, which loads the records of a file into a bucket in batches.
 
 mod batches;
 
@@ -46,23 +46,24 @@ use crate::{
     values,
 };
 
-/// Errors that are told one by one; the rest are counted.
+/// Maximum number of errors printed individually; the rest are only counted.
 const ERRORS_TOLD_MAX: u64 = 20;
-/// Different keys that are counted, in some 80 MB; of more, only records are.
+/// Maximum number of distinct keys to count, using about 80 MB. Beyond that, only records are counted.
 const KEYS_COUNTED_MAX: usize = 4 << 20;
 
-/// How it went so far.
+/// Running totals of an import.
 #[derive(Debug, Default)]
 struct Tally {
     stored: u64,
     expired: u64,
-    /// When the last of these ended: a wrong unit is seen in it.
+    /// The latest expiry time among the expired records. It is shown so that the user can spot a wrong time
+    /// unit.
     expired_at_ms: u64,
     failed: u64,
     malformed: u64,
-    /// Hashes of the keys that were stored; none once there are too many.
+    /// Hashes of the stored keys, or `None` once there are too many.
     keys: Option<HashSet<u64>>,
-    /// Why the cluster took no more.
+    /// The first error for which retries were exhausted.
     given_up: Option<Failure>,
 }
 
@@ -97,7 +98,7 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     let began = Instant::now();
     let stop = AtomicBool::new(false);
     let incoming = stream::unfold(receive, |mut receive| async {
-        // What is in flight is still waited for, so that the summary is true.
+        // Stop reading, but let the batches in flight finish, so that the summary is accurate.
         let batch = if stop.load(Ordering::Relaxed) {
             None
         } else {
@@ -148,7 +149,7 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     }
     bar.finish_and_clear();
     drop(stored);
-    // After an error the reader may wait on a terminal: it ends with the process.
+    // After an error the reader may be blocked on a terminal, so let it exit with the process.
     if tally.failed + tally.malformed == 0 {
         let _ = reader.await;
     }
@@ -158,13 +159,14 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     summary(import, tally, began.elapsed(), output)
 }
 
-/// Files with tabs are read like all others of their kind. None are written.
+/// Returns the CSV format for `.tsv` and `.tab` files. They can be imported, but not exported.
 fn tabs(path: &Path) -> Option<RecordFormat> {
     let extension = Packing::of(path).1.extension()?.to_str()?.to_ascii_lowercase();
     matches!(extension.as_str(), "tsv" | "tab").then_some(RecordFormat::Csv)
 }
 
-/// What a file's name says, unless it is told. A compressed file is named as what is in it.
+/// Returns `told` if set, and otherwise the format implied by the file extension, ignoring a compression
+/// suffix.
 pub(crate) fn format_of(path: &Path, told: Option<RecordFormat>) -> Result<RecordFormat, Failure> {
     let extension = Packing::of(path)
         .1
@@ -183,7 +185,7 @@ pub(crate) fn format_of(path: &Path, told: Option<RecordFormat>) -> Result<Recor
     }
 }
 
-/// What is in the file, and how large it is itself.
+/// Opens the input. Returns a decompressing reader and, for a regular file, its size on disk.
 fn open(path: &Path, count: &Arc<AtomicU64>) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     let (inner, size): (Box<dyn Read + Send>, _) = if path == Path::new("-") {
         (Box::new(io::stdin()), None)
@@ -202,7 +204,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::io(format!("cannot read {}", path.display()), error)
 }
 
-/// Looks at the first character, which stays to be read. Byte order marks and the zeros of UTF-16 are none.
+/// Returns true if the first character is `{` or `[`, without consuming any input. Skips whitespace, byte
+/// order marks and the zero bytes of UTF-16.
 fn begins_as_json(reader: &mut Box<dyn Read + Send>) -> io::Result<bool> {
     let (mut seen, mut byte) = (Vec::new(), [0]);
     let is_before =
@@ -216,7 +219,7 @@ fn begins_as_json(reader: &mut Box<dyn Read + Send>) -> io::Result<bool> {
     Ok(is_json)
 }
 
-/// Counts what passes, for the progress bar.
+/// A reader that counts the bytes read, for the progress bar.
 struct Counted<R> {
     inner: R,
     count: Arc<AtomicU64>,

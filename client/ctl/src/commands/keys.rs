@@ -1,4 +1,4 @@
-//! keys, and delete for many of them.
+//! The `keys` command, and bulk deletion with `delete --prefix` or `delete --all`.
 
 use std::{
     fs::File,
@@ -27,11 +27,11 @@ use crate::{
 };
 
 const LIST: &str = "cannot list the keys";
-/// Names that are shown before a question.
+/// Number of sample keys shown before the confirmation prompt.
 const SHOWN_MAX: u64 = 10;
-/// Deletes under way.
+/// Maximum number of concurrent deletes.
 const DELETES: u32 = 32;
-/// Without any progress.
+/// How long to keep retrying without any progress.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 pub(super) async fn list(global: &Global, options: &Keys, output: Output) -> Result<(), Failure> {
@@ -70,7 +70,7 @@ pub(super) async fn list(global: &Global, options: &Keys, output: Output) -> Res
     Ok(())
 }
 
-/// Of which keys a command speaks.
+/// Describes the selected keys for messages, such as `of bucket "carts"`.
 fn which(client: &Client, prefix: &str) -> String {
     match prefix {
         "" => format!("of bucket {:?}", client.bucket()),
@@ -78,7 +78,7 @@ fn which(client: &Client, prefix: &str) -> String {
     }
 }
 
-/// Deletes the keys that begin with a prefix, or all.
+/// Deletes the keys that start with `prefix`, or all keys if it is empty.
 pub(super) async fn delete(
     global: &Global,
     prefix: &str,
@@ -98,8 +98,10 @@ pub(super) async fn delete(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows what would go, asks, and deletes exactly that: what is written since the listing stays. Gives the number of keys;
-/// none if the person did not want it.
+/// Lists the matching keys, prompts for confirmation unless `yes` is set, and deletes exactly the listed
+/// versions. Writes made after the listing are kept.
+///
+/// Returns the number of deleted keys, or `None` if the user declined.
 pub(super) async fn remove(
     client: &Client,
     prefix: &str,
@@ -146,7 +148,8 @@ pub(super) async fn remove(
         .map(Some)
 }
 
-/// What a person was shown, in a file without a name: there may be millions.
+/// The listed keys that await confirmation. They are spooled to an anonymous temporary file, because there
+/// may be millions.
 struct Kept {
     file: BufWriter<File>,
     count: u64,
@@ -165,7 +168,7 @@ impl Kept {
         self.count += 1;
         let context = found.context.as_ref().map(Context::as_bytes);
         for part in [&found.key, context.unwrap_or(&Bytes::new())] {
-            // A message of gRPC holds both.
+            // The key and the context came in one gRPC message, so each length fits in 32 bits.
             let length = u32::try_from(part.len()).unwrap_or(u32::MAX).to_le_bytes();
             let written = self
                 .file
@@ -205,7 +208,7 @@ fn kept_failed(error: &io::Error) -> Failure {
         .hint("set TMPDIR to a folder with free space, or pass --yes, which needs no file")
 }
 
-/// A key to be deleted; without a context, whatever is there then.
+/// A key to delete. Without a context, the delete removes the key's values at the time it runs.
 #[derive(Clone)]
 struct ToGo {
     key: Bytes,

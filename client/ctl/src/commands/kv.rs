@@ -1,4 +1,4 @@
-//! put, get, touch, delete.
+//! The single-key commands `put`, `get`, `touch` and `delete`.
 
 use std::fmt::Write as _;
 
@@ -14,9 +14,9 @@ use crate::{
     values::{self, show_time},
 };
 
-/// Of a value in a table.
+/// Maximum number of characters of a value shown in a table.
 const SHOWN_CHARS_MAX: usize = 400;
-/// Of a touch that others get ahead of.
+/// Maximum number of attempts for a touch that conflicts with concurrent writes.
 const TOUCHES_MAX: u32 = 8;
 
 pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<(), Failure> {
@@ -59,7 +59,7 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
         client.put_with(&key, value, &context, &options).await
     };
     if let Err(Error::Conflict { found }) = &written {
-        // The exit code is to tell of the conflict, also if nobody reads this.
+        // Ignore output errors, so that the exit code reports the conflict even if the pipe is closed.
         let _ = output.print(&found_json(&key, found), |output| found_text(found, output));
     }
     let written =
@@ -100,7 +100,7 @@ pub(crate) async fn touch(global: &Global, touch: &Touch, output: Output) -> Res
             return Err(failure.hint("to keep one value, put it with --context and --ttl"));
         }
         match client.touch(&key, &found, touch.ttl).await {
-            // Whatever is there now is meant.
+            // The key changed concurrently. Retry, to touch its new value.
             Err(Error::Conflict { .. }) if round < TOUCHES_MAX => round += 1,
             touched => break touched.map_err(|error| failed(&error))?,
         }
@@ -182,7 +182,7 @@ fn get_failure(key: &[u8], error: &Error) -> Failure {
     }
 }
 
-/// One word or value; what has parts cannot be printed byte for byte.
+/// Prints a counter, flag or register without formatting. Fails for sets and maps, which have no raw form.
 fn raw_typed(key: &[u8], typed: &Typed) -> Result<(), Failure> {
     match typed {
         Typed::Counter(number) => output::write(number.to_string().as_bytes()),
@@ -273,7 +273,7 @@ fn versions_table(found: &Found) -> Columns {
     columns
 }
 
-/// A row for each part: members of sets, fields of maps and members of sets in them.
+/// Builds a table with one row per set member, map field, or member of a set in a map.
 fn typed_table(typed: &Typed) -> Columns {
     if let Typed::Map(fields) = typed {
         let mut columns = Columns::new(&["FIELD", "TYPE", "VALUE"], &[]);
@@ -291,7 +291,7 @@ fn typed_table(typed: &Typed) -> Columns {
     columns
 }
 
-/// At least one, so that an empty set is shown too.
+/// Returns the cells for a value. There is always at least one, so that an empty set still gets a row.
 fn parts(typed: &Typed) -> Vec<String> {
     match typed {
         Typed::Counter(number) => vec![number.to_string()],
@@ -305,7 +305,7 @@ fn parts(typed: &Typed) -> Vec<String> {
     }
 }
 
-/// A cell of one line, cut.
+/// Truncates `text` and escapes it to fit a single-line cell.
 fn shorten(text: &str) -> String {
     let mut shown: String = text.chars().take(SHOWN_CHARS_MAX + 1).collect();
     if shown.chars().count() > SHOWN_CHARS_MAX {

@@ -1,4 +1,4 @@
-//! What each command does.
+//! Command implementations, and the dispatch to them.
 
 use std::process::ExitCode;
 
@@ -54,8 +54,11 @@ mod ask;
 
 mod bench;
 
-/// Ends a command that is to tidy up behind itself: with why, once the process is told to stop. It listens from this call on,
-/// not from the first poll: by then there may be something to tidy up.
+/// Returns a future that resolves to a failure on SIGHUP, SIGINT or SIGTERM, for commands that must clean up
+/// before exiting.
+///
+/// The signal handlers are installed by this call, not on the first poll, because by then there may already
+/// be something to clean up.
 fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
     use tokio::signal::unix::{SignalKind, signal};
     let wait = |kind| {
@@ -63,7 +66,7 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
         async move {
             match signal {
                 Ok(mut signal) => drop(signal.recv().await),
-                // Then the signal ends the process as usual.
+                // Without a handler, the signal terminates the process as usual.
                 Err(_) => std::future::pending().await,
             }
         }
@@ -74,7 +77,7 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
         wait(SignalKind::terminate()),
     );
     async move {
-        // What a shell makes of a process that a signal ended.
+        // Shell convention: 128 plus the signal number.
         let code = tokio::select! {
             () = hangup => 129,
             () = interrupt => 130,
@@ -84,7 +87,7 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
     }
 }
 
-/// Runs the command that was asked for.
+/// Runs the selected command.
 pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     match &cli.command {

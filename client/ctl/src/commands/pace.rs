@@ -1,5 +1,5 @@
-//! How fast a load goes, and how long it waits: slower where the cluster does not keep up, again and again
-//! where it does not answer, until nothing has moved for too long.
+//! Adaptive concurrency and retries for bulk operations. Reduces concurrency when the cluster is overloaded,
+//! retries transient errors with backoff, and gives up after too long without progress.
 
 use std::{
     sync::{
@@ -15,28 +15,28 @@ use tokio::{
     time::sleep,
 };
 
-/// Between two tries; it doubles up to the longest.
+/// Bounds of the exponential backoff between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Within so much time the client reads the new token of one that has ended.
+/// Time within which the client picks up a renewed token after the old one has expired.
 const RENEWED: Duration = Duration::from_secs(15);
 
-/// What all batches of a load share.
+/// The concurrency limit and retry state shared by all batches of a bulk operation.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    /// A permit for each batch that may be under way.
+    /// One permit for each batch that may be in flight.
     room: Semaphore,
     allowed: AtomicU32,
     most: u32,
-    /// Batches that went well since there was room for one more.
+    /// Number of successful batches since the limit last changed.
     good: AtomicU32,
-    /// When something was done last.
+    /// Time of the last progress.
     moved: Mutex<Instant>,
-    /// Since when the client's token is refused.
+    /// Time since which the client's token has been rejected.
     token_ended: Mutex<Option<Instant>>,
     patience: Duration,
     given_up: AtomicBool,
-    /// The person knows that the load waits.
+    /// True if the user has been notified of the current slowdown.
     told: AtomicBool,
 }
 
@@ -55,8 +55,8 @@ impl Pace {
         }
     }
 
-    /// Asks for all items, and again for those that fail for a reason that may pass. `ask` answers each, in
-    /// their order.
+    /// Runs `ask` on all items, and retries those that fail with a transient error. `ask` must return one
+    /// result per item, in order. `tell` notifies the user when a slowdown begins.
     pub(crate) async fn persist<T: Clone, R>(
         &self,
         items: &[T],
@@ -101,18 +101,18 @@ impl Pace {
         results.into_iter().flatten().collect()
     }
 
-    /// Nothing has moved for too long. Once that was so, what fails is not waited for any more.
+    /// Returns true once there has been no progress for too long. From then on, failures are not retried.
     pub(crate) fn has_given_up(&self) -> bool {
         self.given_up.load(Ordering::Relaxed)
     }
 
-    /// As [`has_given_up`](Self::has_given_up), and nothing has moved since either.
+    /// Like [`has_given_up`](Self::has_given_up), but also requires that there has been no recent progress.
     pub(crate) fn is_stuck(&self) -> bool {
         self.has_given_up() && self.still_for() >= self.patience
     }
 
-    /// Whether an answer refuses a token that has just ended. It was good when the client connected, so its file will have a new
-    /// one, or has already.
+    /// Returns true if `error` rejects a token that has only just expired. The token was valid when the
+    /// client connected, so its file has a renewed token or soon will.
     fn awaits_token(&self, error: Option<&Error>) -> bool {
         let mut ended = self.token_ended.lock().unwrap_or_else(PoisonError::into_inner);
         let refused = error.is_some_and(|error| error.reason() == "INVALID_TOKEN");
@@ -134,7 +134,8 @@ impl Pace {
             .elapsed()
     }
 
-    /// One batch less at a time after a failure, one more after as many good ones as there may be.
+    /// Adjusts the concurrency limit: down by one after a failed batch, and up by one after as many
+    /// successful batches as the current limit.
     fn learn(&self, room: Option<SemaphorePermit<'_>>, moved: bool, good: bool) {
         if moved {
             *self.moved.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
@@ -163,7 +164,7 @@ impl Pace {
     }
 }
 
-/// Whether the same request may succeed later.
+/// Returns true if the error is transient, so that the same request may succeed later.
 pub(crate) fn passes(error: &Error) -> bool {
     match error {
         Error::Unavailable { .. } | Error::DeadlineExceeded { .. } => true,
@@ -197,7 +198,7 @@ mod tests {
             vec![Err(Error::Refused { outcome, detail })]
         };
         assert!(pace.persist(&[()], |_, _| {}, &ask).await[0].is_ok());
-        // No new one has come: the batches that follow fail at once.
+        // The token was not renewed in time, so later batches fail immediately.
         *pace.token_ended.lock().unwrap() = Instant::now().checked_sub(RENEWED);
         refusals.store(1, Ordering::Relaxed);
         assert!(pace.persist(&[()], |_, _| {}, &ask).await[0].is_err());

@@ -1,4 +1,4 @@
-//! salvage: merges a store that was set aside, and shows how far it is.
+//! The `salvage` command, which merges a quarantined store back into the cluster and shows progress.
 
 use std::process::ExitCode;
 

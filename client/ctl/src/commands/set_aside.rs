@@ -1,4 +1,4 @@
-//! set-aside: which older copies of their data nodes keep, and their end.
+//! The `set-aside` command, which lists and deletes quarantined stores.
 
 use std::process::ExitCode;
 
@@ -71,7 +71,7 @@ async fn delete(global: &Global, options: &SetAsideDelete, output: Output) -> Re
         if let Some(name) = &options.store {
             there.retain(|store| store.name == *name);
         }
-        // Else the node says which there are.
+        // If nothing matches, send the request anyway: the node's error lists the stores that exist.
         if !there.is_empty() {
             let lines: Vec<_> = there.iter().map(line).collect();
             output.note(&format!(
@@ -149,7 +149,7 @@ fn why(store: &SetAsideStore) -> String {
     }
 }
 
-/// In UTC, to the second.
+/// Formats Unix milliseconds in UTC, rounded to the second.
 fn since(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().filter(|at_ms| *at_ms > 0);
     let at = at.and_then(|at_ms| Timestamp::from_millisecond(at_ms).ok()?.round(Unit::Second).ok());

@@ -1,4 +1,4 @@
-//! status: what nodes are and how they are.
+//! The `status` command, which shows node state and cluster availability.
 
 use std::process::ExitCode;
 
@@ -17,7 +17,8 @@ use crate::{
     values,
 };
 
-/// The exit code is 1 if a node could not be asked or is not ready, and if some keys cannot be read or written.
+/// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
+/// read or written.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
     let question = |admin: Admin| async move {
         let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
@@ -79,8 +80,8 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     })
 }
 
-/// Behind `kubectl port-forward` no member has the address that it has announced. The node that is reached tells what the
-/// others say.
+/// Fills in the status of unreachable members from the copies held by the one reachable node. Behind `kubectl
+/// port-forward`, no member is reachable at its advertised address.
 async fn hear_from_another<F>(
     global: &Global,
     answers: &mut [Answer<StatusResponse>],
@@ -93,7 +94,7 @@ where
     let peers = everyone::peers(&admin).await?.peers;
     let own = question(admin).await?;
     let others = peers.into_iter().filter_map(|peer| peer.status);
-    // Which keys can be read and written is known to whoever has asked all members.
+    // Drop the relayed availability, which only a node that has queried all members can compute.
     let others = others.map(|status| StatusResponse {
         availability: None,
         ..status
@@ -113,7 +114,7 @@ fn is_available(known: &Availability) -> bool {
     known.unreadable + known.unwritable == 0
 }
 
-/// What most people ask for first.
+/// Returns the first line of the output, which summarizes whether keys can be read and written.
 fn available_text(known: Option<&Availability>) -> String {
     let Some(known) = known else {
         return "it is not known whether keys can be read and written".to_owned();
@@ -121,7 +122,7 @@ fn available_text(known: Option<&Availability>) -> String {
     if !known.sentence.is_empty() {
         return known.sentence.clone();
     }
-    // A node of an older release knows only whom it reaches itself.
+    // A node of an older release only knows which members it can reach itself.
     let (partitions, failed) = (known.partitions, known.failed.join(", "));
     match known.unreadable.max(known.unwritable) {
         0 => "this node reaches enough members to read and write every key; whether they have all data, its release does not say"
@@ -130,7 +131,7 @@ fn available_text(known: Option<&Availability>) -> String {
     }
 }
 
-/// What members keep besides their data, if anything.
+/// Returns notes about members that have quarantined stores, or deleted keys that may have reappeared.
 fn older_copies(answers: &[Answer<StatusResponse>]) -> Vec<String> {
     let data = answers.iter().filter_map(|answer| {
         let data = answer.said.as_ref().ok()?.data.as_ref()?;

@@ -1,4 +1,4 @@
-//! update: operations on values of data types.
+//! The `update` command, which operates on replicated data types (CRDTs).
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, MapUpdate, ReadOptions, Written};
@@ -15,11 +15,11 @@ use crate::{
     values,
 };
 
-/// An update with its choices.
+/// An update that has its key and options but no operation yet.
 struct Begun {
     key: Bytes,
     update: dynamo_client::Update,
-    /// There is a context: what it covers can be removed.
+    /// True if there is a context. A removal only affects state that the context covers.
     covered: bool,
 }
 
@@ -66,7 +66,8 @@ pub(crate) async fn update(global: &Global, update: &Update, output: Output) -> 
     print(&key, written, output)
 }
 
-/// Key and choices. Removals without a context take away what is there now.
+/// Prepares an update with its key and options. A removal without `--context` reads the key first, so that it
+/// removes the current state.
 async fn begin(client: &Client, key: &Key, given: &UpdateOptions, removes: bool) -> Result<Begun, Failure> {
     let key = key.bytes()?;
     let context = match &given.context {
@@ -105,7 +106,7 @@ async fn current(client: &Client, key: &Bytes) -> Result<Context, Failure> {
 }
 
 impl Begun {
-    /// A removal from a key that never was is refused if it is all that was asked for.
+    /// Fails with "not found" if the update only removes and the key has never existed.
     fn check(&self, removes: bool) -> Result<(), Failure> {
         if self.covered || !removes {
             return Ok(());
@@ -117,14 +118,15 @@ impl Begun {
         ))
     }
 
-    /// The members to remove: none if there are none.
+    /// Returns the members to remove, which is empty if the key has never existed. In that case, fails if the
+    /// removal is the only operation (`alone`).
     fn removable<'a>(&self, remove: &'a [String], alone: bool) -> Result<&'a [String], Failure> {
         self.check(alone)?;
         Ok(if self.covered { remove } else { &[] })
     }
 }
 
-/// The operation on one field.
+/// Builds the update for one map field.
 fn field(name: &str, operation: &FieldOperation, begun: &Begun) -> Result<MapUpdate, Failure> {
     let name = Bytes::copy_from_slice(name.as_bytes());
     let update = MapUpdate::new();

@@ -1,4 +1,4 @@
-//! finish-upgrade: the word that the cluster never goes back to an older release.
+//! The `finish-upgrade` command, which confirms that the cluster will never be downgraded.
 
 use dynamo_proto::admin::{FinishUpgradeRequest, admin_client::AdminClient};
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! hints, exchanges, repair, tasks: what nodes do in the background to keep replicas whole.
+//! The commands for replica repair and background maintenance: `hints`, `exchanges`, `repair`, `accept-loss`
+//! and `tasks`.
 
 use std::{collections::BTreeMap, fmt::Write as _, process::ExitCode};
 
@@ -116,7 +117,7 @@ fn partitions_table(answers: &[Answer<ExchangesResponse>]) -> Columns {
     columns
 }
 
-/// A row for each pair of members.
+/// Builds a table with one row per pair of members.
 fn peers_table(answers: &[Answer<ExchangesResponse>]) -> Columns {
     let header = ["MEMBER", "WITH", "PARTITIONS", "NEVER", "OLDEST"];
     let mut columns = Columns::new(&header, &[2, 3, 4]);
@@ -139,7 +140,7 @@ fn peers_table(answers: &[Answer<ExchangesResponse>]) -> Columns {
     columns
 }
 
-/// A time span for people.
+/// Formats an age in milliseconds with a single coarse unit, such as `2m`.
 fn age(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms}ms"),
@@ -162,7 +163,8 @@ pub(crate) async fn repair(global: &Global, options: &Repair, output: Output) ->
     let addresses: BTreeMap<_, _> = reachable
         .map(|peer| (peer.member_id.as_str(), peer.admin_address.as_str()))
         .collect();
-    // A partition's owner alone is known by number; if it cannot be reached, the asked node may be another primary.
+    // For a partition number, only the owner is known. If it is unreachable, try the connected node, which
+    // may be another primary.
     let found = primaries
         .iter()
         .find_map(|member| Some((member.as_str(), *addresses.get(member.as_str())?)));
@@ -244,7 +246,7 @@ fn accepted_text(reply: &AcceptLossResponse) -> String {
     text
 }
 
-/// The first primary of a partition is the owner of its token.
+/// Returns the first primary of a partition, which is the owner of its token.
 async fn owner(admin: &Admin, partition: u32) -> Result<String, Failure> {
     let send = |mut stub: AdminClient<_>, request| async move { stub.ring(request).await };
     let reply = admin.call("cannot read the ring", RingRequest {}, send).await?;

@@ -1,4 +1,4 @@
-//! watch.
+//! The `watch` command, which streams changes of a key or prefix.
 
 use std::{io, os::fd::AsFd as _, time::Duration};
 
@@ -16,9 +16,10 @@ use crate::{
     values,
 };
 
-/// Between two looks at how well the watch hears: going on at another node takes less.
+/// Interval between checks of how many replicas the watch is connected to. Failover to another node takes
+/// less time.
 const LOOK: Duration = Duration::from_secs(1);
-/// What a shell makes of a process that Ctrl-C has ended.
+/// Conventional exit code after Ctrl-C (128 + SIGINT).
 const EXIT_INTERRUPTED: i32 = 130;
 
 pub(super) async fn watch(
@@ -26,7 +27,8 @@ pub(super) async fn watch(
     options: &cli::watch::Watch,
     output: Output,
 ) -> Result<(), Failure> {
-    // The first process of a container has to end by itself. In a task of its own, since printing may block.
+    // PID 1 in a container has no default SIGINT action, so exit explicitly. Use a separate task, because
+    // printing may block.
     tokio::spawn(async {
         if tokio::signal::ctrl_c().await.is_ok() {
             std::process::exit(EXIT_INTERRUPTED);
@@ -74,7 +76,7 @@ async fn follow<T: Send + 'static>(
             () = &mut unread => return Ok(()),
             _ = looks.tick() => {
                 let now = trouble(watch.heard());
-                // Only what lasts from one look to the next.
+                // Report only a state that persists for two consecutive checks.
                 if last.as_ref() == Some(&now) && now != told {
                     output.note(now.as_deref().unwrap_or("all replicas are heard again"));
                     told.clone_from(&now);
@@ -95,10 +97,12 @@ fn trouble(heard: Heard) -> Option<String> {
     }
 }
 
-/// Ends when standard output is a pipe that nobody reads any more, as after `head`: the next change may be far.
+/// Resolves when the reader closes the standard output pipe, as `head` does. Otherwise the command would only
+/// notice on the next change, which may be far off.
 async fn reader_is_gone() {
     let stdout = io::stdout().as_fd().try_clone_to_owned();
-    // Unchecked, so that it stays blocking. A file cannot be waited for, and has no reader that could go.
+    // The unchecked constructor leaves the descriptor in blocking mode. It fails for a regular file, which
+    // cannot be polled and has no reader to wait for.
     let Ok(stdout) = stdout.and_then(Sender::from_owned_fd_unchecked) else {
         return std::future::pending().await;
     };

@@ -1,4 +1,4 @@
-//! Records in CSV: which separator and which columns, as the header shows, and what the cells come to.
+//! Reads CSV records. Detects the separator and the columns from the header, and converts rows to records.
 
 use std::io::Read;
 
@@ -9,13 +9,13 @@ use super::{
     table, time,
 };
 
-/// The columns of which the first four are written, in this order.
+/// The recognized column names. An export writes the first four, in this order.
 pub(super) const NAMES: [&str; 5] = ["key", "value", "key_b64", "value_b64", "expires_at_ms"];
-/// Of the best known first.
+/// Candidate separators, most common first.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// The header is among the first lines, below titles and what a program says of its export.
+/// Number of lines searched for the header, which may follow titles or export metadata.
 const HEADER_LINE_MAX: usize = 20;
-/// With more in them than this, they are none of these.
+/// Number of bytes searched for the header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct CsvReader<R> {
@@ -29,18 +29,20 @@ enum State {
     Done,
 }
 
-/// How a file is to be read.
+/// The detected layout of a CSV file.
 struct Table {
     style: Style,
-    /// What stands in which cell; none where the header has no name. Of a table with columns of its own, their numbers.
+    /// For each cell position, its index in `NAMES`, or `None` if the header cell is empty. With a column
+    /// mapping, the position itself.
     columns: Vec<Option<usize>>,
-    /// Which of its columns are what, and the names of all.
+    /// The user's column mapping, with the names of all columns.
     chosen: Option<(Chosen, Vec<String>)>,
-    /// Spaces before each name, which then also stand before the cells.
+    /// Number of spaces before each header name. Up to that many are stripped from the column's cells.
     indents: Vec<usize>,
-    /// A line in which two backslashes stand in a row, as long as nothing says what they mean.
+    /// The first line with two consecutive backslashes, which are ambiguous unless `--backslash-escapes` is
+    /// set.
     paired: Option<u64>,
-    /// A person says what backslashes mean.
+    /// True if the user passed `--backslash-escapes`.
     told: bool,
 }
 
@@ -92,7 +94,7 @@ impl<R: Read> Iterator for CsvReader<R> {
             }
             let repeats = table.repeats_header(&row);
             if repeats && table.has_all() {
-                // No record looks like it.
+                // With all four columns present, a repeated header cannot be a valid record, so skip it.
                 continue;
             }
             let record = if repeats {
@@ -109,7 +111,7 @@ impl<R: Read> Iterator for CsvReader<R> {
     }
 }
 
-/// Finds the line that names the columns, and takes all up to its end.
+/// Finds the header row, and consumes the input up to its end.
 fn header<R: Read>(source: &mut Source<R>, reading: &Reading) -> Result<Table, (u64, String)> {
     let failed = |why: String| (1, why);
     let style = |separator| Style {
@@ -141,8 +143,8 @@ fn header<R: Read>(source: &mut Source<R>, reading: &Reading) -> Result<Table, (
                         told: reading.backslashes,
                     });
                 }
-                // What is wrong with the first line that has a name that is known, or else with the first
-                // line, parted as it has most cells.
+                // Keep the most useful error: that of the first line with the most known names, split by the
+                // separator that yields the most cells.
                 Err((known, why)) => {
                     let line = source.line() + rows_above(source, from);
                     let is_better = |(most, at, width, _): &(usize, u64, usize, String)| {
@@ -168,7 +170,8 @@ fn rows_above<R: Read>(source: &mut Source<R>, from: usize) -> u64 {
     super::source::lines(source.seen(from))
 }
 
-/// Titles are skipped; anything that could be a record is not.
+/// Checks that only titles precede the header. Fails for a line that could be a record, instead of skipping
+/// it.
 fn above<R: Read>(source: &mut Source<R>, header: usize, style: Style) -> Result<(), (u64, String)> {
     let mut from = 0;
     while from < header {
@@ -190,13 +193,13 @@ fn above<R: Read>(source: &mut Source<R>, header: usize, style: Style) -> Result
     Ok(())
 }
 
-/// As a person wrote them, for a table with columns of its own.
+/// Returns the header's column names, trimmed but otherwise as written.
 fn names(header: &Row) -> Vec<String> {
     let name = |cell: &Cell| String::from_utf8_lossy(cell.text.trim_ascii()).into_owned();
     header.cells.iter().map(name).collect()
 }
 
-/// As [`columns`], if a person has said which of them are what.
+/// Like [`columns`], for a table with a user-supplied column mapping.
 fn own_columns(header: &Row, chosen: &Chosen) -> Result<Vec<Option<usize>>, (usize, String)> {
     let names = names(header);
     let missing: Vec<&String> = chosen.wanted().filter(|name| !names.contains(name)).collect();
@@ -216,7 +219,8 @@ fn own_columns(header: &Row, chosen: &Chosen) -> Result<Vec<Option<usize>>, (usi
     Ok((0..names.len()).map(Some).collect())
 }
 
-/// What stands in each column; or how many names are known, and what is wrong.
+/// Maps each header cell to its index in `NAMES`. On failure, returns the number of recognized names and the
+/// error.
 fn columns(header: &Row) -> Result<Vec<Option<usize>>, (usize, String)> {
     let name_of = |cell: &Cell| String::from_utf8_lossy(cell.text.trim_ascii()).to_lowercase();
     let names: Vec<String> = header.cells.iter().map(name_of).collect();
@@ -258,7 +262,8 @@ fn indent(cell: &Cell) -> usize {
 }
 
 impl Table {
-    /// The next row. Where it makes sense only if backslashes are escapes, they are.
+    /// Parses the next row without consuming it. Switches to backslash escapes if the row parses only that
+    /// way.
     fn look<R: Read>(&mut self, source: &mut Source<R>) -> Result<Option<Row>, Unsound> {
         let line = source.line();
         let plain = match rows::look(source, 0, self.style) {
@@ -300,7 +305,7 @@ impl Table {
         }
     }
 
-    /// Files that were put together have a header for each.
+    /// Returns true if `row` repeats the header, as happens in concatenated files.
     fn repeats_header(&self, row: &Row) -> bool {
         if let Some((_, all)) = &self.chosen {
             return names(row) == *all;
@@ -358,7 +363,8 @@ impl Table {
                 .iter()
                 .zip(found)
                 .filter_map(|(name, cell)| Some((name, cell?)))
-                // Programs number the rows in a column without a name, and people leave empty ones.
+                // Tools write row numbers in an unnamed column, which is kept. Drop unnamed cells only if
+                // they are empty.
                 .filter(|(name, cell)| !(name.is_empty() && cell.is_empty()));
             let cells = cells.map(|(name, cell)| {
                 let text = String::from_utf8(cell).map_err(|_| format!("{name} {}", super::NOT_UTF8))?;
@@ -384,8 +390,8 @@ impl Table {
     }
 }
 
-/// An empty cell stands for a missing one where the other column says it; where both are empty, so is what
-/// they say.
+/// Resolves a text column and its base64 column. An empty cell counts as missing if the other is filled; if
+/// both are empty, the result is the empty value.
 fn pair(
     name: &str,
     has_text: bool,

@@ -1,4 +1,4 @@
-//! Items of DynamoDB, whose attributes name their types:
+//! Parses DynamoDB items, whose attributes are tagged with their types:
 //! <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/S3DataExport.Output.html>
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -8,12 +8,12 @@ use super::{
     table::{Cell, object},
 };
 
-/// Lists and maps in each other. DynamoDB allows 32:
+/// Maximum nesting depth of lists and maps. DynamoDB allows 32:
 /// <https://docs.aws.amazon.com/amazondynamodb/latest/developerguide/Constraints.html>
 const DEPTH_MAX: usize = 64;
 const TYPES: [&str; 10] = ["S", "N", "B", "BOOL", "NULL", "M", "L", "SS", "NS", "BS"];
 
-/// Whether all members are attributes with their types.
+/// Returns true if the object is not empty and all of its members are type-tagged attributes.
 pub(super) fn is_item(item: &Members<'_>) -> bool {
     let typed = |value: &str| {
         let members = value.starts_with('{').then(|| Members::of(value).ok()).flatten();
@@ -24,7 +24,7 @@ pub(super) fn is_item(item: &Members<'_>) -> bool {
     !item.0.is_empty() && item.0.iter().all(|(_, value)| typed(value))
 }
 
-/// The attributes without their types.
+/// Returns the item's attributes without their type tags.
 pub(super) fn cells(item: &Members<'_>) -> Result<Vec<(String, Cell)>, String> {
     let cell = |(name, value): &(String, &str)| {
         let cell = attribute(value, 0).map_err(|why| format!("the attribute {name:?} {why}"))?;
@@ -75,7 +75,7 @@ fn attribute(value: &str, depth: usize) -> Result<Cell, String> {
     })
 }
 
-/// Numbers stand in strings, so that they keep all digits.
+/// Unwraps a number, which DynamoDB encodes as a string to preserve its precision.
 fn number(text: &str) -> Result<String, String> {
     let number = string(text)?;
     let sound = serde_json::from_str::<serde_json::Number>(&number).is_ok();

@@ -1,17 +1,17 @@
-//! From the encoding that a file is in to UTF-8.
+//! Transcodes input files to UTF-8.
 //!
-//! A byte order mark says what follows it, and text whose every other byte is zero is UTF-16. Anything else
-//! is taken as UTF-8 unless a person names the encoding: which of the old code pages a text is in cannot be
-//! seen in it.
+//! A byte order mark determines the encoding, and text in which every other byte is zero is UTF-16. Anything
+//! else is treated as UTF-8 unless the user specifies an encoding, because legacy code pages cannot be
+//! detected reliably.
 
 use std::io::{self, Read};
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 
-/// Decoded at a time.
+/// Number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Gives the text of `reader` in UTF-8, without a byte order mark.
+/// Returns a reader that yields the text of `reader` as UTF-8, without a byte order mark.
 pub(super) fn decoded(mut reader: impl Read + 'static, told: Option<&'static Encoding>) -> Box<dyn Read> {
     let mut head = Vec::new();
     let begun = (&mut reader).take(4).read_to_end(&mut head);
@@ -25,7 +25,7 @@ pub(super) fn decoded(mut reader: impl Read + 'static, told: Option<&'static Enc
     };
     let rest = io::Cursor::new(head.split_off(mark)).chain(reader);
     if encoding == UTF_8 {
-        // Passed on as it is: what is not UTF-8 is told where it stands.
+        // Pass UTF-8 through unvalidated, so that invalid bytes are reported with their line number.
         return Box::new(rest);
     }
     Box::new(Decoded {
@@ -40,7 +40,8 @@ pub(super) fn decoded(mut reader: impl Read + 'static, told: Option<&'static Enc
     })
 }
 
-/// Text begins with an ASCII character, in every format that is read.
+/// Detects UTF-16 without a byte order mark. This relies on every supported format starting with an ASCII
+/// character.
 fn unmarked(head: &[u8]) -> &'static Encoding {
     match head {
         [1..=255, 0, 1..=255, 0] => UTF_16LE,
@@ -49,7 +50,7 @@ fn unmarked(head: &[u8]) -> &'static Encoding {
     }
 }
 
-/// An encoding by any of the names that web pages give it.
+/// Looks up an encoding by any of its WHATWG labels.
 pub(crate) fn named(name: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label_no_replacement(name.trim().as_bytes()).ok_or_else(|| {
         format!("{name:?} is not an encoding such as windows-1252, windows-1251, shift_jis or gbk")
@@ -68,13 +69,13 @@ struct Decoded<R> {
     reader: R,
     decoder: Decoder,
     input: Vec<u8>,
-    /// Of the input, what is not decoded yet.
+    /// The range of `input` that has not been decoded yet.
     pending: std::ops::Range<usize>,
     output: Vec<u8>,
-    /// Of the output.
+    /// Number of bytes of `output` already returned.
     given: usize,
     ended: bool,
-    /// Once what was good has been given out, the failure is.
+    /// True if decoding hit malformed input. The error is returned after the valid output has been consumed.
     failed: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Records as other stores' programs write them, told apart by the names of their fields.
+//! Reads the JSON exports of other stores (Redis, Consul, etcd, CouchDB, MongoDB and DynamoDB), detected by
+//! their field names.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,8 @@ use super::{
 };
 use crate::values;
 
-/// What files have and a bucket has no room for, counted: the import tells it.
+/// Counts of input data that a bucket cannot represent or that was skipped, by message. The import prints
+/// them at the end.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Remarks(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
@@ -35,8 +37,8 @@ impl Remarks {
     }
 }
 
-/// Fields that redis-dump and RIOT write beside a key's value:
-/// <https://github.com/delano/redis-dump#output-format>, <https://redis.github.io/riotx/files/export.html>
+/// Fields that redis-dump and RIOT write for a key: <https://github.com/delano/redis-dump#output-format>,
+/// <https://redis.github.io/riotx/files/export.html>
 const REDIS: [&str; 13] = [
     "key",
     "value",
@@ -52,7 +54,7 @@ const REDIS: [&str; 13] = [
     "absoluteTTL",
     "stream",
 ];
-/// Of these, one is always there.
+/// A Redis record always has at least one of these fields.
 const REDIS_MARKS: [&str; 6] = ["ttl", "db", "event", "time", "timestamp", "absoluteTTL"];
 const REDIS_TYPES: [&str; 9] = [
     "string",
@@ -69,7 +71,8 @@ const REDIS_TYPES: [&str; 9] = [
 /// <https://github.com/hashicorp/consul/blob/main/command/kv/impexp/kvimpexp.go>
 const CONSUL: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 
-/// A record of another store; none if the members are nothing that is known. Some are left out, and counted.
+/// Parses a record exported by another store. Returns `None` if the format is not recognized, and
+/// `Some(Ok(None))` for a record that is skipped and counted in `remarks`.
 pub(super) fn read(members: &Members<'_>, remarks: &Remarks) -> Option<Result<Option<Record>, String>> {
     let has = |names: &[&str]| names.iter().all(|name| members.has(name));
     let any = |names: &[&str]| names.iter().any(|name| members.has(name));
@@ -103,7 +106,7 @@ pub(super) fn read(members: &Members<'_>, remarks: &Remarks) -> Option<Result<Op
     None
 }
 
-/// Of `_all_docs`, `_changes` or a view.
+/// Returns true for a row from CouchDB's `_all_docs`, `_changes` or a view.
 fn is_couchdb_row(members: &Members<'_>) -> bool {
     let object_with = |field: &str, name: &str| {
         let value = members.get(field);
@@ -113,7 +116,8 @@ fn is_couchdb_row(members: &Members<'_>) -> bool {
     members.has("id") && (is_change || object_with("value", "\"rev\"") || object_with("doc", "\"_id\""))
 }
 
-/// An item, or what exports put around one. Other tables may have columns of these names, too.
+/// Returns true for a DynamoDB item, bare or in an export wrapper. Checks the structure, because other tables
+/// may have columns with the same names.
 fn is_dynamodb(members: &Members<'_>) -> bool {
     let object = |name: &str| members.get(name).filter(|value| value.starts_with('{'));
     let is_wrapped = |item: &str| Members::of(item).is_ok_and(|item| dynamodb::is_item(&item));
@@ -122,7 +126,8 @@ fn is_dynamodb(members: &Members<'_>) -> bool {
         || object("Item").is_some_and(is_wrapped)
 }
 
-/// The columns of a record, for a person who says which of them are what; none if it is left out.
+/// Converts a JSON object to a record using the user's column mapping. Returns `None` if the record is
+/// skipped.
 pub(super) fn row(
     members: &Members<'_>,
     chosen: &Chosen,
@@ -161,14 +166,14 @@ fn record(
     Ok(Record { key, content })
 }
 
-/// Strings are stored as they are; lists, sets and hashes as the JSON that they are written in.
+/// Parses a Redis record. Strings are stored as is; lists, sets and hashes are stored as their exported JSON.
 fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
     let ttl = members
         .given("absoluteTTL")
         .or(members.given("ttl"))
         .unwrap_or("-1");
     let kind = members.get("type").map(text).transpose()?.unwrap_or_default();
-    // What Redis says of a key that was gone when it was looked at.
+    // Redis reports this for a key that no longer existed when it was read.
     if ttl == "-2" || kind.eq_ignore_ascii_case("none") {
         remarks.add("keys had been deleted in Redis before they were exported, and are left out");
         return Ok(None);
@@ -188,7 +193,7 @@ fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, Str
     Ok(Some(record))
 }
 
-/// As `consul kv export` writes it, or as the HTTP API gives it.
+/// Parses a Consul record, from `consul kv export` or from the HTTP API.
 fn consul(
     members: &Members<'_>,
     [key, flags, value]: [&str; 3],
@@ -201,7 +206,8 @@ fn consul(
     record(key, base64("value", members.given(value))?, None)
 }
 
-/// What is empty is left out: <https://github.com/etcd-io/etcd/blob/main/api/mvccpb/kv.proto>
+/// Parses an etcd key-value pair, in which empty fields are omitted:
+/// <https://github.com/etcd-io/etcd/blob/main/api/mvccpb/kv.proto>
 fn etcd(members: &Members<'_>, remarks: &Remarks) -> Result<Record, String> {
     if members.get("lease").is_some_and(|lease| lease != "0") {
         remarks.add(
@@ -222,7 +228,8 @@ fn base64(name: &str, value: Option<&str>) -> Result<Vec<u8>, String> {
         .map_err(|error| format!("{name} is not base64: {error}"))
 }
 
-/// <https://docs.couchdb.org/en/stable/api/database/bulk-api.html>, and the same of `_changes`
+/// Parses a CouchDB row from `_all_docs` or `_changes`:
+/// <https://docs.couchdb.org/en/stable/api/database/bulk-api.html>
 fn couchdb_row(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
     if let Some(row) = members.given("doc") {
         return document(&Members::of(row)?, remarks);
@@ -237,7 +244,8 @@ fn couchdb_row(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record
     Ok(None)
 }
 
-/// Of CouchDB or MongoDB: the key is `_id`, the value all that people have put into the document.
+/// Parses a CouchDB or MongoDB document. The key is `_id`, and the value is the document without its id and
+/// revision fields.
 fn document(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
     if members.get("_deleted") == Some("true") {
         remarks.add("documents had been deleted in CouchDB, and are left out");
@@ -263,7 +271,7 @@ fn dynamodb(
     chosen: Option<&Chosen>,
     remarks: &Remarks,
 ) -> Result<Option<Record>, String> {
-    // An item may have attributes of these names.
+    // A bare item may have attributes with the same names as the wrapper's fields.
     let around = |name: &str| members.given(name).filter(|_| !dynamodb::is_item(members));
     let inner = around("Item").or(around("NewImage"));
     let item = inner.map(Members::of).transpose()?;
@@ -278,7 +286,7 @@ fn dynamodb(
     if let Some(chosen) = chosen {
         return chosen.record(dynamodb::cells(item)?).map(Some);
     }
-    // An incremental export says which attributes are the key; a whole one does not.
+    // An incremental export lists the key attributes; a full export does not.
     let Some(keys) = around("Keys") else {
         return Err(format!(
             "this is an item of DynamoDB, and the file does not say which attribute is its key; pass --key-column with \
@@ -321,7 +329,7 @@ mod tests {
         (all.map(|numbered| numbered.record).collect(), remarks)
     }
 
-    /// Keys and values, and how many things are remarked on.
+    /// Returns the parsed keys and values, and the number of distinct remarks.
     #[track_caller]
     fn good(text: &str, chosen: Option<Chosen>) -> (Vec<(String, String)>, usize) {
         let (all, remarks) = read_as(RecordFormat::Ndjson, text, chosen);
@@ -391,7 +399,7 @@ mod tests {
         let etcd = r#"{"header":{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":4,"raft_term":2},"kvs":[{"key":"Zm9v","create_revision":2,"mod_revision":2,"version":1,"value":"YmFy"},{"key":"ZW1wdHk=","create_revision":3,"mod_revision":3,"version":1,"lease":7587848390931364612}],"count":2}"#;
         let expected = pairs([("foo", "bar"), ("empty", "")]);
         assert_eq!(good(etcd, None), (expected.clone(), 1));
-        // As jq prints it, several answers, and one that was limited.
+        // Pretty-printed as by jq; then several responses, one of them truncated by a limit.
         let whole: serde_json::Value = serde_json::from_str(etcd).unwrap();
         assert_eq!(good(&format!("{whole:#}"), None), (expected.clone(), 1));
         let limited = etcd.replace("\"count\"", "\"more\":true,\"count\"");
@@ -493,7 +501,7 @@ mod tests {
                 Ok(r#"{"name":"=On;ion","price":""}"#.into())
             ]
         );
-        // As pandas writes it.
+        // pandas writes an unnamed index column.
         let (all, _) = read_as(
             RecordFormat::Csv,
             ",id,name\n0,a,x\n",
@@ -512,7 +520,7 @@ mod tests {
         let (all, _) = read_as(RecordFormat::Ndjson, rows, expires);
         assert_eq!(all[0].as_ref().unwrap().expires_at_ms(), Some(1_799_971_200_000));
         assert!(all[1].is_err());
-        // Columns that are named as what other stores export.
+        // Columns with the same names as fields in other stores' exports.
         for row in [
             r#"{"id":1,"Item":"Potato","Keys":2,"Metadata":3}"#,
             r#"{"id":1,"doc":"a.pdf","flags":0,"key":"a"}"#,
@@ -528,7 +536,7 @@ mod tests {
                 "{all:?}"
             );
         }
-        // Parts that would make the same key of two.
+        // Without the separator check, these two rows would produce the same key.
         let parts = "{\"a\":\"x:y\",\"b\":\"z\"}\n{\"a\":\"x\",\"b\":\"y:z\"}\n";
         let (all, _) = read_as(RecordFormat::Ndjson, parts, Some(by(&["a", "b"], &[])));
         assert!(

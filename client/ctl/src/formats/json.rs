@@ -1,5 +1,5 @@
-//! Records in JSON: an object a line, or an array, or objects that are written over several lines. The array may stand
-//! in an object, as programs answer.
+//! Reads JSON records: one object per line, an array of objects, or a sequence of multi-line objects. The
+//! array may be wrapped in an API response object.
 
 use std::io::Read;
 
@@ -10,7 +10,8 @@ use super::{
     time, typed,
 };
 
-/// Lists of records in the answers of etcd, DynamoDB and CouchDB, and what may stand before them.
+/// Names of the record arrays in etcd, DynamoDB and CouchDB responses, and of the fields that may precede
+/// them.
 const LISTS: [&str; 5] = ["kvs", "Items", "rows", "results", "docs"];
 const BEFORE_LISTS: [&str; 10] = [
     "count",
@@ -24,25 +25,25 @@ const BEFORE_LISTS: [&str; 10] = [
     "update_seq",
     "last_seq",
 ];
-/// Within so many bytes the list begins.
+/// The record array must start within this many bytes of the start of a response.
 const ANSWER_HEAD_MAX: usize = 4 << 10;
 
 pub(super) struct JsonReader<R> {
     source: Source<R>,
     reading: Reading,
     shape: Shape,
-    /// In an array, which must end before the file does.
+    /// True while inside an array, which must be closed before the end of the file.
     in_array: bool,
-    /// The array stands in an object.
+    /// True if the array is wrapped in a response object.
     in_answer: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Unknown,
-    /// An object a line, so that a bad line spoils no other.
+    /// One object per line, so a malformed line does not affect the others.
     Lines,
-    /// Objects one after the other, whatever the lines; perhaps in an array.
+    /// A sequence of objects with arbitrary line breaks, possibly in an array.
     Objects,
     Done,
 }
@@ -58,7 +59,7 @@ impl<R: Read> JsonReader<R> {
         }
     }
 
-    /// The first line shows it: `[`, or an object that goes on.
+    /// Detects the layout from the first line: `[` or an unfinished object means [`Shape::Objects`].
     fn shape(&mut self) -> Result<Shape, String> {
         let space = self.space()?;
         self.source.take(space);
@@ -77,14 +78,14 @@ impl<R: Read> JsonReader<R> {
         })
     }
 
-    /// Where the list of records begins in the object that is next, if it is an answer with one.
+    /// Returns the offset of the record array if the next object is an API response that contains one.
     fn list(&mut self) -> Result<Option<usize>, String> {
         let mut length = 0;
         loop {
             let byte = self.source.peek(length)?;
             length += usize::from(byte.is_some());
             let goes_on = byte.is_some() && length < ANSWER_HEAD_MAX;
-            // Records may come line by line: no more lines are waited for than it takes to tell.
+            // Input may arrive line by line, so wait for no more lines than are needed to decide.
             if goes_on && byte != Some(b'\n') {
                 continue;
             }
@@ -95,7 +96,8 @@ impl<R: Read> JsonReader<R> {
         }
     }
 
-    /// What stands behind the list of an answer.
+    /// Consumes the rest of a response after its record array, and adds a remark if the response was
+    /// paginated.
     fn end_of_answer(&mut self) -> Result<(), String> {
         let length = object(&mut self.source, 1)?;
         let rest = String::from_utf8_lossy(self.source.seen(length)).replace(char::is_whitespace, "");
@@ -162,7 +164,7 @@ impl<R: Read> JsonReader<R> {
         }
     }
 
-    /// Takes all up to the next record, and gives its length.
+    /// Consumes the input up to the next record, and returns the record's length.
     fn find_object(&mut self) -> Result<Option<usize>, String> {
         loop {
             let space = self.space()?;
@@ -219,8 +221,8 @@ impl<R: Read> Iterator for JsonReader<R> {
     }
 }
 
-/// The length up to the brace that closes the object that is next, or that is open `depth` times already. Braces in
-/// strings are none.
+/// Returns the length up to the brace that closes the next object, or the current one if `depth` braces are
+/// already open. Ignores braces in strings.
 fn object<R: Read>(source: &mut Source<R>, mut depth: usize) -> Result<usize, String> {
     let (mut at, mut in_string) = (0, false);
     while let Some(byte) = source.peek(at)? {
@@ -241,7 +243,7 @@ fn object<R: Read>(source: &mut Source<R>, mut depth: usize) -> Result<usize, St
     Err("the record that begins here does not end".to_owned())
 }
 
-/// Of one object; none if it is one that is left out.
+/// Parses one JSON object as a record. Returns `None` if the record is skipped.
 fn record(bytes: &[u8], reading: &Reading) -> Result<Option<Record>, String> {
     let members = Members::of(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?)?;
     if let Some(chosen) = &reading.chosen {
@@ -253,7 +255,8 @@ fn record(bytes: &[u8], reading: &Reading) -> Result<Option<Record>, String> {
     own(&members)?.record().map(Some)
 }
 
-/// A line as this program writes it, or a person: then a key or value may also be a number, a list or an object.
+/// Parses a record in dynamoctl's own format. For hand-written files, a key or value may also be a number, an
+/// array or an object.
 fn own(members: &Members<'_>) -> Result<Line, String> {
     const NAMES: [&str; 7] = [
         "key",

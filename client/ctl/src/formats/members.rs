@@ -1,11 +1,13 @@
-//! The parts of a JSON object as they are written: numbers keep all digits, and objects their order.
+//! Splits JSON objects into raw members, so that numbers keep their precision and objects keep their field
+//! order.
 
-/// An object's members: names, and the text of what they hold.
+/// The members of a JSON object: each name with the raw text of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Members<'a>(pub(super) Vec<(String, &'a str)>);
 
 impl<'a> Members<'a> {
-    /// Of an object; why there are none, of anything else.
+    /// Splits a JSON object into its members. Fails for invalid JSON, any other JSON type, or duplicate
+    /// names.
     pub(super) fn of(text: &'a str) -> Result<Self, String> {
         serde_json::from_str::<serde::de::IgnoredAny>(text).map_err(|error| told(&error))?;
         let bytes = text.as_bytes();
@@ -19,7 +21,7 @@ impl<'a> Members<'a> {
             members.push((name, &text[member.value.clone()]));
             at = space(bytes, member.value.end);
         }
-        // An object whose names are the keys has very many.
+        // Sort to find duplicates, because an object whose names are the keys can be very large.
         let mut names: Vec<&String> = members.iter().map(|(name, _)| name).collect();
         names.sort_unstable();
         let twice = names.windows(2).find_map(|pair| match pair {
@@ -43,18 +45,18 @@ impl<'a> Members<'a> {
         self.get(name).is_some()
     }
 
-    /// What is there besides `null`.
+    /// Returns a member's raw value, unless it is absent or `null`.
     pub(super) fn given(&self, name: &str) -> Option<&'a str> {
         self.get(name).filter(|value| *value != "null")
     }
 
-    /// The names, for people.
+    /// Formats the member names for an error message.
     pub(super) fn names(&self) -> String {
         names(self.0.iter().map(|(name, _)| name.as_str()))
     }
 }
 
-/// Names for people, who need no more than some.
+/// Formats the first few names for an error message.
 pub(super) fn names<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     const SHOWN_MAX: usize = 12;
     let shown: Vec<String> = names
@@ -66,7 +68,7 @@ pub(super) fn names<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     shown.join(", ") + more
 }
 
-/// What a value is as text: a string what it says, anything else as it is written, without line breaks.
+/// Converts a JSON value to text: the contents of a string, or else the raw JSON on a single line.
 pub(super) fn text(value: &str) -> Result<String, String> {
     if value.starts_with('"') {
         return string(value);
@@ -78,7 +80,7 @@ pub(super) fn string(value: &str) -> Result<String, String> {
     serde_json::from_str(value).map_err(|error| told(&error))
 }
 
-/// An object that is written over several lines, in one.
+/// Compacts multi-line JSON to a single line.
 pub(super) fn one_line(value: &str) -> String {
     if !value.contains(['\n', '\r']) {
         return value.to_owned();
@@ -95,7 +97,8 @@ pub(super) fn one_line(value: &str) -> String {
     line
 }
 
-/// The line is told already; of a record that has several, the column alone would mislead.
+/// Formats a parse error without its line number, which the caller reports. Also drops the column for errors
+/// past the record's first line, where it would mislead.
 fn told(error: &serde_json::Error) -> String {
     let message = error.to_string();
     match message.rsplit_once(" at line ") {
@@ -105,13 +108,14 @@ fn told(error: &serde_json::Error) -> String {
     }
 }
 
-/// Where the parts of a member stand.
+/// Byte ranges of a member's name and value.
 struct Member {
     name: std::ops::Range<usize>,
     value: std::ops::Range<usize>,
 }
 
-/// The member that follows, after a comma or the object's brace; none at the object's end, or where the text ends.
+/// Returns the next member after a comma or the opening brace, or `None` at the end of the object or of the
+/// text.
 fn next(text: &[u8], from: usize) -> Option<Member> {
     let name = space(text, from);
     if text.get(name) != Some(&b'"') {
@@ -124,8 +128,8 @@ fn next(text: &[u8], from: usize) -> Option<Member> {
     Some(Member { name, value })
 }
 
-/// Where the first list begins that has one of these names, in the object that begins the text. Only `others` may stand
-/// before it. The length of the text, if more of it has to be known.
+/// Returns the offset of the first array named in `lists`, in the object at the start of `text`. Only members
+/// named in `others` may precede it. Returns the length of `text` if more input is needed to decide.
 pub(super) fn list(text: &[u8], lists: &[&str], others: &[&str]) -> Option<usize> {
     let (mut at, mut before) = (space(text, 0), b'{');
     while let Some(byte) = text.get(at) {
@@ -152,7 +156,7 @@ pub(super) fn list(text: &[u8], lists: &[&str], others: &[&str]) -> Option<usize
     Some(text.len())
 }
 
-/// What a list holds, as it is written.
+/// Returns the raw text of each element of a JSON array.
 pub(super) fn elements(list: &str) -> Vec<&str> {
     let (bytes, mut elements) = (list.as_bytes(), Vec::new());
     let mut at = space(bytes, 1);
@@ -186,7 +190,7 @@ fn value_end(text: &[u8], from: usize) -> Option<usize> {
             b'"' => at = string_end(text, at)?,
             b'{' | b'[' => (at, depth) = (at + 1, depth + 1),
             b'}' | b']' => (at, depth) = (at + 1, depth.checked_sub(1)?),
-            // A number or a word, or what stands between values.
+            // A number, a literal, or punctuation between values.
             _ => {
                 let rest = text[at..].iter();
                 let length = rest
@@ -299,7 +303,7 @@ mod tests {
             prop_assert_eq!(found.collect::<std::collections::BTreeMap<_, _>>(), object);
         }
 
-        /// Whatever the text is, and wherever it ends.
+        /// The search must handle arbitrary text that is truncated anywhere.
         #[test]
         fn lists_are_looked_for_in_any_text(text in "\\{?[\"a{}\\[\\]:,\\\\ 1]{0,40}") {
             let found = list(text.as_bytes(), &["a"], &["1", ""]);

@@ -1,4 +1,4 @@
-//! Compressed files: which they are shows their first bytes, whatever they are called.
+//! Compression of record files. Input is detected by its magic bytes, regardless of the file name.
 
 use std::{
     ffi::OsStr,
@@ -10,7 +10,7 @@ use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 
 const GZIP: &[u8] = &[0x1f, 0x8b];
 const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
-/// First bytes of files that hold records and are not read, what they are, and the way out.
+/// Unsupported file formats: the magic bytes, a description, and a workaround.
 const OTHERS: [(&[u8], &str, &str); 8] = [
     (
         b"\xfd7zXZ\0",
@@ -46,12 +46,13 @@ const OTHERS: [(&[u8], &str, &str); 8] = [
     (b"Obj\x01", "an Avro file", "save the table as CSV or as JSON"),
 ];
 
-/// Gives what is in a file, unpacked if it is compressed. Fails if the file holds no text in any other way.
+/// Returns a reader that decompresses gzip or zstd input and passes other input through. Fails for a
+/// recognized but unsupported binary format.
 pub(crate) fn unpack(mut reader: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
     let mut head = Vec::new();
     (&mut reader).take(16).read_to_end(&mut head)?;
     let other = OTHERS.iter().find(|(first, ..)| head.starts_with(first));
-    // A table may begin with a word such as BZh: what follows it in a file of bzip2 is no text.
+    // A text file may start with "BZh", so also require the `Y` of bzip2's block magic.
     if let Some((_, what, way)) = other.filter(|(first, ..)| *first != b"BZh" || head[3..].contains(&b'Y')) {
         return Err(io::Error::new(
             ErrorKind::InvalidData,
@@ -61,7 +62,7 @@ pub(crate) fn unpack(mut reader: impl Read + Send + 'static) -> io::Result<Box<d
     let (gzip, zstd) = (head.starts_with(GZIP), head.starts_with(ZSTD));
     let reader = Cursor::new(head).chain(reader);
     Ok(if gzip {
-        // Several files that were put together are one, as for gzip itself.
+        // Decode concatenated gzip files as one stream, as gzip does.
         let inner = MultiGzDecoder::new(io::BufReader::new(reader));
         Box::new(Unpacked { name: "gzip", inner })
     } else if zstd {
@@ -72,7 +73,7 @@ pub(crate) fn unpack(mut reader: impl Read + Send + 'static) -> io::Result<Box<d
     })
 }
 
-/// Says of an error that it is about the compression.
+/// A decompressing reader that names the compression format in its errors.
 struct Unpacked<R> {
     name: &'static str,
     inner: R,
@@ -94,7 +95,7 @@ impl<R: Read> Read for Unpacked<R> {
     }
 }
 
-/// How a file is compressed, by its name.
+/// A compression format, as implied by a file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Packing {
     None,
@@ -103,7 +104,7 @@ pub(crate) enum Packing {
 }
 
 impl Packing {
-    /// With the name of what is in the file.
+    /// Returns the compression implied by the extension, and the file name without that extension.
     pub(crate) fn of(path: &Path) -> (Self, &Path) {
         let extension = path
             .extension()
@@ -118,7 +119,7 @@ impl Packing {
     }
 }
 
-/// Compresses what is written.
+/// A writer that optionally compresses its output.
 pub(crate) enum Packer<W: Write> {
     None(W),
     Gzip(GzEncoder<W>),
@@ -130,7 +131,7 @@ impl<W: Write> Packer<W> {
         Ok(match packing {
             Packing::None => Self::None(out),
             Packing::Gzip => Self::Gzip(GzEncoder::new(out, Compression::default())),
-            // With a checksum, so that damage is seen, as in gzip.
+            // Include a checksum to detect corruption, as gzip does.
             Packing::Zstd => {
                 let mut encoder = zstd::Encoder::new(out, zstd::DEFAULT_COMPRESSION_LEVEL)?;
                 encoder.include_checksum(true)?;
@@ -139,7 +140,7 @@ impl<W: Write> Packer<W> {
         })
     }
 
-    /// Writes the end, and gives back where it went.
+    /// Finishes the compressed stream and returns the underlying writer.
     pub(crate) fn finish(self) -> io::Result<W> {
         match self {
             Self::None(out) => Ok(out),

@@ -1,18 +1,18 @@
-//! Rows of CSV, of which nothing is guessed.
+//! A strict parser for CSV rows.
 //!
-//! The csv crate, which writes our files, reads any text without a complaint: after a quote that was left
-//! open it takes the rest of the file for one value. Here a quoted cell has to end where its separator or its
-//! line does.
+//! The csv crate, which writes our files, accepts any input: after an unclosed quote it reads the rest of the
+//! file as one value. This parser requires a closing quote to be followed by a separator or the end of the
+//! line.
 
 use std::io::Read;
 
 use super::source::{Source, lines};
 
-/// How cells are written.
+/// The CSV dialect of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Style {
     pub(super) separator: u8,
-    /// In quoted cells, a backslash stands before a quote or another backslash that is meant as it is.
+    /// Whether a backslash escapes a quote or another backslash in quoted cells.
     pub(super) backslashes: bool,
 }
 
@@ -25,20 +25,20 @@ pub(super) struct Cell {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) cells: Vec<Cell>,
-    /// With the line's end.
+    /// Length in bytes, including the line terminator.
     pub(super) length: usize,
-    /// A quoted cell has two backslashes in a row, which may stand for one.
+    /// True if a quoted cell contains two consecutive backslashes, which may be one escaped backslash.
     pub(super) paired: bool,
 }
 
-/// Why a row is none.
+/// The reason why a row cannot be parsed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Unsound {
-    /// A quote is never closed. So far ahead it stands.
+    /// A quote is never closed. Holds the offset of the opening quote.
     Open(usize),
-    /// Something follows a closing quote. Where the cell was opened, and where that is.
+    /// Text follows a closing quote. Holds the offsets of the opening quote and of that text.
     Followed(usize, usize),
-    /// Too long, or not readable.
+    /// The row is too long, or the input cannot be read.
     Text(String),
 }
 
@@ -49,7 +49,7 @@ impl From<String> for Unsound {
 }
 
 impl Row {
-    /// Without any text: what spreadsheets leave below and between records.
+    /// Returns true if the row has no text. Spreadsheets leave such rows between and after records.
     pub(super) fn is_empty(&self) -> bool {
         let blank = |cell: &Cell| !cell.quoted && cell.text.trim_ascii().is_empty();
         match self.cells.as_slice() {
@@ -59,7 +59,7 @@ impl Row {
     }
 }
 
-/// Looks at the row that begins so far ahead; none at the end of the text.
+/// Parses the row at offset `from` without consuming it. Returns `None` at the end of the input.
 pub(super) fn look<R: Read>(
     source: &mut Source<R>,
     from: usize,
@@ -89,7 +89,7 @@ pub(super) fn look<R: Read>(
     }
 }
 
-/// Where the quote stands that opens a cell, if one does. Spaces before it belong to nothing.
+/// Returns the offset of the cell's opening quote, if it is quoted. Whitespace before the quote is ignored.
 fn opening<R: Read>(source: &mut Source<R>, mut at: usize, style: Style) -> Result<Option<usize>, String> {
     while is_space(source.peek(at)?, style) {
         at += 1;
@@ -155,8 +155,7 @@ fn is_space(byte: Option<u8>, style: Style) -> bool {
 }
 
 impl Unsound {
-    /// For people, with the number of the line that it is about, and whether what follows that line can be
-    /// told apart.
+    /// Returns the error's line number, its message, and whether parsing can resume on the next line.
     pub(super) fn tell<R: Read>(self, source: &mut Source<R>) -> (u64, String, bool) {
         let first = source.line();
         let line_of = |source: &Source<R>, ahead: usize| first + lines(source.seen(ahead));

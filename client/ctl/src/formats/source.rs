@@ -1,26 +1,27 @@
-//! The text of a file: looked at first, taken afterwards, with a bound on what is held.
+//! A buffered reader with bounded lookahead and line counting, shared by the CSV and JSON parsers.
 
 use std::io::{Empty, ErrorKind, Read};
 
 use super::RECORD_BYTES_MAX;
 
-/// Read at a time.
+/// Number of bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Text that is looked at before it is taken.
+/// Input that can be peeked at before it is consumed.
 pub(super) struct Source<R> {
     reader: R,
     buffer: Vec<u8>,
-    /// Of the buffer, what was taken.
+    /// Number of bytes of `buffer` already consumed.
     taken: usize,
-    /// All is read; or why no more can be, which is said whenever more is asked for.
+    /// Set at the end of the input or after a read error. The error is returned on every later attempt to
+    /// read more.
     end: Option<Result<(), String>>,
-    /// Of the next byte, from 1.
+    /// The 1-based line number of the next byte.
     line: u64,
 }
 
 impl Source<Empty> {
-    /// Of a text that is there already.
+    /// Creates a source from text in memory.
     pub(super) fn of(text: &[u8]) -> Self {
         Self {
             buffer: text.to_vec(),
@@ -41,12 +42,12 @@ impl<R: Read> Source<R> {
         }
     }
 
-    /// The number of the line that is next, from 1.
+    /// Returns the 1-based line number of the next byte.
     pub(super) fn line(&self) -> u64 {
         self.line
     }
 
-    /// The byte that stands so far ahead; none after the end.
+    /// Returns the byte at offset `ahead` without consuming it, or `None` past the end of the input.
     pub(super) fn peek(&mut self, ahead: usize) -> Result<Option<u8>, String> {
         while self.buffer.len() <= self.taken + ahead {
             if let Some(end) = &self.end {
@@ -62,19 +63,19 @@ impl<R: Read> Source<R> {
         Ok(Some(self.buffer[self.taken + ahead]))
     }
 
-    /// What was looked at, up to there.
+    /// Returns the next `length` bytes, which must already have been peeked at.
     pub(super) fn seen(&self, length: usize) -> &[u8] {
         &self.buffer[self.taken..self.taken + length]
     }
 
-    /// Takes what was looked at, up to there. CR, LF and both together end a line; `length` never parts the
-    /// two.
+    /// Consumes `length` bytes that were already peeked at. CR, LF and CRLF each end a line; `length` must
+    /// not split a CRLF.
     pub(super) fn take(&mut self, length: usize) {
         self.line += lines(self.seen(length));
         self.taken += length;
     }
 
-    /// The length of the line that begins so far ahead, and that length with its end.
+    /// Returns the length of the line that starts at offset `from`, without and with its terminator.
     pub(super) fn line_length(&mut self, from: usize) -> Result<(usize, usize), String> {
         let mut end = from;
         loop {
@@ -89,7 +90,7 @@ impl<R: Read> Source<R> {
         }
     }
 
-    /// The length of the line end that stands so far ahead; 0 if none does.
+    /// Returns the length of the line terminator at offset `ahead`, or 0 if there is none.
     pub(super) fn line_end(&mut self, ahead: usize) -> Result<usize, String> {
         Ok(match self.peek(ahead)? {
             Some(b'\r') if self.peek(ahead + 1)? == Some(b'\n') => 2,
@@ -117,7 +118,7 @@ impl<R: Read> Source<R> {
     }
 }
 
-/// Line ends in a text.
+/// Counts the line terminators in `text`.
 pub(super) fn lines(text: &[u8]) -> u64 {
     let ends = text.iter().enumerate().filter(|(index, byte)| match byte {
         b'\n' => true,

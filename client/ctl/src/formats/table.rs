@@ -1,27 +1,28 @@
-//! Any table: a person says which columns are keys, values and times.
+//! Converts rows of an arbitrary table to records, using the columns that the user selected for key, value
+//! and expiry.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
 use super::{Content, Plain, Record, members, time};
 
-/// Which columns are what.
+/// The user's column mapping.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Chosen {
-    /// Together they are the key.
+    /// Columns that are joined to form the key.
     pub(crate) keys: Vec<String>,
-    /// Stands between the parts of a key.
+    /// Separator between the parts of the key.
     pub(crate) separator: String,
-    /// Several are one JSON object; none: all others are.
+    /// Value columns. Several are combined into a JSON object; if empty, all other columns are used.
     pub(crate) values: Vec<String>,
     pub(crate) expires: Option<String>,
 }
 
-/// What stands in one column.
+/// The contents of one cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Cell {
     Text(String),
-    /// As it is written.
+    /// Raw JSON text, as written in the file.
     Json(String),
     Bytes(Vec<u8>),
 }
@@ -44,7 +45,7 @@ impl Cell {
     }
 }
 
-/// Columns as one JSON object, in their order.
+/// Formats cells as one JSON object, preserving their order.
 pub(super) fn object(cells: impl IntoIterator<Item = (String, Cell)>) -> String {
     let members = cells
         .into_iter()
@@ -53,13 +54,13 @@ pub(super) fn object(cells: impl IntoIterator<Item = (String, Cell)>) -> String 
 }
 
 impl Chosen {
-    /// The names that a file has to have.
+    /// Returns the column names that the file must have.
     pub(super) fn wanted(&self) -> impl Iterator<Item = &String> {
         self.keys.iter().chain(&self.values).chain(&self.expires)
     }
 
-    /// Of one row, with the names of its columns. A column may be missing where rows have names of their own: then a
-    /// record has no end, or less in its value.
+    /// Converts one row of named cells to a record. In formats where each row names its own columns, a column
+    /// may be missing: the record then has no expiry, or fewer fields in its value.
     pub(super) fn record(&self, mut cells: Vec<(String, Cell)>) -> Result<Record, String> {
         let names = members::names(cells.iter().map(|(name, _)| name.as_str()));
         let missing = |name: &str| format!("there is no column {name:?}; the columns are {names}");

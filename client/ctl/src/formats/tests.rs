@@ -1,3 +1,5 @@
+//! Tests for reading and writing record files.
+
 use std::io::Cursor;
 
 use proptest::prelude::*;
@@ -60,7 +62,7 @@ fn good(format: RecordFormat, text: impl Into<Vec<u8>>) -> Vec<Record> {
     records(read_all(format, text))
 }
 
-/// Where and why it cannot be read on: it must be the last word.
+/// Returns the line and message of the fatal error that must end the CSV input.
 #[track_caller]
 fn refused(text: &str) -> (u64, String) {
     let all = read_all(RecordFormat::Csv, text);
@@ -142,7 +144,7 @@ fn json_says_all_that_a_record_is() {
         ]),
     ));
     assert_eq!(good(RecordFormat::Ndjson, write(RecordFormat::Ndjson, &all)), all);
-    // Programs that know only fractions have changed the number, and not the text.
+    // A tool that parses numbers as doubles has rounded `value`, but not `value_text`.
     let changed = text.replace("993,", "992,");
     assert_eq!(good(RecordFormat::Ndjson, changed)[1], all[1]);
     let expiring = "key,value,expires_at_ms\na,1,1800000000000\nb,2,\n";
@@ -177,7 +179,7 @@ fn spreadsheets_get_no_formulas_and_people_their_numbers() {
     }
 }
 
-/// Bytes that matter to the formats come up often.
+/// Generates bytes, biased towards those that are special in CSV and JSON.
 fn nasty() -> impl Strategy<Value = Vec<u8>> {
     let one = prop_oneof![
         3 => prop::sample::select(b"\",;\n\r\\a{}[] \t=-|".to_vec()),
@@ -201,7 +203,7 @@ proptest! {
         }
     }
 
-    /// Whatever a file holds: it ends, and after its end there is nothing.
+    /// Reading terminates for any input, and yields nothing after a fatal error.
     #[test]
     fn any_text_is_read_to_an_end(text in nasty(), head in prop::sample::select(vec!["", "key,value\n", "[", "{"])) {
         for format in BOTH {
@@ -212,7 +214,7 @@ proptest! {
         }
     }
 
-    /// What people do to a file on its way changes nothing.
+    /// The separator, line endings, encoding, quoting and titles do not affect the parsed records.
     #[test]
     fn files_are_read_as_they_are_saved(
         pairs in prop::collection::vec(("[a-z:]{1,8}", "[a-zäß0-9 .\"]{0,12}"), 1..8),
@@ -279,7 +281,7 @@ fn arrays_and_objects_over_several_lines() {
         .map(|one| one.line)
         .collect();
     assert_eq!(lines, [3, 7]);
-    // As jq prints them.
+    // A sequence of objects, as jq prints them.
     let objects = array.replace(['[', ']'], "").replace("},\n", "}\n");
     assert_eq!(good(RecordFormat::Ndjson, objects), expected);
     assert_eq!(
@@ -287,7 +289,7 @@ fn arrays_and_objects_over_several_lines() {
         [record("a", "1")]
     );
     assert_eq!(good(RecordFormat::Ndjson, "[]"), []);
-    // A bad one spoils no other; a file that is cut off is not taken for a whole one.
+    // A bad record does not affect the others, and a truncated file is detected.
     let bad = read_all(
         RecordFormat::Ndjson,
         "[\n{\"key\":\"a\"},\n{\"key\":\"b\",\"value\":\"2\"}\n",
@@ -332,18 +334,18 @@ fn csv_as_people_type_it() {
         "Customers,\n,\nKey,Value\na,1\nb,\"x, y\"\nc,\n,\n,\n   \n",
         "# made today\n# by hand\nkey,value\na,1\n\nb,\"x, y\"\nc,\n",
         "key,value,,\na,1,,\nb,\"x, y\",,\nc,,,\n",
-        // Two exports, one behind the other.
+        // Two concatenated exports.
         "key,value,key_b64,value_b64\na,1,,\nb,\"x, y\",,\nkey,value,key_b64,value_b64\nc,,,\n",
     ] {
         assert_eq!(good(RecordFormat::Csv, text), expected, "{text}");
     }
-    // Where the names have no space before them, one in a cell belongs to it.
+    // If the header names are not indented, a leading space is part of the cell.
     assert_eq!(good(RecordFormat::Csv, "key,value\na, 1\n"), [record("a", " 1")]);
 }
 
 #[test]
 fn quotes_are_understood_or_refused_with_their_line() {
-    // A quote within a value that is not quoted is a quote.
+    // A quote inside an unquoted value is literal.
     assert_eq!(
         good(RecordFormat::Csv, "key,value\na,5\" disk\n"),
         [record("a", "5\" disk")]
@@ -358,7 +360,7 @@ fn quotes_are_understood_or_refused_with_their_line() {
         line == 2 && why.contains("line 4") && why.contains("left open"),
         "{line} {why}"
     );
-    // Within one line, the others can still be read.
+    // If the error is confined to one line, the other lines can still be read.
     let all = read_all(RecordFormat::Csv, "key,value\na,\"x\" y\nb,2\n");
     assert!(all[0].record.is_err() && all[0].line == 2, "{all:?}");
     assert_eq!(all[1].record, Ok(record("b", "2")));
@@ -373,7 +375,7 @@ fn backslashes_before_quotes() {
         record("c", "C:\\dir"),
     ];
     assert_eq!(good(RecordFormat::Csv, text), expected);
-    // Where it makes sense, a backslash is one.
+    // A backslash is literal if the row parses that way.
     assert_eq!(
         good(RecordFormat::Csv, "key,value\na,\"C:\\\"\n"),
         [record("a", "C:\\")]
@@ -382,7 +384,7 @@ fn backslashes_before_quotes() {
         good(RecordFormat::Csv, "key,value\na,\"C:\\\\\"\n"),
         [record("a", "C:\\\\")]
     );
-    // One or two? Only a person knows.
+    // Two backslashes are ambiguous, so the user must decide.
     let doubtful = "key,value\na,\"\\\\x\"\nb,\"\\\"y\\\"\"\n";
     let (line, why) = refused(doubtful);
     assert!(
@@ -425,7 +427,7 @@ fn old_code_pages_are_told_and_never_guessed() {
             .record
             .is_err()
     );
-    // What is not in the encoding that was told.
+    // Bytes that are invalid in the specified encoding.
     let wrong = read_as(
         told("shift_jis", RecordFormat::Csv),
         b"key,value\na,1\nb,\xff\xff\n",
@@ -465,7 +467,7 @@ fn a_header_that_is_not_understood_is_refused() {
         ("key,value,key\n1,2,3\n", 1, "twice"),
         ("key,value,notes\n1,2,3\n", 1, "\"notes\""),
         ("", 1, "empty"),
-        // It looks like a record, which would be lost.
+        // The line above the header looks like a record, which would be lost if it were skipped.
         ("a,1\nkey,value\nb,2\n", 1, "above"),
         ("Title\n\"x\" y\nkey,value\nb,2\n", 2, "above"),
     ] {

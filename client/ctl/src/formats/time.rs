@@ -1,13 +1,13 @@
-//! When records end, as programs write it: in seconds or milliseconds since 1970, or as a date.
+//! Parses expiry times in import files: Unix seconds, Unix milliseconds or a date.
 
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
-/// The years 1980 and 10000, in seconds since 1970. Seconds and milliseconds between them have no number in common that
-/// could be meant: what is before 1980 in seconds is a time to live, and no record ended then.
+/// The years 1980 and 10000 in Unix seconds. Within this range, seconds and milliseconds do not overlap, so
+/// the unit can be inferred. A smaller number is probably a TTL, because no record expired before 1980.
 const FIRST_S: u64 = 315_532_800;
 const END_S: u64 = 253_402_300_800;
 
-/// Milliseconds since 1970; none: never.
+/// Parses an expiry time into Unix milliseconds. Returns `None` for "never".
 pub(super) fn ends(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim();
     if matches!(text, "" | "null" | "-1") {
@@ -16,10 +16,10 @@ pub(super) fn ends(text: &str) -> Result<Option<u64>, String> {
     if let Ok(number) = text.parse::<u64>() {
         return match number {
             0 => Ok(None),
-            // Long ago, in any unit: nobody means a time to live of one.
+            // 1 is long past in any unit, and is not plausible as a TTL.
             1 => Ok(Some(number)),
-            // The largest numbers are how programs write "never" where a number has to be; as a time to live, they had the time
-            // of the write added.
+            // Applications use the largest integers to mean "never". If given as a TTL, the write time has
+            // been added to them.
             _ if number >= i64::MAX.unsigned_abs() => Ok(Some(number)),
             FIRST_S..END_S => Ok(Some(number * 1000)),
             END_S.. if number < END_S * 1000 => Ok(Some(number)),
@@ -57,8 +57,8 @@ fn unclear(text: &str) -> String {
     )
 }
 
-/// What Redis says of a key, at `now_ms`: the seconds that are left, as `TTL` gives them, or when it ends. Without a
-/// positive number it stays, as for `redis-load`:
+/// Parses a Redis expiry: either the seconds remaining at `now_ms`, as returned by `TTL`, or an absolute
+/// time. Zero or a negative number means no expiry, as in `redis-load`:
 /// <https://github.com/delano/redis-dump/blob/master/lib/redis/dump.rb> (`set_value`).
 pub(super) fn ends_in(text: &str, now_ms: u64) -> Result<Option<u64>, String> {
     match text.trim().parse::<i64>() {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     proptest! {
-        /// What an export writes.
+        /// Times written by `export` parse back unchanged.
         #[test]
         fn milliseconds_stay_as_they_are(ms in END_S..END_S * 1000) {
             prop_assert_eq!(ends(&ms.to_string()), Ok(Some(ms)));

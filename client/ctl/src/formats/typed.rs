@@ -1,4 +1,4 @@
-//! Values of data types in JSON, as `get` shows them and as files of records hold them.
+//! The JSON representation of CRDT values, used by `get` and in record files.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,11 @@ use super::{
     split,
 };
 
-/// Programs that read every number as a fraction change larger ones: those stand there as text as well.
+/// Larger counters are also written as text, because parsers that read all numbers as doubles would round
+/// them.
 const EXACT_MAX: u64 = 1 << 53;
 
-/// The type's name and what it holds.
+/// Converts a CRDT value to a JSON object with its type name and contents.
 pub(crate) fn to_json(typed: &Typed) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("type".to_owned(), type_name(typed).into());
@@ -53,7 +54,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     serde_json::from_str(text).map_err(|error| format!("typed cannot be read: {error}"))
 }
 
-/// Reads what [`to_json`] wrote.
+/// Parses the output of [`to_json`].
 pub(super) fn from_json(value: &Value) -> Result<Typed, String> {
     let object = value.as_object().ok_or("typed is not an object")?;
     let name = object.get("type").and_then(Value::as_str).unwrap_or_default();
@@ -81,7 +82,7 @@ pub(super) fn from_json(value: &Value) -> Result<Typed, String> {
             let member =
                 |member: &Value| get_bytes(member.as_object().ok_or("a member is not an object")?, "value");
             let members = list("members")?.iter().map(member);
-            // Ascending and each once, as clusters give them.
+            // Sort and deduplicate, to match the values that the cluster returns.
             let members: BTreeSet<_> = members.collect::<Result<_, String>>()?;
             Ok(Typed::Set(members.into_iter().collect()))
         }
@@ -105,15 +106,15 @@ pub(super) fn from_json(value: &Value) -> Result<Typed, String> {
     }
 }
 
-/// What a plain value is in a bucket of this type: numbers are counts, and JSON has the members of sets and the fields
-/// of maps.
+/// Converts a plain value for a bucket of `data_type`: a number to a counter, a JSON array to a set, a JSON
+/// object to a map, and so on.
 pub(crate) fn of_plain(value: &bytes::Bytes, data_type: DataType) -> Result<Typed, String> {
     let text = std::str::from_utf8(value).unwrap_or_default().trim();
     let DataType::Leaf(leaf_type) = data_type else {
         let mut object = Members::of(text).map_err(|_| {
             "the bucket holds maps, and the value is no JSON object, as in {\"visits\":3}".to_owned()
         })?;
-        // As clusters give them.
+        // Sort the fields, to match the values that the cluster returns.
         object.0.sort_unstable();
         let fields = object.0.into_iter();
         let fields = fields.map(|(name, value)| Ok((name.into(), field(value)?)));
@@ -121,7 +122,8 @@ pub(crate) fn of_plain(value: &bytes::Bytes, data_type: DataType) -> Result<Type
     };
     match leaf_type {
         LeafType::Counter => {
-            // As tables write a column of whole numbers in which one is missing.
+            // Accept a zero fraction, as in `5.0`: table tools write integers that way if the column has
+            // missing values.
             let whole = text
                 .split_once('.')
                 .filter(|(_, rest)| rest.bytes().all(|byte| byte == b'0'));
@@ -149,7 +151,7 @@ pub(crate) fn of_plain(value: &bytes::Bytes, data_type: DataType) -> Result<Type
     }
 }
 
-/// Of a JSON array. Numbers keep all digits.
+/// Builds a set from a JSON array. Numbers keep all their digits.
 fn set(list: &str) -> Result<Typed, String> {
     let parts = members::elements(list).into_iter().map(members::text);
     let parts: BTreeSet<String> = parts.collect::<Result<_, String>>()?;
@@ -168,7 +170,7 @@ fn field(value: &str) -> Result<Typed, String> {
     })
 }
 
-/// What a value of a data type is in one cell; none if it has parts.
+/// Returns a CRDT value as a single table cell, or `None` for a set or a map.
 pub(super) fn plain(typed: &Typed) -> Option<bytes::Bytes> {
     match typed {
         Typed::Counter(number) => Some(number.to_string().into()),
@@ -188,7 +190,7 @@ pub(crate) fn type_name(typed: &Typed) -> &'static str {
     }
 }
 
-/// `name` for text, `name_b64` for anything else.
+/// Inserts `bytes` under `name` if they are UTF-8, and otherwise as base64 under `name_b64`.
 pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match split(bytes) {
         (Some(text), _) => object.insert(name.to_owned(), text.into()),
@@ -201,7 +203,7 @@ fn get_bytes(object: &Map<String, Value>, name: &str) -> Result<bytes::Bytes, St
     join(name, text(name), text(&format!("{name}_b64")))
 }
 
-/// Bytes of all that it holds, roughly.
+/// Returns the approximate size of a CRDT value in bytes.
 pub(crate) fn size(typed: &Typed) -> usize {
     match typed {
         Typed::Counter(_) | Typed::Flag(_) => 8,

@@ -1,4 +1,4 @@
-//! Leads to the members' ports through the API server, as `kubectl port-forward` does.
+//! Tunnels to the members' ports through the API server, like `kubectl port-forward`.
 
 use std::{
     fmt, io,
@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use super::server::{is_forbidden, why};
 
-/// To the pods of a cluster. Each connection finds its pod anew, so that a restart does no harm.
+/// A tunnel to a cluster's pods. Each connection looks up its pod again, so the tunnel survives pod restarts.
 pub(super) struct Forward {
     pods: Api<Pod>,
     namespace: String,
-    /// For members that have announced an address instead of a name.
+    /// Pod IP and pod name pairs, for members that advertise an IP address instead of a DNS name.
     by_ip: Vec<(String, String)>,
 }
 
@@ -34,7 +34,7 @@ impl Forward {
         }
     }
 
-    /// The pod of a member, whose name in the DNS begins with the pod's.
+    /// Returns the pod name for a member's host: by pod IP, or else the first label of the DNS name.
     fn pod(&self, host: &str) -> String {
         let by_ip = self.by_ip.iter().find(|(ip, _)| ip == host);
         by_ip.map_or_else(
@@ -82,14 +82,14 @@ impl Tunnel for Forward {
     }
 }
 
-/// A connection that says why it ended, if the pod refused it.
+/// A forwarded connection that reports the port-forward error if the pod refused the connection.
 struct Forwarded {
     stream: DuplexStream,
     refusal: Option<BoxFuture<'static, Option<String>>>,
 }
 
 impl Forwarded {
-    /// Why it ended. The reason comes before the end.
+    /// Returns the port-forward error, if any. The error arrives before the end of the stream.
     fn refused(&mut self) -> Option<io::Error> {
         let why = self.refusal.take()?.now_or_never()??;
         Some(io::Error::new(io::ErrorKind::ConnectionRefused, why))

@@ -1,7 +1,8 @@
-//! Who the user is for the nodes: whoever Kubernetes lets the user be.
+//! Obtains credentials for the nodes, limited by the user's Kubernetes permissions.
 //!
-//! A service account that the cluster's grants name, by a token of its own; if no such account has all rights, or
-//! Kubernetes gives the user no token, the operator, by the certificate in its Secret. Both stay in memory.
+//! The first choice is a token for a service account named in the cluster's grants. If no such account has
+//! all the required permissions, or Kubernetes refuses to issue a token, the operator's certificate is read
+//! from its Secret. Credentials are kept in memory only.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -18,19 +19,19 @@ use serde_json::Value;
 use super::server::Server;
 use crate::failure::Failure;
 
-/// A token is not renewed, and an import or a backup takes hours.
+/// Token lifetime. Tokens are not renewed, and an import or a backup can take hours.
 const TOKEN_LASTS_S: i64 = 12 * 3600;
 
-/// What somebody is needed for.
+/// The access that a command needs credentials for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Purpose<'a> {
-    /// The keys of a bucket.
+    /// Reading and writing the keys of a bucket.
     Keys(&'a str),
-    /// The administrators' port.
+    /// Calling the admin port.
     Administration,
 }
 
-/// Somebody whom the nodes may let in.
+/// An identity that the nodes may accept.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Identity {
     Nobody,
@@ -38,7 +39,7 @@ enum Identity {
     Operator,
 }
 
-/// Those of a cluster with TLS.
+/// The candidate identities for a cluster with TLS.
 pub(super) struct Identities {
     server: Server,
     namespace: String,
@@ -61,7 +62,8 @@ struct Grant {
 impl Identities {
     /// `cluster` is the `DynamoCluster` without its metadata.
     pub(super) fn new(server: Server, namespace: String, name: String, ca: String, cluster: &Value) -> Self {
-        // The spec may leave them out, which changes none. Earlier operators repeat nothing in the status.
+        // Prefer the status, because omitting the grants from the spec leaves them unchanged. Older operators
+        // do not copy the grants to the status.
         let grants = cluster
             .pointer("/status/security/asked/grants")
             .or_else(|| cluster.pointer("/spec/security/grants"))
@@ -100,7 +102,7 @@ impl Identities {
         }
     }
 
-    /// The first one that Kubernetes lets the user be.
+    /// Returns credentials for the first candidate identity that Kubernetes allows the user to assume.
     pub(super) async fn find(&self, purpose: Purpose<'_>) -> Result<Credentials, Failure> {
         let mut refusals = Vec::new();
         for identity in choices(&self.access, &self.accounts, purpose) {
@@ -156,8 +158,8 @@ impl Identities {
     }
 }
 
-/// Those with all rights come first, and of these who cannot administer the cluster besides. Whoever can do nothing is left
-/// out.
+/// Returns the identities to try, in order. Those with all the required permissions come first, and among
+/// them non-administrators (least privilege). Identities with none of the required permissions are omitted.
 fn choices(access: &Access, accounts: &BTreeSet<Caller>, purpose: Purpose<'_>) -> Vec<Identity> {
     let wishes = match purpose {
         Purpose::Keys(bucket) => vec![
@@ -188,7 +190,7 @@ fn choices(access: &Access, accounts: &BTreeSet<Caller>, purpose: Purpose<'_>) -
     choices.into_iter().map(|(_, identity)| identity).collect()
 }
 
-/// Nothing secret.
+/// Omits credentials.
 impl fmt::Debug for Identities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identities")

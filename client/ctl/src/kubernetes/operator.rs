@@ -1,12 +1,13 @@
-//! Whether an operator looks after a namespace. Without one a `DynamoCluster` keeps its last status, and looks healthy for ever.
+//! Checks whether an operator watches a namespace. Without one, a `DynamoCluster` keeps its last status and
+//! appears healthy indefinitely.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{Api, ResourceExt as _, api::ListParams};
 
 use super::server::Server;
 
-/// What a person has to know if no operator of the Helm chart does. Nothing if the user may not list the Deployments of all
-/// namespaces.
+/// Returns a warning if no running operator from the Helm chart watches `namespace`. Returns `None` if the
+/// user may not list Deployments in all namespaces.
 pub(super) async fn missing(server: &Server, namespace: &str) -> Option<String> {
     let selected = ListParams::default().labels("app.kubernetes.io/component=operator");
     let deployments = Api::<Deployment>::all(server.client.clone());
@@ -29,7 +30,8 @@ pub(super) async fn missing(server: &Server, namespace: &str) -> Option<String> 
     ))
 }
 
-/// By the arguments that the chart gives; its name and labels can be overridden.
+/// Returns true if `deployment` is an operator that watches `namespace`. Checks the arguments that the chart
+/// sets, because the name and labels can be overridden.
 fn watches(deployment: &Deployment, namespace: &str) -> bool {
     let pod = deployment
         .spec

@@ -1,4 +1,4 @@
-//! The API server that a kubeconfig names.
+//! The client for the API server that the kubeconfig selects.
 
 use std::{env, fmt, net::IpAddr, path::PathBuf, time::Duration};
 
@@ -11,21 +11,21 @@ use tonic::transport::Uri;
 
 use crate::failure::{Failure, innermost};
 
-/// Who may use `--cluster`.
+/// Hint that lists the RBAC permissions needed for `--cluster`.
 const NEEDED: &str = "to reach a cluster you need these rights in its namespace: get dynamoclusters and configmaps, \
                       list pods, get and create pods/portforward";
 
-/// The API server, and what the kubeconfig says beside it.
+/// An API server client, with its address and default namespace from the kubeconfig.
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) client: Client,
     pub(super) address: String,
-    /// Of the context.
+    /// The namespace of the kubeconfig context.
     pub(super) namespace: String,
     limit: Duration,
 }
 
-/// Nothing secret.
+/// Omits credentials.
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.address)
@@ -41,12 +41,12 @@ impl Server {
         };
         let mut config = match read() {
             Ok(read) => of(read, context).await.map_err(failed)?,
-            // As in a pod.
+            // Fall back to the in-cluster configuration of a pod.
             Err(error) => Config::incluster().map_err(|_| failed(error.to_string()))?,
         };
         config.connect_timeout = Some(limit);
         let (address, namespace) = (config.cluster_url.to_string(), config.default_namespace.clone());
-        // This may run a program that logs the user in.
+        // This may run an exec credential plugin to log the user in.
         let client = Client::try_from(config).map_err(|error| failed(why(&error)))?;
         Ok(Self {
             client,
@@ -56,7 +56,8 @@ impl Server {
         })
     }
 
-    /// One call, with what is to be said of a refusal. `attempted` begins with "cannot".
+    /// Runs one API call with a timeout, and converts errors to failures with hints. `attempted` names the
+    /// operation and starts with "cannot".
     pub(super) async fn ask<T>(
         &self,
         attempted: impl Into<String>,
@@ -86,7 +87,7 @@ impl Server {
     }
 }
 
-/// What the API server said, or what went wrong before.
+/// Returns the API server's error message, or the root cause if the request did not reach the server.
 pub(super) fn why(error: &Error) -> String {
     match error {
         Error::Api(status) if status.code == 401 => {
@@ -101,8 +102,8 @@ pub(super) fn is_forbidden(error: &Error) -> bool {
     matches!(error, Error::Api(status) if status.is_forbidden())
 }
 
-/// The files that `KUBECONFIG` lists, or the usual one. As kubectl, it passes over those that are not there:
-/// <https://kubernetes.io/docs/tasks/access-application-cluster/configure-access-multiple-clusters/>.
+/// Merges the files listed in `KUBECONFIG`, or reads the default file. Like kubectl, skips files that do not
+/// exist: <https://kubernetes.io/docs/tasks/access-application-cluster/configure-access-multiple-clusters/>.
 fn read() -> Result<Kubeconfig, KubeconfigError> {
     let listed = env::var_os("KUBECONFIG").unwrap_or_default();
     let files: Vec<PathBuf> = env::split_paths(&listed).filter(|file| file.exists()).collect();
@@ -135,15 +136,16 @@ async fn of(read: Kubeconfig, context: Option<&str>) -> Result<Config, String> {
     };
     let config = Config::from_custom_kubeconfig(read, &options).await;
     let mut config = config.map_err(|error| error.to_string())?;
-    // kube-client holds `NO_PROXY` against the proxy's address, not the API server's (`proxy_url` in its
-    // config/file_loader.rs).
+    // kube-client matches `NO_PROXY` against the proxy's address instead of the API server's (`proxy_url` in
+    // its config/file_loader.rs).
     if proxy.is_none_or(|proxy| proxy.is_empty()) && !needs_proxy(&config.cluster_url) {
         config.proxy_url = None;
     }
     Ok(config)
 }
 
-/// What the usual variables say. No proxy leads to this machine: <https://pkg.go.dev/net/http#ProxyFromEnvironment>.
+/// Returns true if the standard proxy variables apply to `server`. Loopback addresses are never proxied:
+/// <https://pkg.go.dev/net/http#ProxyFromEnvironment>.
 fn needs_proxy(server: &Uri) -> bool {
     let host = server.host().unwrap_or_default();
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();

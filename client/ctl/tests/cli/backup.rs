@@ -1,4 +1,4 @@
-//! Backups of real nodes, made and restored as people do it.
+//! Creates and restores backups of real nodes with `dynamoctl`.
 
 use std::{
     sync::{
@@ -48,7 +48,7 @@ async fn a_backup_made_while_a_node_dies_restores_into_a_cluster_of_another_shap
         .await
         .good();
 
-    // Clients go on writing, and a node dies once the first file is there.
+    // Clients keep writing, and a node is killed once the first backup file exists.
     let place = tempfile::tempdir().unwrap();
     let shown = place.path().to_str().unwrap().to_owned();
     let stop = Arc::new(AtomicBool::new(false));
@@ -60,7 +60,7 @@ async fn a_backup_made_while_a_node_dies_restores_into_a_cluster_of_another_shap
                     break;
                 }
                 let _ = writer.put(format!("later{number}"), "x", &Context::none()).await;
-                // The pace of the load: as fast as it can, it would give the backup more to do than that gets done.
+                // Throttle the writer. At full speed, it would add data faster than the backup can copy it.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
@@ -110,11 +110,11 @@ async fn a_backup_made_while_a_node_dies_restores_into_a_cluster_of_another_shap
         .good();
     assert_eq!(page.text(), "41");
 
-    // A context of the old cluster says nothing here.
+    // A context from the old cluster is invalid in the new one.
     let error = reader.put("gone", "y", &gone).await.unwrap_err();
     assert!(error.to_string().contains("another cluster"), "{error}");
     put(&reader, "new", "n", &Context::none()).await;
-    // Who did not hear that it had succeeded runs it again. Another backup is refused.
+    // Repeating a successful restore is safe. Restoring a different backup is rejected.
     let again = ctl(&new, &["backup", "restore", &format!("{shown}/1")]).await;
     assert!(again.good().text().contains("restored here before"));
     ctl(&new, &["backup", "create", &shown]).await.good();
@@ -154,7 +154,7 @@ async fn single_buckets_come_back_into_a_running_cluster_without_overwriting_any
         "{created}"
     );
 
-    // Nothing has changed: nothing is written.
+    // Without changes, the backup writes no new data.
     let second = ctl(&ring, &["backup", "create", &shown, "-o", "json"])
         .await
         .good()
@@ -315,7 +315,7 @@ async fn a_bucket_that_refuses_every_third_request_gets_the_whole_backup() {
     assert!(bucket.requests.load(Ordering::Relaxed) > 60);
 }
 
-/// A command that is killed once the members take records in.
+/// Starts a restore, and kills the command once the members are loading records.
 async fn half_restored(ring: &LocalRing, backup: &str) {
     let mut restore = against(ring);
     let mut restoring = restore.args(["backup", "restore", backup]).spawn().unwrap();
@@ -331,7 +331,7 @@ async fn half_restored(ring: &LocalRing, backup: &str) {
         == 0
     {
         assert!(began.elapsed() < LIMIT, "it does not begin");
-        // Between two looks.
+        // Polling interval.
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     restoring.kill().await.unwrap();
@@ -365,7 +365,7 @@ async fn d70_a_restore_goes_on_with_the_same_backup_or_is_cancelled_for_another(
     half_restored(&new, &latest).await;
     let writer = client(&new).await;
     put(&writer, "meanwhile", "kept", &Context::none()).await;
-    // Production goes on with its backups.
+    // The source cluster keeps taking backups.
     put(&client(&old).await, "k0", "later", &Context::none()).await;
     ctl(&old, &["backup", "create", &shown]).await.good();
     let other = ctl(&new, &["backup", "restore", &second]).await;
@@ -401,7 +401,7 @@ async fn d70_a_restore_goes_on_with_the_same_backup_or_is_cancelled_for_another(
     assert_eq!(values(&reader, "k0").await, ["later", "v0"]);
 }
 
-/// One is gone, one has a wrong byte.
+/// One file is missing, and another has a corrupt byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn d70_damaged_files_are_named_and_cost_only_what_is_in_them() {
     let (old, _old_dir) = ring(3, 3, 3, 16).await;
@@ -419,7 +419,7 @@ async fn d70_damaged_files_are_named_and_cost_only_what_is_in_them() {
     let (gone, wrong) = (&names[0], &names[1]);
     std::fs::remove_file(folder.join(gone)).unwrap();
     let mut bytes = std::fs::read(folder.join(wrong)).unwrap();
-    // In the first block.
+    // The byte is in the first block.
     bytes[20] ^= 1;
     std::fs::write(folder.join(wrong), bytes).unwrap();
 
@@ -448,7 +448,7 @@ async fn d70_damaged_files_are_named_and_cost_only_what_is_in_them() {
     assert_eq!(there, 400 - lost);
 }
 
-/// As a node's pod that is killed for its memory.
+/// This happens when the backup's pod is OOM-killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_backup_keeps_no_older_one_and_the_next_one_uses_what_it_had_done() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
@@ -471,7 +471,7 @@ async fn a_killed_backup_keeps_no_older_one_and_the_next_one_uses_what_it_had_do
     })
     .await;
     creating.kill().await.unwrap();
-    // Who has written no mark for a minute is gone.
+    // A backup's lease expires after a minute without a heartbeat, so backdate the heartbeat files.
     let marks = place.path().join("open");
     for mark in files(&marks) {
         let mark = std::fs::File::options()
@@ -494,7 +494,7 @@ async fn a_killed_backup_keeps_no_older_one_and_the_next_one_uses_what_it_had_do
     assert!(files(&place.path().join("open")).is_empty());
 }
 
-/// Without credentials nobody is asked for them: neither the bucket nor the machine's own identity.
+/// Without credentials, the command contacts neither the bucket nor the instance metadata service.
 #[tokio::test]
 async fn a_bucket_without_credentials_is_refused_at_once() {
     let bucket = s3::start(|_| None).await;

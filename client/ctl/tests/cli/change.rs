@@ -1,4 +1,4 @@
-//! What people and scripts see of a change of the ring.
+//! The `dynamoctl change` commands for ring transitions, as users and scripts see them.
 
 use crate::admin;
 use crate::runner::{ask, has};
@@ -30,7 +30,7 @@ async fn a_plan_names_the_command_that_commits_it_and_that_can_be_repeated() {
         committed.starts_with("the ring of epoch 4 (hash 00000000000000ab) is proposed"),
         "{committed}"
     );
-    // Whoever lost the answer says it again.
+    // The commit is idempotent, so it can be retried after a lost response.
     let again = ask(&admin, &arguments).await.good().text();
     assert!(again.contains("was there already"), "{again}");
     let status = ask(&admin, &["change", "status"]).await.good().text();

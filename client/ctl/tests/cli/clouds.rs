@@ -1,4 +1,4 @@
-//! Backups in buckets that refuse, with credentials as people have them.
+//! Backups to cloud object stores, with realistic credentials and error responses.
 
 use std::{
     sync::{
@@ -30,10 +30,11 @@ use crate::{
     s3,
 };
 
-/// For what must not be tried again for an hour.
+/// Timeout for commands that must fail fast instead of retrying for an hour.
 const AT_ONCE: Duration = Duration::from_secs(20);
 
-/// Runs a command that may ask for an identity only at an address where nobody is.
+/// Runs a command with the cloud metadata endpoints pointing to a closed loopback port, unless `variables`
+/// overrides them.
 async fn run(mut command: tokio::process::Command, variables: &[(&str, &str)], arguments: &[&str]) -> Ran {
     let none = ["AWS_METADATA_ENDPOINT", "IDENTITY_ENDPOINT"].map(|name| (name, "http://127.0.0.1:1"));
     command.envs(none).env("GCE_METADATA_HOST", "127.0.0.1:1");
@@ -80,7 +81,7 @@ async fn variables_with_quotes_and_line_ends_are_taken_as_meant() {
         ("AWS_SESSION_TOKEN", "\"token\"\r\n"),
     ];
     alone(&good, &list).await.good();
-    // Without a scheme it is TLS, which this bucket does not speak.
+    // An endpoint without a scheme means TLS, which this server does not support.
     let host = bucket.endpoint.trim_start_matches("http://");
     let mut bad = good;
     bad[0].1 = host;
@@ -102,7 +103,7 @@ async fn variables_with_quotes_and_line_ends_are_taken_as_meant() {
     }
 }
 
-/// The variables of a Secret say where, and the pod who.
+/// A Secret's variables configure the destination, and the pod's workload identity provides the credentials.
 #[tokio::test(flavor = "multi_thread")]
 async fn identities_go_with_the_variables_that_they_need() {
     let soon = jiff::Timestamp::now() + Duration::from_hours(1);
@@ -179,7 +180,7 @@ async fn identities_go_with_the_variables_that_they_need() {
     );
 }
 
-/// The address at which a bucket speaks TLS, too.
+/// Starts a TLS proxy for the bucket, and returns its address.
 async fn with_tls(bucket: &s3::Bucket, authority: &Authority) -> String {
     let pair = authority.sign(&of_hosts(&["127.0.0.1"]).unwrap()).unwrap();
     let certificate = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
@@ -264,7 +265,8 @@ async fn a_web_identity_gets_its_role_and_its_token_is_shown_to_nobody() {
     }
 }
 
-/// As buckets against ransomware do: nothing is replaced or deleted, and nothing is taken without a checksum.
+/// Simulates a bucket with ransomware protection: objects cannot be overwritten or deleted, and uploads need
+/// a checksum.
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_with_a_retention_take_every_backup() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;

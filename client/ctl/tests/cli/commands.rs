@@ -1,4 +1,4 @@
-//! The binary as users run it, against a cluster in memory.
+//! Runs the `dynamoctl` binary against an in-memory cluster.
 
 use crate::admin;
 use std::{path::Path, process::Stdio};
@@ -27,7 +27,7 @@ async fn d1_put_get_siblings_resolve_delete() {
         .strip_prefix("context: ")
         .unwrap()
         .to_owned();
-    // --raw wants one value.
+    // --raw requires a single value.
     let raw = run(&cluster, &["get", "cart", "--raw"]).await;
     assert_eq!((raw.code, raw.stdout.len()), (3, 0), "{raw}");
     run(&cluster, &["put", "cart", "both", "--context", &token])
@@ -134,7 +134,7 @@ async fn errors_say_what_was_attempted_and_what_to_do() {
         (error["outcome"].as_str(), error["reason"].as_str()),
         (Some("partial"), Some("QUORUM_NOT_MET"))
     );
-    // Nobody there.
+    // The endpoint refuses connections.
     let nobody = command(&[support::refused().await]);
     let ran = run_with(nobody, &["get", "k", "--timeout", "200ms"], b"").await;
     assert!(
@@ -210,7 +210,7 @@ async fn import_and_export_give_back_what_was_put() {
         .await
         .good();
     assert_eq!(ran.json()["stored"], 1504);
-    // The same import again adds nothing.
+    // Repeating the import adds nothing.
     import(&cluster, &file("in.ndjson"), &text, &[]).await.good();
     let sorted = |text: &str| {
         let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
@@ -224,7 +224,7 @@ async fn import_and_export_give_back_what_was_put() {
         "{}",
         exported.stderr
     );
-    // Through CSV into another bucket and back.
+    // Round-trip through CSV and another bucket.
     let csv = file("out.csv");
     run(&cluster, &["export", csv.to_str().unwrap()]).await.good();
     run(
@@ -276,7 +276,7 @@ async fn import_tells_the_lines_that_it_cannot_use() {
     );
     assert!(all.stderr.contains("line 5: the key is empty"), "{all}");
     assert_eq!(run(&cluster, &["get", "last", "--raw"]).await.good().stdout, b"v");
-    // A put that is refused is told with its line; the rest of the batch is stored.
+    // A rejected put is reported with its line number. The rest of the batch is stored.
     for node in &cluster.nodes {
         node.script([Act::Fail(not_applied(Code::PermissionDenied, "NO_GRANT"))]);
     }
@@ -356,7 +356,7 @@ async fn bench_lite_counts_what_it_did() {
     assert_eq!(counts, 500, "{json}");
     assert!(json["operations"][0]["p999_us"].as_u64().unwrap() > 0);
     assert_eq!(json["errors"].as_array().unwrap().len(), 0, "{json}");
-    // Puts pass contexts on: no siblings grew.
+    // Puts pass their contexts, so no siblings accumulate.
     let found = run(&cluster, &["get", "bench-lite-0", "-o", "json"])
         .await
         .good()
@@ -433,7 +433,7 @@ async fn k31_ring_members_preference_list_status_inspect() {
             .any(|line| line.starts_with("n1") && line.contains("valid")),
         "{status}"
     );
-    // n2 cannot be asked: told, and the exit code says so. n1 tells what n3 says.
+    // n2 is unreachable, which the output and the exit code report. n1 relays the status of n3.
     let all = run(&["status", "--all", "-o", "json"]).await;
     assert_eq!(all.code, 1);
     let json = all.json();
@@ -453,7 +453,7 @@ async fn k31_ring_members_preference_list_status_inspect() {
     );
 }
 
-/// As templates without a value set them.
+/// Templates set a variable to the empty string when they have no value for it.
 #[tokio::test]
 async fn an_empty_variable_says_nothing() {
     let admin = admin::start().await;
@@ -465,7 +465,7 @@ async fn an_empty_variable_says_nothing() {
     run_with(command, &["status"], b"").await.good();
 }
 
-/// Whoever waits for a cluster in a script goes by the exit code.
+/// Scripts that wait for a cluster rely on the exit code.
 #[tokio::test]
 async fn k31_a_status_begins_with_what_is_true_for_keys() {
     let waits = Availability {

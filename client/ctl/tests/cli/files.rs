@@ -1,4 +1,4 @@
-//! Files: what is loaded and saved comes out as it went in, and what was saved before is not lost.
+//! Import and export: data round-trips unchanged, and a failed export preserves the existing file.
 
 use std::{
     os::unix::fs::PermissionsExt as _,
@@ -18,7 +18,7 @@ use crate::{
 
 const GOOD: &str = "{\"key\":\"yesterday\",\"value\":\"1\"}\n";
 
-/// A folder with one good file.
+/// A temporary directory with one valid export file.
 struct Folder(TempDir);
 
 impl Folder {
@@ -76,7 +76,7 @@ async fn a_failed_export_leaves_the_file_as_it_was() {
     let unlisted = || (0..200).map(|_| Act::ServeThen(partial(0)));
     let unread = || (0..200).map(|_| Act::Fail(not_applied(Code::Internal, "STORAGE")));
     let scripts: [&dyn Fn() -> Vec<Act>; 2] = [&|| unlisted().collect(), &|| {
-        // The keys are listed; none can be read.
+        // Listing the keys succeeds, but every read fails.
         std::iter::once(Act::PutFirst("".into()))
             .chain(unread())
             .collect()
@@ -102,7 +102,7 @@ async fn a_failed_export_leaves_the_file_as_it_was() {
         );
         one.forget_script();
     }
-    // A name that is mistyped, a prefix that nobody has, a folder that is not there.
+    // A mistyped bucket name, a prefix without matches, and a missing directory.
     let mistyped = folder
         .export(&cluster, "good.ndjson", &["--bucket", "defualt"])
         .await;
@@ -117,7 +117,7 @@ async fn a_failed_export_leaves_the_file_as_it_was() {
     );
     assert_eq!(folder.text("good.ndjson"), GOOD);
     assert_eq!(folder.export(&cluster, "none/f.ndjson", &[]).await.code, 1);
-    // A new file may be empty; that is said.
+    // An empty export to a new file succeeds, with a warning.
     let new = folder
         .export(&cluster, "new.ndjson", &["--bucket", "defualt"])
         .await
@@ -126,7 +126,7 @@ async fn a_failed_export_leaves_the_file_as_it_was() {
         new.stderr.contains("holds no key") && folder.text("new.ndjson").is_empty(),
         "{new}"
     );
-    // And a good export replaces the file, which keeps its permissions.
+    // A successful export replaces the file and preserves its permissions.
     let mode = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(folder.at("good.ndjson"), mode).unwrap();
     folder.export(&cluster, "good.ndjson", &[]).await.good();
@@ -210,7 +210,7 @@ async fn expiry_and_siblings_come_back_as_they_were_also_twice() {
         load(&cluster, "ndjson", &text, more).await.good();
         assert_eq!(exported(&cluster, &[]).await, text, "{more:?}");
     }
-    // What has expired since it was exported is not brought back to life.
+    // A value that has expired since the export is not resurrected.
     let old = "{\"key\":\"old\",\"value\":\"1\",\"expires_at_ms\":1}\n";
     let ran = load(&cluster, "ndjson", old, &["-o", "json"]).await.good();
     assert_eq!(
@@ -218,7 +218,7 @@ async fn expiry_and_siblings_come_back_as_they_were_also_twice() {
         (Some(0), Some(1))
     );
     assert_eq!(exported(&cluster, &[]).await, text);
-    // CSV has no room for it, and says so.
+    // CSV cannot represent expiry times, so the export warns.
     let csv = run(&cluster, &["export", "--format", "csv"]).await.good();
     assert!(
         csv.stderr.contains("2 values expire") && csv.stderr.contains(".ndjson"),
@@ -249,7 +249,7 @@ async fn to_import_again_renews_what_the_bucket_lets_expire() {
         first.iter().zip(&second).all(|(first, second)| second > first),
         "{first:?} {second:?}"
     );
-    // Not at the price of somebody else's value.
+    // Renewing does not overwrite another client's value.
     run(&cluster, &["put", "a", "other"]).await.good();
     load(&cluster, "ndjson", &text, &[]).await.good();
     assert_eq!(expiry().await.len(), 3);
@@ -301,7 +301,7 @@ async fn values_of_data_types_end_as_the_file_says_or_as_the_bucket_does_anew() 
             (vec![Some(4_100_000_000_000); typed.len()], values.clone())
         );
     }
-    // What had expired stays so.
+    // Expired values stay expired.
     let (kept, _): (Vec<_>, Vec<_>) = load("\"expires_at_ms\":1,").await;
     assert_eq!(kept, vec![Some(4_100_000_000_000); typed.len()]);
 }
@@ -330,7 +330,7 @@ async fn values_of_data_types_come_back_as_they_were_also_twice() {
             .good();
         assert_eq!(exported(&cluster, &["--bucket", "copy"]).await, text);
     }
-    // Nothing is lost, unless it is wanted.
+    // Existing values are replaced only with --overwrite.
     update("update counter home +1 --bucket copy").await;
     let kept = load(&cluster, "ndjson", &text, &["--bucket", "copy"]).await;
     assert!(kept.code == 1 && kept.stderr.contains("--overwrite"), "{kept}");
@@ -345,7 +345,7 @@ async fn values_of_data_types_come_back_as_they_were_also_twice() {
 #[tokio::test]
 async fn of_a_key_that_comes_again_the_last_line_holds() {
     let cluster = Cluster::start(3).await;
-    // Far apart, so that the lines are in different batches, and next to each other.
+    // Repeat keys both on adjacent lines and far apart, in different batches.
     let numbers: Vec<_> = (0..900)
         .map(|number| (format!("k{}", number % 250), number.to_string()))
         .collect();
@@ -384,7 +384,7 @@ async fn standard_error_is_json_where_json_is_asked_for() {
             .collect();
         assert_eq!(told[0]["line"], 2, "{ran}");
     }
-    // And no terminal obeys what stands in a file.
+    // Escape sequences from the file must not reach the terminal.
     let ran = load(
         &cluster,
         "ndjson",
@@ -402,7 +402,7 @@ async fn an_import_outlasts_an_outage_and_gives_up_when_nothing_moves() {
         .map(|number| lines(&[(&format!("k{number}"), "v")]))
         .collect();
     let hasty = ["--timeout", "400ms", "--route", "endpoint"];
-    // Longer than any one batch is tried.
+    // The outage outlasts the retries of any single batch.
     let outage = || (0..60).map(|_| Act::Fail(partial(0)));
     let overload = (0..60).map(|_| Act::Fail(not_applied(Code::ResourceExhausted, "OVERLOADED")));
     cluster.nodes[0].script(outage().chain(overload));

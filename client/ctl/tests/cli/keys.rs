@@ -1,4 +1,4 @@
-//! keys, and delete for many of them.
+//! `dynamoctl keys`, and bulk deletion with `dynamoctl delete`.
 
 use dynamo_client::{Client, Context};
 use serde_json::Value;
@@ -49,7 +49,7 @@ async fn names_are_listed_a_line_each_and_exactly_for_programs() {
 async fn many_keys_are_shown_before_they_are_deleted() {
     let cluster = filled(&[b"cart:1", b"cart:2", b"other"]).await;
     let keys = || async { run(&cluster, &["keys"]).await.good().text() };
-    // Nobody can be asked: nothing goes.
+    // Without a terminal to confirm on, nothing is deleted.
     let shown = run(&cluster, &["delete", "--prefix", "cart:"]).await;
     assert!(
         shown.code == 1 && shown.stderr.contains("2 keys") && shown.stderr.contains("  cart:2\n"),
@@ -57,10 +57,10 @@ async fn many_keys_are_shown_before_they_are_deleted() {
     );
     assert!(shown.stderr.contains("--yes"), "{shown}");
     assert_eq!(keys().await, "cart:1\ncart:2\nother\n");
-    // A variable that is not set is not all keys.
+    // An empty prefix, e.g. from an unset shell variable, must not match all keys.
     let empty = run(&cluster, &["delete", "--prefix", "", "--yes"]).await;
     assert!(empty.code == 1 && empty.stderr.contains("--all"), "{empty}");
-    // A node that is busy for a moment is asked again.
+    // Transient failures are retried.
     cluster.nodes[0].script((0..3).map(|_| Act::Fail(partial(0))));
     let json = run(&cluster, &["delete", "--prefix", "cart:", "--yes", "-o", "json"]).await;
     assert_eq!(json.good().json()["deleted"], 2);

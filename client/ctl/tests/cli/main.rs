@@ -1,4 +1,4 @@
-//! The binary as users and scripts run it, against servers on loopback that do as a test tells them.
+//! Runs the `dynamoctl` binary as users and scripts do, against scripted servers on loopback.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 #[path = "../../../tests/loopback/support/mod.rs"]

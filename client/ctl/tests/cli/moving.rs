@@ -1,4 +1,4 @@
-//! Moving in from other stores: one command, and nothing is lost without a word.
+//! Migration from other stores with a single command and without silent data loss.
 
 use tonic::Code;
 
@@ -56,7 +56,7 @@ async fn files_are_compressed_as_their_names_say_and_damage_is_an_error() {
             .await
             .good();
         assert!(ran.text().contains("stored 2 records"), "{ran}");
-        // Without its name, from standard input, and cut off.
+        // Read from stdin, without a file name, first complete and then truncated.
         let format = if name.contains("csv") { "csv" } else { "ndjson" };
         load(&cluster, &bytes, &["--format", format]).await.good();
         let cut = load(&cluster, &bytes[..bytes.len() - 6], &["--format", format]).await;
@@ -70,7 +70,8 @@ async fn files_are_compressed_as_their_names_say_and_damage_is_an_error() {
 async fn numbers_become_what_the_bucket_holds_and_leave_it_as_numbers() {
     let cluster = Cluster::start(1).await;
     let refused = |reason| Act::Fail(not_applied(Code::InvalidArgument, reason));
-    // The plain values; then a counter is what gets as far as its context.
+    // The bucket rejects plain values. The import then probes its type: a counter update fails only on its
+    // context.
     cluster.nodes[0].script([refused("INVALID_ARGUMENT"), refused("INVALID_CONTEXT")]);
     let csv = b"key,value\nhome,120\nabout,7.0\nbad,many\n";
     let more = ["--format", "csv", "--route", "endpoint", "--continue-on-error"];

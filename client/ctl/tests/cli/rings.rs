@@ -1,4 +1,4 @@
-//! Rings of real nodes, and `dynamoctl` run against them.
+//! Helpers that start clusters of real nodes and run `dynamoctl` against them.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use std::{
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::runner::{Ran, command, run_with};
 
-/// For whatever is waited for.
+/// Timeout for all waits.
 pub(crate) const LIMIT: Duration = Duration::from_mins(1);
 
 pub(crate) async fn ring(nodes: u32, zones: u32, factor: u32, partitions: u32) -> (LocalRing, TempDir) {
@@ -45,7 +45,7 @@ pub(crate) async fn client(ring: &LocalRing) -> Client {
     builder.deadline(Duration::from_secs(5)).connect().await.unwrap()
 }
 
-/// Runs `dynamoctl` against a ring, whichever of its nodes run.
+/// Runs `dynamoctl` with the addresses of all nodes, including stopped ones.
 pub(crate) async fn ctl(ring: &LocalRing, arguments: &[&str]) -> Ran {
     run_with(against(ring), arguments, b"").await
 }
@@ -57,7 +57,7 @@ pub(crate) fn against(ring: &LocalRing) -> tokio::process::Command {
     command
 }
 
-/// Puts once, and again while that fails: only what was acknowledged is expected later.
+/// Retries a put until it is acknowledged, since only acknowledged writes are guaranteed to be readable.
 pub(crate) async fn put(client: &Client, key: &str, value: &str, context: &Context) {
     let began = Instant::now();
     while let Err(error) = client.put(key, value.to_owned(), context).await {
@@ -82,7 +82,7 @@ pub(crate) async fn values(client: &Client, key: &str) -> Vec<String> {
     values
 }
 
-/// The sum of all hash trees of a ring, which is that of each record N times.
+/// Returns the sum of all Merkle tree roots in the cluster, which counts each record's hash N times.
 pub(crate) async fn sum_of_trees(ring: &LocalRing) -> u64 {
     let mut sum = 0_u64;
     for node in ring.nodes() {
@@ -99,7 +99,7 @@ pub(crate) async fn sum_of_trees(ring: &LocalRing) -> u64 {
         for partition in 0..ring.owners.len() as u32 {
             let began = Instant::now();
             loop {
-                // Whoever is no primary of it refuses.
+                // A node that is not a primary of the partition rejects the request.
                 let Ok(root) = admin.merkle_root(MerkleRootRequest { partition }).await else {
                     break;
                 };
@@ -115,7 +115,7 @@ pub(crate) async fn sum_of_trees(ring: &LocalRing) -> u64 {
     sum
 }
 
-/// The sum that the manifest has of all records.
+/// Returns the sum of all record hashes according to a backup's manifest.
 pub(crate) fn sum_of_backup(dir: &Path, name: &str) -> u64 {
     let text = std::fs::read(dir.join("backups").join(name)).unwrap();
     let manifest: Value = serde_json::from_slice(&text).unwrap();

@@ -1,4 +1,4 @@
-//! Traces of real nodes, as a collector gets them.
+//! Checks the traces that real nodes export to a collector.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
@@ -21,10 +21,10 @@ use crate::{
 };
 
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
-/// Of the caller.
+/// The caller's span ID.
 const SPAN: u64 = 0xb7ad_6b71_6920_3331;
 
-/// What has come, each span with its node.
+/// A collector that stores each received span with its node.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<(String, Span)>>>);
 
@@ -81,7 +81,7 @@ async fn a_traced_put_shows_its_coordinator_and_replicas_and_others_are_not_trac
     traced.env("TRACEPARENT", format!("00-{TRACE:032x}-{SPAN:016x}-01"));
     run_with(traced, &["put", "cart", "secret"], b"").await.good();
 
-    // The coordinator writes to itself, and to two others.
+    // The coordinator writes locally and to two other replicas.
     let replicas = |spans: &[(String, Span)]| {
         let served = spans.iter().filter(|(_, span)| span.name == "replica");
         served
@@ -89,7 +89,7 @@ async fn a_traced_put_shows_its_coordinator_and_replicas_and_others_are_not_trac
             .collect::<BTreeSet<_>>()
             .len()
     };
-    // Each node tells when it likes.
+    // Nodes export their spans asynchronously.
     until("all have told", || {
         let spans = collector.0.lock();
         let has = |name: &str| spans.iter().any(|(_, span)| span.name == name);

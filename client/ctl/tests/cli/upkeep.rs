@@ -1,4 +1,4 @@
-//! What people and scripts see of data types, buckets and the upkeep of replicas.
+//! The commands for data types, buckets and replica maintenance, as users and scripts see them.
 
 use crate::admin;
 use crate::runner::{ask, command, has, run, run_with};
@@ -18,7 +18,7 @@ async fn d53_d54_data_types_are_updated_and_shown() {
         json["typed"],
         serde_json::json!({ "type": "counter", "value": -2 })
     );
-    // A removal without a context reads first: the fake node refuses one without.
+    // A removal without a context reads the key first. The fake node rejects removals that have no context.
     run(&cluster, &["update", "set", "tags", "--add", "a", "--add", "b"])
         .await
         .good();
@@ -49,7 +49,7 @@ async fn d53_d54_data_types_are_updated_and_shown() {
     );
     let raw = run(&cluster, &["get", "tags", "--raw"]).await;
     assert!(raw.code == 1 && raw.stderr.contains("it is a set"), "{raw}");
-    // Nothing can be removed from a key that never was; what is added counts.
+    // A removal from a missing key fails, unless the update also adds an element.
     let absent = run(&cluster, &["update", "set", "none", "--remove", "a"]).await;
     assert_eq!(absent.code, 2, "{absent}");
     run(
@@ -106,7 +106,7 @@ async fn d53_d54_data_types_are_updated_and_shown() {
 #[tokio::test]
 async fn d53_an_update_is_repeated_with_its_op_id() {
     let cluster = Cluster::start(3).await;
-    // Retries of one run repeat it, and a script can repeat it in another run.
+    // Retries within one run reuse the op ID, and a script can reuse it in another run.
     cluster.nodes[0].script([Act::ServeThen(support::partial(1))]);
     let endpoint = [cluster.nodes[0].address.clone()];
     let id = "00112233445566778899aabbccddeeff";
@@ -187,7 +187,7 @@ async fn d38_exchanges_and_repair() {
         (exchanges[0]["age_ms"].as_u64(), exchanges[1]["age_ms"].as_u64()),
         (Some(5000), None)
     );
-    // A key's partition, and a partition by number, whose owner may be known by the ring alone.
+    // Repair a key's partition, and a partition by number, whose owner may be known only from the ring.
     let json = ask(&admin, &["repair", "cart", "-o", "json"]).await.good().json();
     assert_eq!(
         (json["partition"].as_u64(), json["asked"].as_str()),

@@ -1,4 +1,4 @@
-//! watch, and the writes that know what they replace.
+//! `dynamoctl watch`, and conditional writes.
 
 use std::process::Stdio;
 
@@ -31,7 +31,7 @@ async fn line(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> String {
     timeout(LIMIT, lines.next_line()).await.unwrap().unwrap().unwrap()
 }
 
-/// Its exit code, and what it has said on standard error.
+/// Waits for the process to exit, and returns its exit code and stderr.
 async fn end(child: Child) -> (Option<i32>, String) {
     let ended = timeout(LIMIT, child.wait_with_output()).await.unwrap().unwrap();
     (ended.status.code(), String::from_utf8(ended.stderr).unwrap())
@@ -98,7 +98,7 @@ async fn d15_a_watch_of_real_nodes_goes_on_after_their_restart_and_tells_expiry(
     let (mut ring, _dir) = ring(3, 3, 3, 8).await;
     ctl(&ring, &["put", "flag:a", "on", "-w", "all"]).await.good();
     let (_child, mut lines) = start(against(&ring), &["watch", "--prefix", "flag:"]);
-    // A change may be told twice.
+    // A change may be delivered twice.
     let mut told = Vec::new();
     let mut expect = async |wanted: &str| {
         let mut next = line(&mut lines).await;

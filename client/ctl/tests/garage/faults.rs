@@ -1,4 +1,4 @@
-//! Members that die, join, or are cut off; deletions, races and damage.
+//! Backups under faults: members that crash, join or are partitioned, and deletions, races and corruption.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ use crate::{
     server::Garage,
 };
 
-/// The keys of a bucket.
+/// Returns the keys of a bucket.
 async fn keys(ring: &LocalRing, bucket: &str) -> BTreeSet<String> {
     let exported = ctl(ring, &["export", "-b", bucket]).await.good().text();
     exported
@@ -37,7 +37,7 @@ fn named(keys: std::ops::Range<u64>) -> BTreeSet<String> {
     keys.map(|key| format!("k{key}")).collect()
 }
 
-/// Changes the ring, once its members have heard from each other.
+/// Commits a ring change, retrying until the members have discovered each other.
 async fn changed(ring: &LocalRing, how: &[&str]) {
     let began = Instant::now();
     loop {
@@ -55,7 +55,7 @@ async fn d70_a_member_dies_and_one_joins_and_no_write_is_missing() {
     let garage = Garage::start().await;
     let (mut old, _dir) = ring(6, 3, 3, 64).await;
     changed(&old, &["--remove", "node-6", "--wait"]).await;
-    // Its process ends, to begin anew.
+    // The removed node exits, and is restarted with an empty store.
     until("node-6 has left", || !old.ended().is_empty()).await;
     old.launch("node-6").unwrap();
     import(&old, 0..KEYS, "a", &[]).await;
@@ -191,7 +191,7 @@ async fn d70_what_was_deleted_and_reaped_between_backups_does_not_return() {
     assert_eq!(there, left);
 }
 
-/// The backups of the races, as commands name them.
+/// Returns the backups created by the race test, as command arguments.
 async fn listed(garage: &Garage, ring: &LocalRing) -> Vec<String> {
     let place = "s3://acme/races";
     let listed = garage.ctl(ring, &["backup", "list", place, "-o", "json"]).await;
@@ -232,7 +232,7 @@ async fn d70_two_hundred_races_leave_only_backups_that_are_whole() {
         };
         let ran = tokio::join!(run(&commands[0]), run(&commands[1]), run(&commands[2]));
         for (ran, words) in [ran.0, ran.1, ran.2].iter().zip(&commands) {
-            // What somebody else has deleted can be neither deleted nor restored.
+            // A backup that a concurrent command has deleted can be neither deleted nor restored.
             let gone = ran.stderr.contains("there is no backup");
             assert!(
                 ran.code == 0 || (words[1] != "create" && gone),
@@ -263,7 +263,7 @@ async fn d70_a_partial_restore_takes_no_write_of_others() {
     for writer in 0..4 {
         let (client, stop) = (client(&ring).await, Arc::clone(&stop));
         writers.push(tokio::spawn(async move {
-            // Each has its own keys: some are deleted, some are there.
+            // Each writer has its own keys, some deleted and some present.
             let (mut number, mut last) = (0, std::collections::BTreeMap::new());
             while !stop.load(Ordering::Relaxed) {
                 let key = format!("k{}", number * 4 % 2000 + writer);

@@ -1,4 +1,5 @@
-//! What `docs/backup.md` promises, on Garage, with many records, and with faults. Each test prints its figures.
+//! Verifies the guarantees in `docs/backup.md` against Garage, with large data sets and faults. Each test
+//! prints its measurements.
 //!
 //! `cargo test --release --workspace --test garage -- --test-threads 1 --nocapture`
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
@@ -25,7 +26,7 @@ mod faults;
 
 mod size;
 
-/// Puts these keys, each with a value of its own; `more`: further arguments of `dynamoctl import`.
+/// Imports these keys, each with a distinct value. `more` holds extra arguments for `dynamoctl import`.
 async fn import(ring: &LocalRing, keys: impl Iterator<Item = u64>, value: &str, more: &[&str]) {
     let mut lines = Vec::new();
     for key in keys {

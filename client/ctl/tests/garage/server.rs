@@ -1,4 +1,4 @@
-//! Garage, with one empty bucket.
+//! Runs a Garage server with one empty bucket.
 
 use std::{
     net::{TcpListener, TcpStream},
@@ -55,7 +55,7 @@ api_bind_addr = "{api}"
         let file = folder.path().join("garage.toml");
         std::fs::write(&file, settings).unwrap();
         let key = format!("GK{:024x}", 1);
-        // It would have a machine of its own. Here it gets what nobody else wants of the processors.
+        // In production Garage would have its own machine, so run it at the lowest CPU priority.
         let process = Command::new("nice")
             .args(["-n", "19"])
             .arg(program)
@@ -89,7 +89,7 @@ api_bind_addr = "{api}"
         command
     }
 
-    /// Runs `dynamoctl` against a ring, with the bucket's credentials.
+    /// Runs `dynamoctl` against a cluster, with the bucket's credentials.
     pub(crate) async fn ctl(&self, ring: &LocalRing, arguments: &[&str]) -> Ran {
         run_with(self.command(ring), arguments, b"").await
     }

@@ -1,4 +1,5 @@
-//! Many records: what a backup writes when little has changed, what clients notice, and what a kill costs.
+//! Backups of large data sets: the size of incremental backups, the impact on client latency, and the cost of
+//! a kill.
 
 use std::{
     process::Stdio,
@@ -14,7 +15,7 @@ use crate::{
     server::Garage,
 };
 
-/// Records, unless `RECORDS` says it.
+/// Default number of records. The environment variable `RECORDS` overrides it.
 const RECORDS: u64 = 1_000_000;
 const KILLS: u32 = 20;
 
@@ -22,7 +23,7 @@ fn records() -> u64 {
     std::env::var("RECORDS").map_or(RECORDS, |number| number.parse().unwrap())
 }
 
-/// How often p99 is compared.
+/// Number of p99 comparisons.
 const TURNS: usize = 5;
 
 async fn create(garage: &Garage, ring: &LocalRing, place: &str) -> Value {
@@ -33,7 +34,7 @@ async fn create(garage: &Garage, ring: &LocalRing, place: &str) -> Value {
         .json()
 }
 
-/// The 99th percentile of requests at a rate that the ring bears easily, in microseconds: gets, then puts.
+/// Returns the p99 latency of gets and of puts in microseconds, at a rate that the cluster sustains easily.
 async fn p99(ring: &LocalRing) -> [u64; 2] {
     let arguments = [
         "bench-lite",
@@ -73,7 +74,7 @@ async fn d70_a_million_records() {
     let none = create(&garage, &old, "s3://acme/demo").await;
     println!("nothing changed: {none}");
     assert!(none["new_bytes"].as_u64().unwrap() < 1_000_000, "{none}");
-    // Every hundredth.
+    // Overwrite every hundredth record.
     import(&old, (0..records).step_by(100), "b", &["--overwrite"]).await;
     let little = create(&garage, &old, "s3://acme/demo").await;
     println!("1 % changed: {little}");
@@ -87,7 +88,7 @@ async fn d70_a_million_records() {
         .await
         .good();
     println!("restored in {:.0} s", began.elapsed().as_secs_f64());
-    // Each record is in the old ring three times, and in the new one twice.
+    // Each record has three replicas in the old cluster and two in the new one.
     assert_eq!(
         sum_of_trees(&old).await.wrapping_mul(2),
         sum_of_trees(&new).await.wrapping_mul(3)
@@ -122,7 +123,7 @@ async fn d70_clients_hardly_notice_a_backup() {
             times.push(with as f64 / without as f64);
         }
     }
-    // Single turns differ much: the disk stops now and then, also without a backup.
+    // Use the median, because occasional disk stalls make single comparisons noisy even without a backup.
     for mut times in times {
         times.sort_by(f64::total_cmp);
         let middle = times[TURNS / 2];
@@ -131,7 +132,7 @@ async fn d70_clients_hardly_notice_a_backup() {
     }
 }
 
-/// A backup into a new place is killed again and again, and each time goes on where it was.
+/// Repeatedly kills a backup to a new destination, and resumes it each time.
 async fn kills(garage: &Garage, ring: &LocalRing, alone_s: f64) {
     let place = "s3://acme/killed";
     let (began, mut resumed) = (Instant::now(), None::<String>);
@@ -142,7 +143,7 @@ async fn kills(garage: &Garage, ring: &LocalRing, alone_s: f64) {
             command.args(["--resume", id]);
         }
         let mut creating = command.stdout(Stdio::null()).spawn().unwrap();
-        // At some moment, whatever it does then.
+        // Kill after a fixed delay, whatever the backup is doing.
         let moment = Duration::from_secs_f64(alone_s / f64::from(KILLS) * 0.5 + 1.0);
         let ended = tokio::time::timeout(moment, creating.wait()).await;
         assert!(ended.is_err(), "it has ended before kill {kill}");
@@ -153,7 +154,7 @@ async fn kills(garage: &Garage, ring: &LocalRing, alone_s: f64) {
             .good()
             .json();
         assert_eq!(listed["backups"].as_array().unwrap().len(), 0, "{listed}");
-        // The one that was gone on with may be on its way out.
+        // The backup that was just resumed may be in the process of being removed.
         let unfinished = listed["unfinished"].as_array().unwrap().iter();
         let left = unfinished.filter(|backup| backup["id"].as_str() != resumed.as_deref());
         let furthest = left.max_by_key(|backup| backup["records"].as_u64());

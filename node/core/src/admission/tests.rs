@@ -6,7 +6,7 @@ const LIMITS: BackgroundLimits = BackgroundLimits {
     p99_target_us: 50_000,
 };
 
-/// What a task that always has work gets done in a second that begins at `from_ms`.
+/// Returns the number of operations that an always-busy task completes in the second starting at `from_ms`.
 fn done_in_a_second(admission: &mut Admission, task: Task, from_ms: u64) -> u64 {
     let (mut now_ms, mut done) = (from_ms, 0);
     while now_ms < from_ms + 1000 {
@@ -41,7 +41,8 @@ fn a_backup_goes_slower_while_clients_ask() {
     load(&mut admission, 1_000, 2000);
     let asked = done_in_a_second(&mut admission, Task::Backup, 3000);
     assert!((200..=300).contains(&asked), "{asked}");
-    // Beside slow requests it gets as much as all other work, or it would never end.
+    // While client requests are slow, a backup gets the same minimum rate as other tasks, so that it still
+    // finishes.
     let mut slow = 0;
     for second in 4..=12 {
         load(&mut admission, 80_000, second * 1000);
@@ -50,7 +51,7 @@ fn a_backup_goes_slower_while_clients_ask() {
     assert!((8..=20).contains(&slow), "{slow}");
 }
 
-/// D66: background work yields within seconds, comes back slowly, and never stops entirely.
+/// Background work backs off within seconds, ramps up slowly, and never stops entirely.
 #[test]
 fn d66_background_work_yields_to_a_slow_foreground_and_comes_back() {
     let mut admission = Admission::new(LIMITS);
@@ -61,7 +62,7 @@ fn d66_background_work_yields_to_a_slow_foreground_and_comes_back() {
     }
     assert!(rates[7] <= 20, "{rates:?}");
     assert!(rates[7] >= 5, "it never stops: {rates:?}");
-    // A minute later the slow requests are forgotten; the rate grows by steps.
+    // A minute later the slow samples have expired, and the rate grows step by step.
     let from_s = 8 + WINDOW_MS / 1000 + 6;
     let first = done_in_a_second(&mut admission, Task::Exchange, from_s * 1000);
     assert!(first <= 200, "{first}");
@@ -94,7 +95,7 @@ fn one_slow_request_in_a_thousand_is_not_the_99th_percentile() {
 fn bytes_cost_as_operations_do() {
     let mut admission = Admission::new(LIMITS);
     assert_eq!(admission.take(Task::Hints, 0, 4 << 20, 1000), Ok(()));
-    // 1024 operations' worth, at 1000 a second: more than a second until the next.
+    // 4 MiB cost 1024 operations. At 1000 per second, the next grant takes about a second.
     let mut now_ms = 1000;
     while let Err(wait_ms) = admission.take(Task::Hints, 1, 0, now_ms) {
         assert!((1..=WAIT_MS_MAX).contains(&wait_ms));
@@ -115,7 +116,7 @@ fn a_paused_task_waits_and_the_others_go_on() {
     assert_eq!(admission.take(Task::Exchange, 1, 0, 2000), Ok(()));
 }
 
-/// Two tasks that always have work get about the same.
+/// Two always-busy tasks get roughly equal shares of the budget.
 #[test]
 fn tasks_share_the_budget() {
     let mut admission = Admission::new(LIMITS);
@@ -124,7 +125,7 @@ fn tasks_share_the_budget() {
     let mut due_ms = [1000, 1000];
     let mut turn = 0;
     while due_ms.iter().any(|due_ms| *due_ms < 4000) {
-        // Whoever wakes first; of two at once, each in its turn.
+        // Run the task that is due first, and alternate on ties.
         turn = 1 - turn;
         let next = match due_ms[0].cmp(&due_ms[1]) {
             std::cmp::Ordering::Less => 0,

@@ -1,17 +1,17 @@
-//! What was found about all partitions, told in one sentence.
+//! Summarizes the availability of all partitions in one human-readable sentence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Availability, CopyProblem, PartitionOutcome, QuorumNeeds, UnavailablePartitions};
 use crate::types::MemberId;
 
-/// Names that a list has at most.
+/// Maximum number of names that a list shows in full.
 const NAMES_MAX: usize = 3;
 
-/// Members by what is wrong with them.
+/// Members grouped by their problem.
 type MembersByProblem<'a> = BTreeMap<CopyProblem, BTreeSet<&'a MemberId>>;
 
-/// What the partitions come to.
+/// Results accumulated over all partitions.
 pub(super) struct Findings<'a> {
     pub(super) partitions: u32,
     pub(super) members: usize,
@@ -21,19 +21,19 @@ pub(super) struct Findings<'a> {
     pub(super) stuck: u32,
     pub(super) remaining_ms: Option<u64>,
     pub(super) lost_ms: Option<(u64, u64)>,
-    /// Members that refuse requests which others serve.
+    /// Members that reject requests which other members can serve.
     pub(super) through: Vec<&'a MemberId>,
-    /// Why requests are refused.
+    /// The problems that cause requests to be rejected.
     blamed: MembersByProblem<'a>,
-    /// All that is wrong.
+    /// All problems, including those that cause no rejections.
     noted: MembersByProblem<'a>,
 }
 
-/// What is refused in buckets that need the same.
+/// The rejections in one group of buckets with the same quorum requirements.
 pub(super) struct RefusedRequests<'a> {
     needs: &'a QuorumNeeds,
     refuses: UnavailablePartitions,
-    /// Not all reads are refused there: what all replicas have can be read.
+    /// Only some reads are rejected: keys that exist on all replicas can still be read.
     partly: bool,
 }
 
@@ -52,7 +52,7 @@ impl<'a> RefusedRequests<'a> {
         self.partly |= outcome.refuses_reads && !outcome.refuses_all_reads;
     }
 
-    /// What cannot be done, in words; `of`: in which buckets.
+    /// Returns phrases that describe the unavailable operations. `of` is the phrase that names the buckets.
     fn told(&self, partitions: u32, of: &str) -> Vec<String> {
         let part = |count: u32, partly: bool, verb: &str| match (count == partitions, partly) {
             (true, false) => format!("no key{of} can be {verb}"),
@@ -96,7 +96,8 @@ impl<'a> Findings<'a> {
 
     pub(super) fn told(self, moment: impl Fn(u64) -> String) -> Availability {
         let refused = self.refuses != UnavailablePartitions::default();
-        // What a member of the next ring alone lacks is missed by nobody yet.
+        // Problems of members that are only in the next ring do not affect clients yet, so they are not
+        // reported.
         let nothing = MembersByProblem::new();
         let why = match (refused, self.degraded) {
             (true, _) => &self.blamed,
@@ -157,7 +158,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// Which keys can be read and written.
+    /// Returns the first part of the summary, which states the keys that can be read and written.
     fn what(&self) -> String {
         if !self.through.is_empty() {
             let most = self.refuses.reads.max(self.refuses.writes);
@@ -246,7 +247,8 @@ impl<'a> Findings<'a> {
 }
 
 impl CopyProblem {
-    /// The word for a replica that did not count, as in [`FailureKind`](crate::coordinator::FailureKind).
+    /// Returns the label for a replica that did not count towards a quorum, as in
+    /// [`FailureKind`](crate::coordinator::FailureKind).
     fn word(self) -> &'static str {
         match self {
             Self::Silent => "unreachable",
@@ -275,7 +277,7 @@ fn of(needs: &QuorumNeeds) -> String {
     )
 }
 
-/// `a, b and 3 more`.
+/// Formats a list of names, abbreviating a long one as `a, b and 3 more`.
 fn names(all: &[impl ToString]) -> String {
     let shown = if all.len() > NAMES_MAX {
         NAMES_MAX - 1
@@ -293,7 +295,7 @@ fn names(all: &[impl ToString]) -> String {
     format!("{} and {last}", words.join(", "))
 }
 
-/// A time to wait, rounded up.
+/// Formats a duration, rounded up.
 fn span(ms: u64) -> String {
     const MINUTE: u64 = 60_000;
     let (many, unit) = match ms {

@@ -1,4 +1,5 @@
-//! What people are told in each situation, and that it follows from what every member says.
+//! Tests the availability counts and the summary sentence computed from member reports in various failure
+//! scenarios.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ fn full() -> MemberReport {
     }
 }
 
-/// What is not like a whole member; `None`: silent.
+/// Reports of the unhealthy members, by index. `None` means that the member did not respond.
 type Except = Vec<(usize, Option<MemberReport>)>;
 
 fn judged(transition: &Transition, needs: &[QuorumNeeds], except: Except) -> Availability {
@@ -78,7 +79,8 @@ fn judged(transition: &Transition, needs: &[QuorumNeeds], except: Except) -> Ava
     judge(&layouts, needs, &says, |ms| format!("{ms} ms"))
 }
 
-/// A ring of 16 partitions: members and N; what is special; refused reads and writes, worse copies, the sentence.
+/// A test case on a ring of 16 partitions: description; member count and N; quorum requirements; unhealthy
+/// members; expected numbers of unreadable, unwritable and degraded partitions; expected sentence.
 type Situation = (
     &'static str,
     (usize, u32),
@@ -309,7 +311,7 @@ fn what_people_have_to_type_comes_with_what_only_they_can_decide() {
     assert_eq!(no_room.failed, ["m0 disk_full", "m1 disk_full", "m2 disk_full"]);
 }
 
-/// With more members than replicas, some keys have two of the silent ones and others do not.
+/// With more members than replicas, only some partitions have two unreachable primaries.
 #[test]
 fn only_the_partitions_that_miss_a_quorum_are_counted() {
     let transition = ring(6, 64, 3);
@@ -330,7 +332,7 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
         vec![(1, None), (2, None), (4, None)],
     );
     assert!((1..64).contains(&expected));
-    // Fallbacks take writes, and prove nothing to a read.
+    // Fallback nodes accept writes, but an empty fallback does not count towards a read quorum.
     assert_eq!(
         told.refuses,
         UnavailablePartitions {
@@ -344,7 +346,7 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
     assert!(told.sentence.starts_with(&begin), "{}", told.sentence);
 }
 
-/// Where no other member keeps more writes for those that are away, a quorum of the primaries has to be there.
+/// When no member accepts hints, a write needs a quorum of primaries.
 #[test]
 fn a_spent_budget_of_hints_is_missed_as_soon_as_two_are_away() {
     let declines = Some(MemberReport {
@@ -377,7 +379,8 @@ fn while_the_ring_changes_writes_need_the_new_holders_too() {
     assert_eq!(told(vec![]).sentence, well);
     let new = told(vec![(3, None)]);
     assert_eq!((new.sentence.as_str(), new.degraded), (well, 0));
-    // Where the new one takes the place of another, one more silent member is one too many.
+    // In partitions where the unreachable new member replaces another member, a second unreachable member
+    // breaks the write quorum.
     let both = told(vec![(2, None), (3, None)]);
     assert_eq!(both.refuses.reads, 0);
     assert!((1..16).contains(&both.refuses.writes), "{}", both.sentence);

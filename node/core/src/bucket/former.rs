@@ -1,8 +1,8 @@
-//! The numbers of replicas that buckets had before. What was written by them is not yet where reads by the present
-//! ones look, until the primaries have been compared.
+//! Tracks the previous N and W of buckets. Until anti-entropy has synchronized the primaries, a read with the
+//! current quorum may not overlap a write that was acknowledged under a previous quorum.
 //!
-//! Each node remembers this for itself, also over a restart. A policy that a node never knew is no loss: of the
-//! primaries that a read needs, those that did know it answer only with all that was written by it.
+//! Each node keeps and persists its own list. A node may safely miss an intermediate policy: the primaries in
+//! a read quorum that did know the policy respond only once they have all writes made under it.
 
 use std::collections::BTreeSet;
 
@@ -15,17 +15,17 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// Former policies of all buckets, with different numbers each.
+/// The previous policies of all buckets, with at most one entry per bucket and (N, W) pair.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FormerPolicies(Vec<FormerPolicy>);
 
-/// One that some writes were made by.
+/// A replaced policy under which writes may have been acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerPolicy {
-    /// Nothing but the name and the numbers that concern writes.
+    /// Only the bucket name, `n` and `w` are set.
     pub policy: BucketPolicy,
-    /// Since then no write is made by it any more: an exchange of primaries that began later finds them all. By this node's
-    /// monotonic clock.
+    /// The time after which no write uses this policy, on this node's monotonic clock. An anti-entropy
+    /// exchange between primaries that starts later covers all writes made under the policy.
     pub ended_ms: u64,
 }
 
@@ -46,7 +46,8 @@ impl FormerPolicies {
         self.0.is_empty()
     }
 
-    /// A bucket's policy gives way to another one. True if that is to be remembered.
+    /// Records that the policy `before` was replaced by `now`. Returns true if N or W changed, so that an
+    /// entry was stored.
     pub fn replaced(&mut self, before: &BucketPolicy, now: &BucketPolicy, ended_ms: u64) -> bool {
         if (before.n, before.w) == (now.n, now.w) {
             return false;
@@ -57,19 +58,20 @@ impl FormerPolicies {
         true
     }
 
-    /// Those of a bucket.
+    /// Returns the previous policies of `bucket`.
     pub fn of<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = &'a FormerPolicy> {
         self.0.iter().filter(move |former| former.policy.name == bucket)
     }
 
-    /// Forgets those of which every write has reached all that it needs to. True if there were any.
+    /// Removes the policies for which `is_over` is true, meaning that their writes are fully replicated.
+    /// Returns true if any policy was removed.
     pub fn forget(&mut self, is_over: impl Fn(&FormerPolicy) -> bool) -> bool {
         let before = self.0.len();
         self.0.retain(|former| !is_over(former));
         self.0.len() < before
     }
 
-    /// All in one frame, without times.
+    /// Encodes all policies in one frame, without `ended_ms`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         seal_frame(&mut out, FORMAT_VERSION, |out| {
@@ -81,10 +83,11 @@ impl FormerPolicies {
         out.into()
     }
 
-    /// Reads them in a process whose clock shows `ended_ms`.
+    /// Decodes the policies. Monotonic times do not survive a restart, so every policy gets the given
+    /// `ended_ms`.
     ///
     /// # Errors
-    /// If the bytes are not what [`encode`](Self::encode) writes.
+    /// If the bytes were not produced by [`encode`](Self::encode).
     pub fn decode(bytes: Bytes, ended_ms: u64) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
         let mut all = Vec::new();
@@ -97,8 +100,9 @@ impl FormerPolicies {
     }
 }
 
-/// Whether a primary's copy lacks nothing that was written by former numbers, as far as a read by the present ones needs
-/// it: because any read meets those writes anyway, or because it has heard from enough others. `known`: the places of these and its own.
+/// Returns true if a primary can serve a read with the quorum `now` without hiding a write acknowledged under
+/// `former`. That holds if the two quorums always overlap, or if the primary has synchronized with enough
+/// other primaries. `known` holds the preference-list indexes of those primaries and of the primary itself.
 pub fn is_complete(now: &Quorum, former: &Quorum, known: &BTreeSet<usize>) -> bool {
     now.meets(former) || former.is_covered_by(known)
 }

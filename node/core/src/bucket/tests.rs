@@ -69,7 +69,6 @@ fn each_field_has_its_rule() {
     assert!(matches!(w.check(), Err(PolicyError::Quorum(error)) if error.field == "w"));
 }
 
-/// D31: the bucket's numbers stand in the place of the cluster's.
 #[test]
 fn a_bucket_s_numbers_replace_the_cluster_s() {
     let configured = Quorum::new(3, 1, 3).unwrap();
@@ -119,7 +118,7 @@ fn a_change_is_one_version_ahead() {
         ..policy("a", 3)
     };
     assert_eq!(all.get("a"), Some(&changed));
-    // What is stored stays readable, so a policy set by mistake can be changed back.
+    // Stored values remain readable, so a policy set by mistake can be reverted.
     all.put(counter.clone()).unwrap();
     assert_eq!(all.get("a"), Some(&counter));
     all.put(policy("a", 4)).unwrap();

@@ -12,7 +12,7 @@ use crate::version::Content;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-/// One node's copy of the key, and its right to name writes.
+/// One node's replica of the key, and its state for issuing dots.
 struct Node {
     minter: Minter,
     entry: Option<EpochEntry>,
@@ -103,7 +103,7 @@ fn a_write_needs_that_nothing_else_is_there() {
         judged(&node, &nothing, NOW_MS),
         "deleted, and no value is expected"
     );
-    // The write takes the place of the deletion.
+    // The write supersedes the tombstone.
     let verdict = judge(&asked(&nothing), node.state.as_ref(), NOW_MS);
     assert_eq!(
         verdict,
@@ -261,7 +261,7 @@ fn looks_and_writes_have_a_primary_in_common() {
             }
         }
     }
-    // As many as a get and a put need anyway.
+    // With the default quorum, a conditional write needs no more replicas than a get and a put.
     let usual = Quorum::new(3, 2, 2).unwrap();
     let (look, write) = quorums(&usual, &usual);
     assert_eq!((look.pr, write.w, write.pw), (2, 2, 2));
@@ -286,7 +286,7 @@ fn the_first_primary_in_reach_coordinates_and_never_a_fallback() {
     assert_eq!(coordinator(&candidates), None);
 }
 
-/// Whichever node took it, and however its clock differs within what nodes accept.
+/// The concurrent put wins on any coordinator, for any clock skew within the tolerated limit.
 #[test]
 fn where_the_last_write_wins_a_put_that_came_meanwhile_does() {
     for behind_ms in [0, 1, STAMP_AHEAD_MS_MAX - 1] {
@@ -318,18 +318,19 @@ fn where_the_last_write_wins_a_put_that_came_meanwhile_does() {
     }
 }
 
-/// What happens next in a history.
+/// One step of a generated history.
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// The coordinator looks at its own copy and at that of another primary, for the operation of a client.
+    /// The coordinator reads its own replica and the primary `other`, and evaluates the condition for
+    /// `client`.
     Look { client: usize, other: usize },
-    /// It carries out what it has decided, if it has looked.
+    /// The coordinator performs the write, if the last evaluation allowed it.
     Write,
-    /// A node takes a blind put.
+    /// A node coordinates a blind put.
     Put { node: usize },
-    /// A node reads, and deletes or replaces what it holds.
+    /// A node reads its replica, and deletes or replaces the values.
     Supersede { node: usize, deletes: bool },
-    /// One of the messages under way arrives, or is lost.
+    /// A message in flight is delivered or lost.
     Arrives { which: usize, lost: bool },
 }
 
@@ -343,20 +344,20 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Three clients each try to create the key, again and again under one name, at a coordinator that may be cut short after
-/// every step.
+/// Three clients repeatedly try to create the key, each with a fixed op id. The coordinator may be
+/// interrupted after any step.
 #[derive(Default)]
 struct History {
     nodes: Vec<Node>,
     looked: Option<(usize, ConditionVerdict)>,
     under_way: Vec<(usize, Dot, KeyState)>,
-    /// Who holds each write.
+    /// The number of nodes that have received each write.
     held: BTreeMap<Dot, usize>,
-    /// Whose create each of these is.
+    /// The client that made each conditional create.
     creates: BTreeMap<Dot, usize>,
-    /// What somebody has read, and deleted or replaced.
+    /// The writes that a client has read and then deleted or replaced.
     superseded: Seen,
-    /// Deletions give way to whatever is created next.
+    /// The dots of tombstones, which the next create supersedes.
     deletions: Seen,
 }
 

@@ -1,5 +1,5 @@
-//! The nodes that may hold one key, and which of them stands in for a primary that cannot answer. Paper:
-//! §4.6.
+//! A key's preference list, and the selection of fallback nodes for unavailable primaries (sloppy quorum).
+//! Paper: §4.6.
 
 use crate::types::{MemberId, Zone};
 
@@ -18,15 +18,17 @@ pub struct Candidate {
 pub struct Candidates {
     /// The N nodes that hold the key, in preference order.
     pub primaries: Vec<Candidate>,
-    /// While another ring is to follow, its nodes that are not among the primaries, each with the primary that it is [paired
-    /// with](crate::transition::Slot) by its index; one beyond the last primary stands for itself. Gets do not ask them.
+    /// During a ring transition, the next ring's nodes that are not in `primaries`, each with the index of
+    /// the primary that it is [paired with](crate::transition::Slot). An index past the last primary is an
+    /// additional slot. Gets do not read from these nodes.
     pub partners: Vec<(usize, Candidate)>,
-    /// All others, in walk order.
+    /// All other nodes, in ring order.
     pub fallbacks: Vec<Candidate>,
 }
 
 impl Candidates {
-    /// The first N reachable nodes of the whole list, in order: who may coordinate a write (§4.5, §4.6).
+    /// Returns the first N reachable nodes of the preference list, in order. These nodes may coordinate a
+    /// write (§4.5, §4.6).
     pub fn top_reachable(&self) -> Vec<&Candidate> {
         let all = self.primaries.iter().chain(&self.fallbacks);
         all.filter(|candidate| candidate.reachable)
@@ -34,8 +36,10 @@ impl Candidates {
             .collect()
     }
 
-    /// Whom a write is forwarded to, in order. Who `leaves` comes last, after the new holders: the others refuse its writes
-    /// from the moment in which its ring is retired, also those that it has begun.
+    /// Returns the nodes to which a write may be forwarded, in order of preference.
+    ///
+    /// Members for which `leaves` is true come last, after the next ring's new owners. Once a leaving
+    /// member's ring is retired, the other nodes reject its writes, including writes in progress.
     pub fn coordinators(&self, leaves: impl Fn(&MemberId) -> bool) -> Vec<&Candidate> {
         let top = self.top_reachable().into_iter();
         let (leaving, mut order): (Vec<_>, Vec<_>) = top.partition(|candidate| leaves(&candidate.member));
@@ -46,8 +50,8 @@ impl Candidates {
         order
     }
 
-    /// Whether a member coordinates a write that was forwarded to it. The forwarding node may know only one
-    /// of two rings: the new holders by the next one do as well.
+    /// Returns true if `me` may coordinate a forwarded write. During a ring transition the forwarding node
+    /// may know only one of the two rings, so the next ring's new owners qualify as well.
     pub fn takes_forwarded(&self, me: &MemberId) -> bool {
         let partners = self.partners.iter().map(|(_, partner)| partner);
         let mut may = self.top_reachable().into_iter().chain(partners);
@@ -55,14 +59,14 @@ impl Candidates {
     }
 }
 
-/// The reachable fallbacks that nobody uses yet, in walk order. Each is given out once.
+/// The pool of reachable, unused fallbacks, in ring order. Each fallback is handed out once.
 #[derive(Debug, Clone)]
 pub(super) struct StandIns {
     unused: Vec<Candidate>,
 }
 
 impl StandIns {
-    /// Those of `fallbacks` that are reachable; not the members for which `taken` is true.
+    /// Builds the pool from the reachable `fallbacks`, excluding the members for which `taken` is true.
     pub(super) fn new(fallbacks: Vec<Candidate>, taken: impl Fn(&MemberId) -> bool) -> Self {
         let mut unused: Vec<Candidate> = Vec::with_capacity(fallbacks.len());
         for fallback in fallbacks {
@@ -74,19 +78,20 @@ impl StandIns {
         Self { unused }
     }
 
-    /// The next one in that zone: hints stay in the failed primary's failure domain as long as it has room.
+    /// Takes the next fallback in `zone`. This keeps hints in the failed primary's failure domain while that
+    /// zone has unused fallbacks.
     pub(super) fn next_in(&mut self, zone: &Zone) -> Option<Candidate> {
         self.next_where(|fallback| fallback.zone == *zone)
     }
 
-    /// The next one, those in `zone` first, then those in a zone that is `wanted`, then in walk order.
+    /// Takes the next fallback, preferring `zone`, then any `wanted` zone, then ring order.
     pub(super) fn next(&mut self, zone: &Zone, wanted: impl Fn(&Zone) -> bool) -> Option<Candidate> {
         self.next_in(zone)
             .or_else(|| self.next_where(|fallback| wanted(&fallback.zone)))
             .or_else(|| self.next_where(|_| true))
     }
 
-    /// The zones of all that are left, with repetitions.
+    /// Returns the zones of the remaining fallbacks, with duplicates.
     pub(super) fn zones(&self) -> impl Iterator<Item = &Zone> {
         self.unused.iter().map(|fallback| &fallback.zone)
     }

@@ -1,12 +1,12 @@
-//! Which nodes have accepted one write, and whether that meets the quorum.
+//! Tracks the acknowledgements of one write, for counting them against the quorum.
 //!
-//! Every primary has a *place*. The primary itself fills it, or a fallback that stands in for the primary. A
+//! Every primary has a *place*: a replica position that either the primary or one of its fallbacks fills. A
 //! place counts once, whichever node fills it.
 //!
-//! While the ring changes, the primaries of the next ring have places too. A primary of the base ring and the
-//! primaries that it is paired with form one *slot*. A slot counts once all its places are filled. So W
-//! acknowledgements come from W different nodes for W different primaries of every ring, and never more than
-//! N.
+//! During a ring transition, the primaries of the next ring have places too. A primary of the base ring and
+//! the primaries that it is paired with form one *slot*. A slot counts once all its places are filled. So W
+//! acknowledgements come from W different nodes for W different primaries of every ring, and there are never
+//! more than N acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,12 @@ use super::candidates::{Candidates, StandIns};
 use super::{FailedReplica, FailureKind, ReplicaFailure};
 use crate::types::{MemberId, Zone};
 
-/// Where the write to one node stands.
+/// The state of the write to one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteProgress {
-    /// To be asked.
+    /// The request has not been sent yet.
     Idle,
-    /// Asked; may or may not have the write.
+    /// The request has been sent. The node may or may not have the write.
     Waiting,
     Accepted {
         durable: bool,
@@ -27,64 +27,66 @@ pub(super) enum WriteProgress {
     Failed(ReplicaFailure),
 }
 
-/// All nodes that one write concerns.
+/// The target nodes of one write, and their progress.
 #[derive(Debug, Clone)]
 pub(super) struct WriteTargets {
     nodes: BTreeMap<MemberId, WriteTarget>,
-    /// The primaries in preference order, then those of other rings.
+    /// The base ring's primaries in preference order, followed by the primaries of other rings.
     places: Vec<MemberId>,
-    /// Slots with their places, as pairs of indexes: rings that supersede each other may pair one node with several primaries.
+    /// (slot index, place index) pairs. When one proposed ring replaces another, a node can be paired with
+    /// several primaries and so belong to several slots.
     slots: Vec<(usize, usize)>,
     /// The number of places that belong to the base ring's primaries. They come first.
     base: usize,
     stand_ins: StandIns,
-    /// Stand-ins are looked for in zones that the write does not reach yet.
+    /// If true, fallbacks are preferably chosen from zones that the write does not reach yet.
     spread: bool,
 }
 
 #[derive(Debug, Clone)]
 struct WriteTarget {
     zone: Zone,
-    /// Index of the primary that this node is or stands in for.
+    /// The index in `places` of this node, or of the primary for which it is a fallback.
     place: usize,
     progress: WriteProgress,
     /// The inconclusive failure after which this primary was rechecked, if it was.
     rechecked_after: Option<ReplicaFailure>,
 }
 
-/// What nodes have done, or could have done in the best case.
+/// Acknowledgement counts of a write, either actual or best-case.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct WriteTally {
-    /// Slots in which the write is accepted.
+    /// The slots that have acknowledged the write.
     pub(super) acks: u32,
-    /// Of these, those where the primaries themselves have it.
+    /// The slots among `acks` in which the primaries themselves have the write.
     pub(super) primaries: u32,
-    /// Of these, those where it is synced to disk.
+    /// The slots among `acks` in which the write is synced to disk.
     pub(super) durable: u32,
-    /// Distinct zones of the nodes that have it.
+    /// The distinct zones of the nodes that have the write.
     pub(super) zones: u32,
 }
 
-/// What is known of one place.
+/// The combined progress of one primary and its fallbacks.
 #[derive(Debug, Clone, Copy, Default)]
 struct ReplicaPlace {
-    /// A node has it, for this place.
+    /// The primary or a fallback has acknowledged the write.
     accepted: bool,
-    /// On its disk.
+    /// The primary or a fallback has synced the write to disk.
     durable: bool,
-    /// The primary has it.
+    /// The primary has acknowledged the write.
     own: bool,
-    /// A node may yet have it.
+    /// The primary or a fallback may still acknowledge the write.
     open: bool,
-    /// The primary may.
+    /// The primary may still acknowledge the write.
     own_open: bool,
     /// The primary's failure was inconclusive, and it has not been rechecked.
     own_unconfirmed: bool,
 }
 
 impl WriteTargets {
-    /// `me` counts as reachable, whatever is said about it. As a fallback it takes the place of an unreachable
-    /// primary; with none, it shares the place of the first. `spread`: see [`super::Quorum::zones`].
+    /// Selects the initial targets of a write. `me` always counts as reachable. If `me` is a fallback, it
+    /// takes the place of an unreachable primary, or else shares the first primary's place. For `spread`, see
+    /// [`super::Quorum::zones`].
     pub(super) fn new(candidates: Candidates, me: &MemberId, spread: bool) -> Self {
         let Candidates {
             primaries,
@@ -138,12 +140,13 @@ impl WriteTargets {
         copies
     }
 
-    /// Where the write to a node stands; `None`: it is not concerned.
+    /// Returns the state of the write to `member`, or `None` if `member` is not a target.
     pub(super) fn progress(&self, member: &MemberId) -> Option<WriteProgress> {
         self.nodes.get(member).map(|node| node.progress)
     }
 
-    /// Takes down what a node has done. A place that is left without a copy under way gets its next stand-in.
+    /// Records a node's progress. After a failure, assigns the next fallback to each place that has neither
+    /// an acknowledgement nor a pending write.
     pub(super) fn set(&mut self, member: &MemberId, progress: WriteProgress) {
         if let Some(node) = self.nodes.get_mut(member) {
             node.progress = progress;
@@ -186,14 +189,14 @@ impl WriteTargets {
         }
     }
 
-    /// The primary that a node stands in for; `None`: it is the primary itself.
+    /// Returns the primary for which `member` is a fallback, or `None` if `member` is a primary.
     pub(super) fn hint_for(&self, member: &MemberId) -> Option<MemberId> {
         let node = self.nodes.get(member)?;
         let primary = self.places.get(node.place)?;
         (primary != member).then(|| primary.clone())
     }
 
-    /// The nodes still to be asked, in preference order.
+    /// Returns the targets that have not been sent the write yet, in preference order.
     pub(super) fn idle(&self) -> Vec<MemberId> {
         let mut idle: Vec<_> = self
             .nodes
@@ -205,14 +208,14 @@ impl WriteTargets {
         idle.into_iter().map(|(_, member)| member).collect()
     }
 
-    /// True while an answer is outstanding.
+    /// Returns true while a response is outstanding.
     pub(super) fn waiting(&self) -> bool {
         self.nodes
             .values()
             .any(|node| node.progress == WriteProgress::Waiting)
     }
 
-    /// True if some node holds the write, or may come to hold it though nothing more is sent.
+    /// Returns true if some node has the write, or may still store it even if nothing more is sent.
     pub(super) fn traces(&self) -> bool {
         self.nodes.values().any(|node| match node.progress {
             _ if node.rechecked_after.is_some_and(|failure| failure.sent) => true,
@@ -240,7 +243,7 @@ impl WriteTargets {
         failed
     }
 
-    /// What has been accepted.
+    /// Returns the tally of the acknowledgements received so far.
     pub(super) fn tally(&self) -> WriteTally {
         let places = self.summary();
         WriteTally {
@@ -258,12 +261,12 @@ impl WriteTargets {
         primaries.tally()
     }
 
-    /// What will have been accepted if all that have not failed accept and sync: the one definition of "can still
-    /// succeed".
+    /// Returns the tally that results if every node that has not failed acknowledges and syncs the write.
+    /// This alone defines whether the write can still succeed.
     pub(super) fn best_case(&self) -> WriteTally {
         let places = self.summary();
-        // Any copy under way may still fail and be replaced by a stand-in in another zone: each copy that is not
-        // there yet adds a zone at most, out of those that are left.
+        // Any pending write may still fail and be replaced by a fallback in another zone. Each pending write
+        // therefore adds at most one of the remaining zones.
         let accepted = self.zones_where(is_accepted);
         let mut zones_left = self.zones_where(is_open);
         let copies_left = places.iter().filter(|place| place.open).count();
@@ -299,7 +302,8 @@ impl WriteTargets {
         self.nodes.insert(me, node);
     }
 
-    /// Gives every place without a copy its next stand-in; first those that find one in the primary's own zone.
+    /// Assigns the next fallback to every place that has neither an acknowledgement nor a pending write.
+    /// Fallbacks in the primary's own zone are assigned first.
     fn fill_places(&mut self) {
         let summary = self.summary();
         let empty = |place: &usize| !summary[*place].accepted && !summary[*place].open;
@@ -356,7 +360,7 @@ impl WriteTargets {
         places
     }
 
-    /// How many slots have only places of which that is true.
+    /// Returns the number of slots in which every place satisfies `fits`.
     fn slots_where(&self, places: &[ReplicaPlace], fits: impl Fn(&ReplicaPlace) -> bool) -> u32 {
         let slots = self.slots.iter().max().map_or(0, |(last, _)| last + 1);
         let of = |slot: usize| {
@@ -367,7 +371,8 @@ impl WriteTargets {
         (0..slots).filter(whole).count() as u32
     }
 
-    /// Zones are counted where the base ring has the write: what follows it is spread by the same rule.
+    /// Returns the zones of the nodes whose progress satisfies `fits`. Only the base ring's places count,
+    /// because the next ring spreads replicas across zones by the same rule.
     fn zones_where(&self, fits: impl Fn(WriteProgress) -> bool) -> BTreeSet<&Zone> {
         let nodes = self.nodes.values();
         let nodes = nodes.filter(|node| node.place < self.base && fits(node.progress));

@@ -7,68 +7,72 @@ use crate::membership::detector::PeerLatency;
 use crate::quorum::Quorum;
 use crate::types::MemberId;
 use crate::version::KeyState;
-/// What happens to a get.
+/// An input to the get state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetEvent {
     /// The first event.
     Start,
-    /// A replica has answered. Repetitions and members that were not asked are ignored. An error is never an absent
-    /// record.
+    /// A replica's read has completed. Duplicates, and results from members that were sent no request, are
+    /// ignored. An error is never treated as an absent record.
     ReplicaDone {
         member: MemberId,
         result: Result<ReplicaRead, ReplicaFailure>,
     },
-    /// The time that [`GetCoordinator::hold_back`] gave is over: asks those that were held back.
+    /// The hedging delay returned by [`GetCoordinator::hold_back`] has elapsed, so the held-back requests are
+    /// sent.
     Late,
-    /// A repair has ended.
+    /// A read repair has completed.
     RepairDone {
         member: MemberId,
         result: Result<(), ReplicaFailure>,
     },
-    /// The client waits no longer. After the reply: repair on the grounds of the answers that have come.
+    /// The request's deadline has passed. After the reply, this starts read repair from the responses
+    /// received so far.
     DeadlineReached,
 }
 
-/// A replica's answer to a read.
+/// A replica's response to a read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaRead {
-    /// Its record; `None`: it holds none.
+    /// The replica's record, or `None` if it has no record of the key.
     pub state: Option<KeyState>,
-    /// Its store may have lost writes: what it holds counts, that it answered does not.
+    /// True if the replica's store may have lost writes. Its record is merged, but its response does not
+    /// count towards the quorum.
     pub suspect: bool,
 }
 
-/// What the caller must do for a get.
+/// An action that the caller must perform for a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetEffect {
-    /// Read a replica's record: the local one, or a peer's.
+    /// Read the record from a replica, which may be the local node.
     Read {
         member: MemberId,
-        /// It stands in for a primary: read its hints, too.
+        /// True if the replica is a fallback, so that its hints must be read too.
         fallback: bool,
     },
     /// Read the record of a primary that was skipped or did not respond. This is the final attempt before a
     /// fallback counts in its place, so report a failure only if the primary cannot respond by the deadline.
     Recheck { member: MemberId },
-    /// Merge this into a primary's record: the local one, or a peer's.
+    /// Read repair: merge `state` into the record on a primary, which may be the local node.
     Repair {
         member: MemberId,
-        /// All that the replicas know of the key.
+        /// The merge of all records that were read.
         state: KeyState,
     },
-    /// Answer the client. Comes exactly once.
+    /// Reply to the client. Emitted exactly once.
     Reply(GetOutcome),
-    /// The reply did not take this primary, which was held back: compare what it holds, so that it is brought up to date as well.
+    /// The get replied without reading this held-back primary. Check the primary's record separately, so that
+    /// it is repaired as well.
     LeftOut { member: MemberId },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetOutcome {
-    /// Nodes that had answered, as far as they count towards R.
+    /// The number of responses that count towards R.
     pub acks: u32,
     /// The fallbacks among `acks`. If this is not 0, the read used a sloppy quorum and may be stale.
     pub fallbacks_counted: u32,
-    /// What their records come to.
+    /// The result of merging the responses.
     pub result: GetResult,
 }
 
@@ -76,21 +80,24 @@ pub struct GetOutcome {
 pub enum GetResult {
     /// The merged record; at least one value is live.
     Found(KeyState),
-    /// Enough primaries agree that no value is live. With the tombstones that say so, if there are any.
+    /// Enough primaries agree that no value is live. Contains the merged record with its tombstones, if there
+    /// is one.
     Absent(Option<KeyState>),
-    /// Too few replicas answered to say either.
+    /// Too few replicas responded to determine the result.
     Unavailable {
-        /// Answers that were needed; if as many came, primaries that had to hold the record before the reply.
+        /// The number of responses required. If only blocking read repair failed: the number of primaries
+        /// that had to hold the record before the reply.
         needed: u32,
-        /// Answers that came, or such primaries.
+        /// The count that was reached, in the same unit as `needed`.
         got: u32,
-        /// The deadline came while answers were outstanding.
+        /// True if the deadline passed while responses were outstanding.
         timed_out: bool,
         failed: Vec<FailedReplica>,
     },
 }
 
-/// Counts the replicas of one get, merges their records, decides when to reply, and what, and whom to repair.
+/// The state machine of one get. Counts responses, merges the records, and decides when to reply and which
+/// replicas to repair.
 #[derive(Debug, Clone)]
 pub struct GetCoordinator {
     quorum: Quorum,
@@ -106,15 +113,16 @@ enum GetPhase {
     New,
     /// Before the reply.
     Reading,
-    /// After it; more answers may show more that is out of date.
+    /// After the reply. Late responses may reveal more stale replicas.
     Collecting,
-    /// All answers are in; repairs are under way.
+    /// All responses have arrived, and repairs are in progress.
     Repairing,
     Ended,
 }
 
 impl GetCoordinator {
-    /// A get that any node coordinates. `wall_ms` (milliseconds since 1970) tells which values have expired.
+    /// Creates a get, which any node can coordinate. `wall_ms` (Unix milliseconds) determines which values
+    /// have expired.
     pub fn new(quorum: Quorum, read_repair: ReadRepair, candidates: Candidates, wall_ms: u64) -> Self {
         Self {
             quorum,
@@ -126,9 +134,12 @@ impl GetCoordinator {
         }
     }
 
-    /// Before the start: has only as many primaries asked as the get needs if all goes well, `me` among them; the others once one
-    /// of these fails, or is late. Returns after how many microseconds to say so: [`GetEvent::Late`]. `None`: all are asked, since
-    /// all are needed or must be repaired first, one is unreachable, or has no `pace`.
+    /// Enables hedging; call this before [`GetEvent::Start`]. The get first reads only as many primaries as
+    /// the quorum needs, including `me`. It reads the other primaries once a request fails or is slow.
+    ///
+    /// Returns the delay in microseconds after which the caller must send [`GetEvent::Late`]. Returns `None`
+    /// if all primaries are read at once: the quorum needs all of them, read repair is blocking, a primary is
+    /// unreachable, or `pace` has no latency estimate for a primary.
     pub fn hold_back(
         &mut self,
         me: Option<&MemberId>,
@@ -141,17 +152,17 @@ impl GetCoordinator {
         self.reads.hold_back(me, needed, pace)
     }
 
-    /// True as long as [`GetEvent::Late`] would have somebody asked.
+    /// Returns true while [`GetEvent::Late`] would send further requests.
     pub fn holds_back(&self) -> bool {
         self.reads.holds_back()
     }
 
-    /// Those whose answers are outstanding.
+    /// Returns the members whose responses are outstanding.
     pub fn awaited(&self) -> impl Iterator<Item = &MemberId> {
         self.reads.awaited()
     }
 
-    /// Takes an event and appends what is to be done.
+    /// Processes an event and appends the resulting effects.
     pub fn step(&mut self, event: GetEvent, effects: &mut Vec<GetEffect>) {
         match event {
             GetEvent::Start if self.phase == GetPhase::New => {
@@ -175,17 +186,18 @@ impl GetCoordinator {
                 }
             }
             GetEvent::DeadlineReached => self.time_out(effects),
-            // Too early, too late or repeated.
+            // Ignore early, late and duplicate events.
             _ => {}
         }
     }
 
-    /// True once the reply has been given out.
+    /// Returns true once the reply has been emitted.
     pub fn replied(&self) -> bool {
         self.replied
     }
 
-    /// True once nothing is outstanding any more, neither the reply nor a repair: the machine can be dropped.
+    /// Returns true once neither the reply nor a repair is outstanding, so that the state machine can be
+    /// dropped.
     pub fn finished(&self) -> bool {
         match self.phase {
             GetPhase::New | GetPhase::Reading | GetPhase::Collecting => false,
@@ -225,7 +237,7 @@ impl GetCoordinator {
         }
     }
 
-    /// Asks the nodes that are still to be asked.
+    /// Emits a read for every target that is ready to be sent one.
     fn ask(&mut self, effects: &mut Vec<GetEffect>) {
         if self.phase == GetPhase::Reading {
             for (member, fallback) in self.reads.ask() {
@@ -238,7 +250,7 @@ impl GetCoordinator {
         }
     }
 
-    /// Replies if the answers suffice, or no longer can.
+    /// Replies if the quorum is met or can no longer be met.
     fn decide(&mut self, effects: &mut Vec<GetEffect>) {
         let best = self.best_case();
         if best.primaries < self.quorum.r && self.meets_quorum(best) {
@@ -267,14 +279,14 @@ impl GetCoordinator {
         self.close(effects);
     }
 
-    /// What the answers come to; `None`: too few.
+    /// Returns the result of the get, or `None` if there are too few responses.
     fn verdict(&self) -> Option<GetResult> {
         let answers = self.reads.answers();
         match self.reads.merged() {
             Some(merged) if !merged.is_deleted(self.wall_ms) => self
                 .meets_quorum(answers)
                 .then(|| GetResult::Found(merged.clone())),
-            // An empty fallback proves nothing, so primaries alone can tell that there is nothing.
+            // An empty fallback proves nothing, so only primaries can establish that the key is absent.
             merged => {
                 let sure = answers.primaries >= self.quorum.absence();
                 sure.then(|| GetResult::Absent(merged.cloned()))
@@ -284,9 +296,9 @@ impl GetCoordinator {
 
     /// Returns the number of responses that count towards R.
     ///
-    /// Fallbacks only make up for primaries that have failed. None counts while a primary may still respond or
-    /// is merely rejecting requests, because that primary may be the only one with the latest write. An empty
-    /// fallback counts only together with a primary's record.
+    /// Fallbacks only make up for primaries that have failed. No fallback counts while a primary may still
+    /// respond or is merely rejecting requests, because that primary may be the only one with the latest
+    /// write. An empty fallback counts only together with a primary's record.
     fn counted(&self, answers: ReadTally) -> u32 {
         let is_sloppy = answers.primaries < self.quorum.r
             && answers.primaries_open + answers.primaries_rejecting == 0
@@ -325,7 +337,8 @@ impl GetCoordinator {
         answers.primaries_open + answers.fallbacks_open == 0 || !self.meets_quorum(self.best_case())
     }
 
-    /// Primaries that must hold the merged record before the reply, so that any R of the N meet one of them.
+    /// Returns the number of primaries that must hold the merged record before the reply, so that any R
+    /// primaries include one of them. Returns 0 unless read repair is blocking.
     fn holders_needed(&self) -> u32 {
         if self.read_repair == ReadRepair::Blocking && self.reads.merged().is_some() {
             self.quorum.n - self.quorum.r + 1
@@ -334,7 +347,7 @@ impl GetCoordinator {
         }
     }
 
-    /// After the reply: repairs once nothing is outstanding that could show more.
+    /// After the reply, starts read repair once no response is outstanding.
     fn close(&mut self, effects: &mut Vec<GetEffect>) {
         let answers = self.reads.answers();
         if self.read_repair == ReadRepair::Off {
@@ -375,7 +388,7 @@ impl GetCoordinator {
         } else if counted < r {
             (r, counted)
         } else {
-            // With enough answers for a value, what was missing is the certainty that there is none.
+            // There were enough responses to return a value, but too few to prove that the key is absent.
             (self.quorum.absence(), answers.primaries)
         };
         let failed = self.reads.failed();

@@ -1,5 +1,5 @@
-//! One state machine for each request: it takes events, returns effects, and never waits. Paper: §4.5, §4.6,
-//! §5.
+//! Request coordination: one non-blocking state machine per request, which consumes events and returns
+//! effects. Paper: §4.5, §4.6, §5.
 //!
 //! ```text
 //!                     put                                            get
@@ -10,22 +10,22 @@
 //!   Deadline      ┘                                    the rest ──▶ Repair{member} to stale primaries
 //! ```
 //!
-//! A get may hold back requests to primaries that it does not need if all goes well. It sends them when
-//! another primary is late or fails. If that never happens, the reply names the primaries that were not
-//! asked.
+//! A get may be *hedged*: it first reads only as many primaries as the quorum needs and holds back the other
+//! requests, which it sends when a primary is slow or fails. If they are never sent, the state machine
+//! reports the skipped primaries after the reply.
 //!
-//! A machine counts every node once and replies once. It replies as soon as its quorum is met, as soon as the
-//! quorum can no longer be met, or at the deadline. If a primary is unreachable or fails, the machine sends the
-//! request to a fallback as well.
+//! A state machine counts each node once and replies once: as soon as the quorum is met, as soon as the
+//! quorum can no longer be met, or at the deadline. If a primary is unreachable or fails, the request also
+//! goes to a fallback node.
 //!
 //! R + W > N makes reads overlap writes only among the primaries, so a fallback counts towards a quorum only
-//! when the primaries cannot form one (a sloppy quorum). The failure detector's state, a broken connection and
-//! a peer timeout do not prove that: the primary may have restarted, or may only be slow. Before a machine
-//! counts a fallback, it therefore *rechecks* each such primary with one final attempt.
+//! when the primaries cannot form one (a sloppy quorum). The failure detector's state, a broken connection
+//! and a peer timeout do not prove that: the primary may have restarted, or may only be slow. Before the
+//! state machine counts a fallback, it therefore *rechecks* each such primary with one final attempt.
 //!
-//! Events after the reply are still useful: a put looks for stand-ins until the deadline, and a get repairs
-//! stale replicas. The caller may drop the machine after the reply all the same, because anti-entropy makes
-//! the replicas equal later.
+//! Events after the reply are still useful: a put keeps replacing failed replicas with fallbacks until the
+//! deadline, and a get repairs stale replicas. The caller may nevertheless drop the state machine after the
+//! reply, because anti-entropy eventually makes the replicas consistent.
 
 pub mod get;
 
@@ -44,34 +44,35 @@ pub use put::{Ack, PutCoordinator, PutEffect, PutEvent, WriteFailure, WriteOutco
 
 use crate::types::MemberId;
 
-/// Why a replica did not do what it was asked.
+/// A failed request to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaFailure {
-    /// The request left, so the replica may have carried it out all the same.
+    /// True if the request was sent, so that the replica may have applied it despite the failure.
     pub sent: bool,
     pub kind: FailureKind,
 }
 
-/// What went wrong at a replica.
+/// The cause of a failed request to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
-    /// No connection, or it broke.
+    /// The connection could not be established, or broke.
     Unreachable,
-    /// No answer within the time given to it.
+    /// The replica did not respond within the timeout.
     TimedOut,
-    /// It refused for lack of room or time.
+    /// The replica rejected the request because it is overloaded or its disk is full.
     Overloaded,
-    /// It uses a newer ring and refused a request under the older one.
+    /// The replica has a newer ring and rejected a request that was routed with the older ring.
     StaleEpoch,
-    /// It could not read or write its disk.
+    /// The replica could not read or write its disk.
     Storage,
-    /// A fallback that takes no more hints: their budget on disk is spent.
+    /// A fallback rejected the hint because its disk budget for hints is exhausted.
     Declined,
-    /// Its store may have lost what it had acknowledged, so its answer fills no read quorum.
+    /// The replica's store may have lost acknowledged writes, so its response does not count towards a read
+    /// quorum.
     Suspect,
 }
 
-/// A replica that did not count, for error messages.
+/// A replica that did not count towards the quorum, for error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedReplica {
     pub member: MemberId,
@@ -79,12 +80,12 @@ pub struct FailedReplica {
 }
 
 impl FailureKind {
-    /// Returns true if the replica did not respond, so it may be running all the same.
+    /// Returns true if the replica did not respond, which does not prove that it is down.
     fn is_inconclusive(self) -> bool {
         matches!(self, Self::Unreachable | Self::TimedOut)
     }
 
-    /// A fixed word for metrics and messages.
+    /// Returns a stable label for metrics and messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",

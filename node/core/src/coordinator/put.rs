@@ -5,115 +5,118 @@ use super::{Candidates, FailedReplica, FailureKind, ReplicaFailure};
 use crate::quorum::Quorum;
 use crate::types::MemberId;
 
-/// What happens to a put.
+/// An input to the put state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PutEvent {
     /// The first event.
     Start,
-    /// The local replica has given the write its dot: the delta may leave, before the local write is on disk. After
-    /// the reply it no longer leaves.
+    /// The local replica has assigned the write's dot, so the delta can be sent before the local write is on
+    /// disk. Ignored after the reply.
     LocalPrepared,
-    /// The local write has ended. Without a `LocalPrepared` before it, success stands for both.
+    /// The local write has completed. A success implies `LocalPrepared` if that event has not occurred yet.
     LocalDone(Result<Ack, ReplicaFailure>),
-    /// A peer's write has ended. Repetitions and members that were not asked are ignored.
+    /// A peer's write has completed. Duplicates, and results from members that were sent no request, are
+    /// ignored.
     PeerDone {
         member: MemberId,
         result: Result<Ack, ReplicaFailure>,
     },
-    /// The client waits no longer. After the reply: no more stand-ins are looked for.
+    /// The request's deadline has passed. After the reply, this stops the search for fallbacks.
     DeadlineReached,
 }
 
-/// What the caller must do for a put.
+/// An action that the caller must perform for a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PutEffect {
     /// Coordinate the write on the local replica, through its writer.
     WriteLocal {
-        /// The local node is a fallback: it keeps the write as a hint for that primary.
+        /// Set if the local node is a fallback: the primary for which it stores the write as a hint.
         hint_for: Option<MemberId>,
     },
-    /// Send the delta to a peer. Comes also after the reply.
+    /// Send the delta to a peer. Can also be emitted after the reply.
     Send {
         member: MemberId,
-        /// The peer is a fallback: it shall keep the write as a hint for that primary.
+        /// Set if the peer is a fallback: the primary for which it stores the write as a hint.
         hint_for: Option<MemberId>,
     },
     /// Send the delta to a primary that was skipped or did not respond. This is the final attempt before a
     /// fallback counts in its place, so report a failure only if the primary cannot respond by the deadline.
     Recheck { member: MemberId },
-    /// Answer the client. Comes exactly once.
+    /// Reply to the client. Emitted exactly once.
     Reply(WriteOutcome),
 }
 
-/// A replica has accepted a write under the cluster's durability mode.
+/// A replica's acknowledgement that it has committed a write under the cluster's durability mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ack {
-    /// It has also synced the write to disk.
+    /// True if the replica has also synced the write to disk.
     pub durable: bool,
 }
 
-/// The truth about a write at the moment of the reply.
+/// The outcome of a write at the time of the reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteOutcome {
     pub state: WriteState,
-    /// Nodes that have accepted it: primaries, and fallbacks each for another primary; at most N.
+    /// The number of acknowledgements, at most N. A primary and its fallbacks count once together.
     pub acks: u32,
-    /// Of these, primaries.
+    /// The primaries among `acks`.
     pub primaries: u32,
     /// The fallbacks among `acks`; 0 if the primaries alone meet the quorum. Otherwise a read may miss the write
     /// until the hints are delivered.
     pub fallbacks_counted: u32,
-    /// Of the nodes in `acks`, those that have synced it to disk.
+    /// The nodes among `acks` that have synced the write to disk.
     pub durable: u32,
-    /// Distinct zones of the nodes that have accepted it.
+    /// The number of distinct zones among the nodes that have acknowledged the write.
     pub zones: u32,
     /// Set unless the write is applied.
     pub failure: Option<WriteFailure>,
 }
 
-/// How far a write came.
+/// Whether a write took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteState {
-    /// The quorum accepted it.
+    /// A quorum acknowledged the write.
     Applied,
-    /// Some nodes may hold it: one read may see it and the next miss it, until it is repaired.
+    /// Some nodes may have the write. Until it is repaired, one read may see it and the next read may miss
+    /// it.
     Partial,
-    /// Nothing was stored, and nothing that was sent can still be: safe to repeat.
+    /// The write was not stored, and no message in flight can still store it. It is safe to retry.
     NotApplied,
 }
 
-/// Why a write is not applied.
+/// The reason why a write did not reach its quorum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteFailure {
-    /// Too few replicas are left that could still accept it.
+    /// Too few replicas remain to meet the quorum.
     #[error("the write needs {field} = {needed}, only {possible} replicas can meet it")]
     QuorumNotMet {
         /// `w`, `pw`, `dw` or `zones`.
         field: &'static str,
-        /// What was asked for.
+        /// The required count.
         needed: u32,
-        /// What can be met at most.
+        /// The highest count that is still achievable.
         possible: u32,
         failed: Vec<FailedReplica>,
     },
-    /// The deadline came first.
+    /// The deadline passed before the quorum was met.
     #[error("the write needs {field} = {needed}, {got} replicas had met it at the deadline")]
     TimedOut {
         /// `w`, `pw`, `dw` or `zones`.
         field: &'static str,
-        /// What was asked for.
+        /// The required count.
         needed: u32,
-        /// What was met.
+        /// The count reached by the deadline.
         got: u32,
-        /// The replicas that failed before, and why.
+        /// The replicas that failed before the deadline.
         failed: Vec<FailedReplica>,
     },
-    /// The local replica failed before it gave the write its dot, so that there is nothing to send.
+    /// The local replica failed before it assigned the write's dot, so there is no delta to send.
     #[error("the coordinator could not begin the write: {}", .0.as_str())]
     Local(FailureKind),
 }
 
-/// Counts the replicas of one put or delete and decides when to reply, and what.
+/// The state machine of one put or delete. Counts acknowledgements and decides the time and outcome of the
+/// reply.
 #[derive(Debug, Clone)]
 pub struct PutCoordinator {
     quorum: Quorum,
@@ -121,24 +124,24 @@ pub struct PutCoordinator {
     copies: WriteTargets,
     phase: PutPhase,
     replied: bool,
-    /// Peers may hold the write from before it was [sent again](Self::send_again).
+    /// True after [`send_again`](Self::send_again): peers may have the write from the earlier attempt.
     sent_again: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PutPhase {
     New,
-    /// The local write is under way, nothing has left the node.
+    /// The local write is in progress, and nothing has been sent to peers.
     Preparing,
-    /// The delta has left; stand-ins get it as they are needed.
+    /// The delta has been sent to the peers. Fallbacks receive it as needed.
     Sent,
-    /// Nothing leaves any more.
+    /// No further requests are sent.
     Ended,
 }
 
 impl PutCoordinator {
-    /// A put that `me`, one of the key's first N reachable nodes, coordinates. The local node counts as reachable,
-    /// whatever is said about it in `candidates`.
+    /// Creates a put coordinated by `me`, one of the key's first N reachable nodes. The local node always
+    /// counts as reachable, regardless of `candidates`.
     pub fn new(quorum: Quorum, me: MemberId, candidates: Candidates) -> Self {
         let copies = WriteTargets::new(candidates, &me, quorum.zones > 0);
         Self {
@@ -151,7 +154,7 @@ impl PutCoordinator {
         }
     }
 
-    /// Takes an event and appends what is to be done.
+    /// Processes an event and appends the resulting effects.
     pub fn step(&mut self, event: PutEvent, effects: &mut Vec<PutEffect>) {
         match event {
             PutEvent::Start if self.phase == PutPhase::New => self.start(effects),
@@ -166,14 +169,17 @@ impl PutCoordinator {
                 self.send(effects);
             }
             PutEvent::DeadlineReached => self.time_out(effects),
-            // Too early, too late or repeated.
+            // Ignore early, late and duplicate events.
             _ => {}
         }
     }
 
-    /// Sends the write anew, to the candidates of newer rings with the same base, after a peer has refused it
-    /// for the older ones. Only the local write still counts, so the caller must drop the answers to earlier
-    /// sends. False if nothing has changed: no delta is on its way, or this node would fill another place.
+    /// Resends the write after a peer has rejected it because of a stale ring. `candidates` come from newer
+    /// rings with the same base ring.
+    ///
+    /// Only the local write still counts, so the caller must discard the responses to earlier sends. Returns
+    /// false and changes nothing if the put is not in its sending phase, or if this node would now act for a
+    /// different primary.
     pub fn send_again(&mut self, candidates: Candidates, effects: &mut Vec<PutEffect>) -> bool {
         let mut copies = WriteTargets::new(candidates, &self.me, self.quorum.zones > 0);
         let same_place = copies.hint_for(&self.me) == self.copies.hint_for(&self.me);
@@ -188,12 +194,12 @@ impl PutCoordinator {
         true
     }
 
-    /// True once the reply has been given out.
+    /// Returns true once the reply has been emitted.
     pub fn replied(&self) -> bool {
         self.replied
     }
 
-    /// True while an answer is outstanding that could lead to something, also after the reply.
+    /// Returns true while a response that could produce further effects is outstanding, even after the reply.
     pub fn waiting(&self) -> bool {
         self.phase != PutPhase::Ended && self.copies.waiting()
     }
@@ -203,7 +209,7 @@ impl PutCoordinator {
     }
 
     fn start(&mut self, effects: &mut Vec<PutEffect>) {
-        // Judged before anything is done, so that a write that cannot succeed leaves no trace.
+        // Check the quorum first, so that a write that cannot succeed has no side effects.
         self.phase = PutPhase::Preparing;
         self.decide(effects);
         if self.phase == PutPhase::Preparing {
@@ -214,7 +220,7 @@ impl PutCoordinator {
         }
     }
 
-    /// Asks the nodes that are still to be asked.
+    /// Emits a request for every target that has not been sent one yet.
     fn send(&mut self, effects: &mut Vec<PutEffect>) {
         if self.phase != PutPhase::Sent {
             return;
@@ -233,7 +239,7 @@ impl PutCoordinator {
     fn local_done(&mut self, result: Result<Ack, ReplicaFailure>, effects: &mut Vec<PutEffect>) {
         if self.phase == PutPhase::Preparing {
             if let Err(failure) = result {
-                // Without a dot there is nothing that the peers could store.
+                // Without a dot, there is no delta to send to the peers.
                 self.copies.set(&self.me, WriteProgress::Failed(failure));
                 self.reply_failed(WriteFailure::Local(failure.kind), effects);
                 return;
@@ -255,7 +261,7 @@ impl PutCoordinator {
         self.copies.set(member, progress);
     }
 
-    /// Replies if the quorum is met, or can no longer be.
+    /// Replies if the quorum is met or can no longer be met.
     fn decide(&mut self, effects: &mut Vec<PutEffect>) {
         if self.replied {
             return;
@@ -332,7 +338,8 @@ impl PutCoordinator {
         } else {
             WriteState::NotApplied
         };
-        // What is called not applied stays so. What some nodes may have shall reach the others, if it has a dot.
+        // After reporting `NotApplied`, nothing more may be sent. A partial write that has a dot continues to
+        // replicate.
         if state == WriteState::NotApplied || self.phase != PutPhase::Sent {
             self.phase = PutPhase::Ended;
         }
@@ -341,7 +348,7 @@ impl PutCoordinator {
         effects.push(PutEffect::Reply(outcome(state, got, Some(failure))));
     }
 
-    /// The first condition that a tally does not meet: its name, what it needs, what it has.
+    /// Returns the first quorum condition that `tally` does not meet, as (name, required, actual).
     fn shortfall(&self, tally: WriteTally) -> Option<(&'static str, u32, u32)> {
         [
             ("w", self.quorum.w, tally.acks),

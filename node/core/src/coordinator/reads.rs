@@ -1,4 +1,4 @@
-//! The answers that one get has received so far, and the result that follows from them.
+//! Tracks the responses to one get, their merged record, and the progress of read repair.
 
 use std::collections::BTreeMap;
 
@@ -8,29 +8,30 @@ use crate::membership::detector::PeerLatency;
 use crate::types::{MemberId, Zone};
 use crate::version::KeyState;
 
-/// No answer is late before: below, timers and schedulers decide more than nodes.
+/// The minimum hedging delay, in microseconds. Shorter delays are dominated by timer and scheduler jitter.
 const LATE_US_MIN: u64 = 1000;
 
-/// All nodes that one get concerns.
+/// The target nodes of one get, and their responses.
 #[derive(Debug, Clone)]
 pub(super) struct Reads {
     nodes: BTreeMap<MemberId, ReadTarget>,
     /// The primaries in preference order.
     primaries: Vec<MemberId>,
     stand_ins: StandIns,
-    /// What the answers come to; `None`: nobody holds a record.
+    /// The merge of all records received so far. `None` if no replica has returned a record.
     merged: Option<KeyState>,
-    /// How often an answer has changed `merged`.
+    /// Incremented whenever a response changes `merged`.
     version: u32,
 }
 
 #[derive(Debug, Clone)]
 struct ReadTarget {
     zone: Zone,
-    /// Index of the primary that this node is or stands in for.
+    /// The index in `primaries` of this node, or of the primary for which it is a fallback.
     place: usize,
     answer: ReadProgress,
-    /// The last version of `merged` that this node is known to hold in full; `None`: it has never been equal.
+    /// The last `version` of `merged` that this node is known to hold in full. `None` if its record has never
+    /// equalled `merged`.
     holds: Option<u32>,
     repair: Repair,
     /// The inconclusive failure after which this primary was rechecked, if it was.
@@ -39,9 +40,9 @@ struct ReadTarget {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadProgress {
-    /// A primary that is asked only if another one is late or no help.
+    /// A primary that is read only if another primary is slow, fails or is suspect.
     HeldBack,
-    /// To be asked.
+    /// The request is ready to be sent.
     Idle,
     Waiting,
     Given {
@@ -54,27 +55,27 @@ enum ReadProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Repair {
     None,
-    /// Under way, with that version.
+    /// In progress, with this version of the merged record.
     Sent(u32),
     Failed,
 }
 
-/// How many have answered, suspect stores left out.
+/// Response counts of a get, excluding suspect stores.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ReadTally {
-    /// Primaries that have answered.
+    /// Primaries that have responded.
     pub(super) primaries: u32,
-    /// Of these, those that hold a record.
+    /// Primaries that have returned a record.
     pub(super) primaries_present: u32,
-    /// Primaries that have not answered yet.
+    /// Primaries that have not responded yet.
     pub(super) primaries_open: u32,
     /// Primaries that are running, but rejected the read because of load or because they use a newer ring.
     pub(super) primaries_rejecting: u32,
-    /// Fallbacks that hold a record.
+    /// Fallbacks that have returned a record.
     pub(super) fallbacks_present: u32,
-    /// Fallbacks that hold none.
+    /// Fallbacks that have responded without a record.
     pub(super) fallbacks_empty: u32,
-    /// Fallbacks that have not answered yet.
+    /// Fallbacks that have not responded yet.
     pub(super) fallbacks_open: u32,
 }
 
@@ -112,10 +113,12 @@ impl Reads {
         reads
     }
 
-    /// Holds back all but `needed` primaries, and says in how many microseconds these should have answered; `None`: all are
-    /// needed, one is stood in for, or it is not known how long one takes. `me` needs no request and is never held back. Of the
-    /// others the first in preference order are asked, so that all are asked alike; but those that are slow by more than chance,
-    /// or stand still, come last.
+    /// Holds back all but `needed` primaries, and returns the hedging delay in microseconds. Returns `None`
+    /// if all primaries are needed, a primary is unreachable, or `pace` has no latency estimate for a
+    /// primary.
+    ///
+    /// `me` needs no request and is never held back. The other primaries are chosen in preference order,
+    /// which spreads the load evenly, except that significantly slower or stalled primaries come last.
     pub(super) fn hold_back(
         &mut self,
         me: Option<&MemberId>,
@@ -142,14 +145,14 @@ impl Reads {
         Some(late_us.unwrap_or_default().max(LATE_US_MIN))
     }
 
-    /// True if a primary is held back.
+    /// Returns true if a primary is held back.
     pub(super) fn holds_back(&self) -> bool {
         self.nodes
             .values()
             .any(|node| node.answer == ReadProgress::HeldBack)
     }
 
-    /// Has those asked that are held back.
+    /// Makes the held-back requests ready to be sent.
     pub(super) fn release(&mut self) {
         for node in self.nodes.values_mut() {
             if node.answer == ReadProgress::HeldBack {
@@ -178,7 +181,7 @@ impl Reads {
             .is_some_and(|node| node.rechecked_after.is_some())
     }
 
-    /// Those whose answers are outstanding.
+    /// Returns the members whose responses are outstanding.
     pub(super) fn awaited(&self) -> impl Iterator<Item = &MemberId> {
         let waiting = self
             .nodes
@@ -187,15 +190,16 @@ impl Reads {
         waiting.map(|(member, _)| member)
     }
 
-    /// True if that node's answer is outstanding.
+    /// Returns true if the response of `member` is outstanding.
     pub(super) fn awaits(&self, member: &MemberId) -> bool {
         self.nodes
             .get(member)
             .is_some_and(|node| node.answer == ReadProgress::Waiting)
     }
 
-    /// Whom to ask now, in preference order, and whether that is a fallback. Each is named once. Those that were held back are
-    /// among them if one is no help, or if the answers that have come did not suffice.
+    /// Returns the nodes to read now, in preference order, each with a flag that is true for a fallback. Each
+    /// request is returned once. Held-back primaries are included if a node has failed or is suspect, or if
+    /// no other response is outstanding.
     pub(super) fn ask(&mut self) -> Vec<(MemberId, bool)> {
         let mut answers = self.nodes.values().map(|node| node.answer);
         let more_may_come = answers
@@ -244,8 +248,8 @@ impl Reads {
         }
     }
 
-    /// Leaves out the nodes that have not been asked yet: nobody is asked any more. Returns the primaries
-    /// that were held back.
+    /// Removes the targets that have not been sent a request, so that no further reads are sent. Returns the
+    /// primaries that were held back.
     pub(super) fn ask_no_more(&mut self) -> Vec<MemberId> {
         let mut held_back = Vec::new();
         self.nodes.retain(|member, node| {
@@ -257,12 +261,12 @@ impl Reads {
         held_back
     }
 
-    /// What the answers come to.
+    /// Returns the merge of all records received so far.
     pub(super) fn merged(&self) -> Option<&KeyState> {
         self.merged.as_ref()
     }
 
-    /// How many have answered.
+    /// Returns the current response counts.
     pub(super) fn answers(&self) -> ReadTally {
         let mut answers = ReadTally::default();
         for (member, node) in &self.nodes {
@@ -289,7 +293,7 @@ impl Reads {
         answers
     }
 
-    /// The replicas that gave no answer that counts, and why.
+    /// Returns the replicas that failed or are suspect, with the cause.
     pub(super) fn failed(&self) -> Vec<FailedReplica> {
         let mut failed = Vec::new();
         for (member, node) in &self.nodes {
@@ -307,12 +311,12 @@ impl Reads {
         failed
     }
 
-    /// Primaries that are known to hold all of the merged record.
+    /// Returns the number of primaries that are known to hold the complete merged record.
     pub(super) fn holders(&self) -> u32 {
         self.count_primaries(|node| node.holds == Some(self.version))
     }
 
-    /// Primaries that hold all of the merged record, or can still be brought to.
+    /// Returns the number of primaries that hold the complete merged record or can still be repaired.
     pub(super) fn holders_possible(&self) -> u32 {
         self.count_primaries(|node| match node.answer {
             ReadProgress::HeldBack | ReadProgress::Idle | ReadProgress::Waiting => true,
@@ -321,8 +325,8 @@ impl Reads {
         })
     }
 
-    /// The primaries to repair now, in preference order: they have answered and lack something of the merged record.
-    /// Fallbacks are never repaired: what they keep are hints.
+    /// Returns the primaries to repair now, in preference order: those that responded with a stale or missing
+    /// record. Fallbacks are never repaired, because they store only hints.
     pub(super) fn repair(&mut self) -> Vec<MemberId> {
         let mut repairs = Vec::new();
         for member in &self.primaries {
@@ -338,13 +342,13 @@ impl Reads {
         repairs
     }
 
-    /// Takes the end of a repair. A failed one is not tried again.
+    /// Records the result of a repair; `done` is true on success. A failed repair is not retried.
     pub(super) fn repaired(&mut self, member: &MemberId, done: bool) {
         if let Some(node) = self.nodes.get_mut(member)
             && let Repair::Sent(version) = node.repair
         {
             if done {
-                // Complete only if the merged record has not changed since.
+                // The node is up to date only if the merged record has not changed since the repair was sent.
                 node.holds = Some(version);
                 node.repair = Repair::None;
             } else {
@@ -353,13 +357,14 @@ impl Reads {
         }
     }
 
-    /// True while a repair is under way.
+    /// Returns true while a repair is in progress.
     pub(super) fn repairing(&self) -> bool {
         let mut nodes = self.nodes.values();
         nodes.any(|node| matches!(node.repair, Repair::Sent(_)))
     }
 
-    /// Adds a node's record, and says which version of the merged record it is equal to.
+    /// Merges a node's record. Returns the current version of the merged record if the node's record equals
+    /// it, and `None` if the node is stale.
     fn merge(&mut self, state: Option<KeyState>) -> Option<u32> {
         match (&mut self.merged, state) {
             (None, None) => {}
@@ -379,8 +384,8 @@ impl Reads {
         Some(self.version)
     }
 
-    /// Gives every primary that is no help, and has no stand-in that may be, its next one; first those that find one
-    /// in their own zone.
+    /// Assigns the next fallback to every failed or suspect primary that has no usable fallback. Fallbacks in
+    /// the primary's own zone are assigned first.
     fn find_stand_ins(&mut self) {
         let mut helped = vec![false; self.primaries.len()];
         for node in self.nodes.values() {
@@ -425,7 +430,7 @@ impl Reads {
 }
 
 impl ReadProgress {
-    /// It does not count towards a quorum.
+    /// Returns true if the node failed or is suspect, so that it does not count towards a quorum.
     fn is_no_help(self) -> bool {
         matches!(self, Self::Failed(_) | Self::Given { suspect: true, .. })
     }

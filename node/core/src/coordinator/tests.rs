@@ -5,26 +5,26 @@ use crate::quorum::Quorum;
 use crate::types::Zone;
 use crate::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 
-/// Tables of the put machine among primaries.
+/// Table-driven tests of puts that involve only primaries.
 mod put;
 
-/// Tables of the get machine among primaries.
+/// Table-driven tests of gets that involve only primaries.
 mod get;
 
-/// Tables of both machines with fallbacks.
+/// Table-driven tests of puts and gets with fallbacks.
 mod fallbacks;
 
 /// The conditions under which a fallback counts towards a quorum.
 mod sloppy;
 
-/// Read repair, after the reply and before it.
+/// Asynchronous and blocking read repair.
 mod repair;
 mod slots;
 
-/// Every outcome of every replica in every order, against what must hold.
+/// Checks the invariants of puts exhaustively, for every replica outcome in every order.
 mod every_put;
 
-/// The same for gets.
+/// Checks the invariants of gets exhaustively.
 mod every_get;
 
 const ACK: Result<Ack, ReplicaFailure> = Ok(Ack { durable: true });
@@ -35,8 +35,8 @@ fn member(index: usize) -> MemberId {
     MemberId::new(format!("node-{index}")).unwrap()
 }
 
-/// One sign per node: `+` or `-` for reachable or not, then perhaps a letter for its zone. What comes after `|` are
-/// fallbacks; members are numbered through.
+/// Parses a preference list. Each node is `+` (reachable) or `-` (unreachable), optionally followed by a zone
+/// letter. The nodes after `|` are fallbacks. Members are numbered consecutively from 0.
 fn candidates(nodes: &str) -> Candidates {
     let (mut candidates, mut index) = (Candidates::default(), 0);
     let (primaries, fallbacks) = nodes.split_once('|').unwrap_or((nodes, ""));
@@ -78,7 +78,7 @@ fn failed(index: usize, kind: FailureKind) -> FailedReplica {
     }
 }
 
-/// All lists of `length` items out of `items`.
+/// Returns all sequences of `length` elements drawn from `items`, with repetition.
 fn lists<T: Copy>(items: &[T], length: usize) -> Vec<Vec<T>> {
     (0..length).fold(vec![Vec::new()], |lists, _| {
         let longer = |list: Vec<T>| items.iter().map(move |item| [list.as_slice(), &[*item]].concat());
@@ -86,12 +86,12 @@ fn lists<T: Copy>(items: &[T], length: usize) -> Vec<Vec<T>> {
     })
 }
 
-/// A put on its way.
+/// A put in progress.
 #[derive(Clone)]
 struct Put(PutCoordinator);
 
 impl Put {
-    /// Node 0 coordinates.
+    /// Creates a put that node 0 coordinates.
     fn new(quorum: Quorum, nodes: &str) -> Self {
         Self::at(0, quorum, nodes)
     }
@@ -132,7 +132,7 @@ impl Put {
         self.fail_rechecks(effects)
     }
 
-    /// Up to where the delta has left.
+    /// Creates a put and advances it until the delta has been sent.
     fn sent(quorum: Quorum, nodes: &str) -> Self {
         let mut put = Self::new(quorum, nodes);
         assert_eq!(put.step(PutEvent::Start), [WRITE_LOCAL]);
@@ -155,7 +155,7 @@ fn send_hint(index: usize, primary: usize) -> PutEffect {
     }
 }
 
-/// Of a write that primaries alone have accepted, without zones.
+/// Returns the reply to a write that only primaries acknowledged, in a cluster without zones.
 fn reply(state: WriteState, acks: u32, durable: u32, failure: Option<WriteFailure>) -> Vec<PutEffect> {
     vec![PutEffect::Reply(WriteOutcome {
         state,
@@ -168,7 +168,7 @@ fn reply(state: WriteState, acks: u32, durable: u32, failure: Option<WriteFailur
     })]
 }
 
-/// A get on its way.
+/// A get in progress.
 #[derive(Clone)]
 struct Get(GetCoordinator);
 
@@ -201,7 +201,7 @@ impl Get {
     }
 }
 
-/// The wall clock of all gets.
+/// The wall-clock time of all gets.
 const NOW_MS: u64 = 1_000_000;
 
 fn read(index: usize) -> GetEffect {
@@ -299,7 +299,8 @@ fn unavailable(needed: u32, got: u32, timed_out: bool, failed: Vec<FailedReplica
     }
 }
 
-/// A record whose only write is the `counter`th of one actor, after those before it.
+/// Returns a record whose only sibling is write number `counter` of one actor, which supersedes the actor's
+/// earlier writes.
 fn record(counter: u64, content: Content) -> KeyState {
     record_until(counter, content, None)
 }

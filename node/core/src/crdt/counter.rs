@@ -1,4 +1,5 @@
-//! A counter: the sum of the increments of all coordinators. Each coordinator folds only its own increments.
+//! The counter CRDT: the sum of the increments of all coordinators. Each coordinator folds only its own
+//! increments.
 
 use super::store::{DotIndex, DotMap, DotStore};
 use crate::version::{Actor, Dot, Seen};
@@ -83,14 +84,14 @@ impl Counter {
         self.totals.insert(fold_dot, total);
     }
 
-    /// Takes out increments that were counted under another dot as well.
+    /// Removes the `repeated` increments, which are duplicates from retries.
     pub(super) fn take_out(&mut self, repeated: &[Dot]) {
         for dot in repeated {
             self.increments.remove(dot);
         }
     }
 
-    /// The sum; beyond 64 bits it stays at the end of the range.
+    /// Returns the sum, clamped to the range of `i64`.
     pub(super) fn value(&self) -> i64 {
         self.sum().clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
     }

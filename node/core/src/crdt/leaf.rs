@@ -1,4 +1,4 @@
-//! Counter, set, flag and register: the types that a bucket's values, or the fields of a map, can have.
+//! The leaf CRDTs: counter, set, flag and register. Each can be a whole value or a field of a map.
 
 use bytes::Bytes;
 
@@ -9,24 +9,25 @@ use super::value::ValueView;
 use crate::version::{Dot, Seen, Stamp};
 use crate::wire::{DecodeError, Reader};
 
-/// One value that is no map.
+/// A CRDT value other than a map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Leaf {
     Counter(Counter),
-    /// Elements with the dots of the writes that added them. An add beats a removal that has not seen it.
+    /// An add-wins observed-remove set: each element has the dots of the writes that added it.
     Set(KeyedStores<Bytes, DotMap<()>>),
-    /// The dots of the writes that enabled it. An enable beats a disable that has not seen it.
+    /// An enable-wins flag: the dots of the writes that enabled it.
     Flag(DotMap<()>),
-    /// An assignment replaces all that its coordinator knows; of concurrent ones the largest (stamp, dot) shows.
+    /// A last-write-wins register. An assignment replaces all assignments known to its coordinator. Among
+    /// concurrent assignments, the largest (stamp, dot) wins.
     Register(DotMap<RegisterValue>),
 }
 
-/// The actor that writes, and what is remembered of it.
+/// The metadata of the write that applies an operation.
 pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
     pub(super) increments: IncrementStorage,
-    /// What the client has seen: all that a removal removes.
+    /// The writes that the client has seen. A removal affects only these writes.
     pub(super) context: &'a Seen,
 }
 
@@ -49,7 +50,7 @@ impl Leaf {
         }
     }
 
-    /// Applies an operation of this type; one of another type changes nothing.
+    /// Applies an operation. An operation for another type is ignored.
     pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &LeafWriter) -> Result<(), Overflow> {
         match (self, operation) {
             (Self::Counter(counter), LeafOperation::Increment(amount)) => {
@@ -76,7 +77,8 @@ impl Leaf {
         Ok(())
     }
 
-    /// Drops what a removal elsewhere has claimed: of one element, or of all.
+    /// Applies a deferred removal: drops the marks in `claims` from `element`, or from the whole leaf if
+    /// `element` is `None`.
     pub(super) fn drop_claimed(&mut self, element: Option<&Bytes>, claims: &Seen) {
         match (self, element) {
             (Self::Set(elements), Some(element)) => elements.drop_covered_of(element, claims),
@@ -129,7 +131,7 @@ impl DotStore for Leaf {
             (Self::Set(ours), Self::Set(theirs)) => ours.join(seen, theirs, other_seen),
             (Self::Flag(ours), Self::Flag(theirs)) => ours.join(seen, theirs, other_seen),
             (Self::Register(ours), Self::Register(theirs)) => ours.join(seen, theirs, other_seen),
-            // A decoder reads one type, and a field's name holds its type.
+            // Unreachable: a value is decoded as a single type, and a field's key includes its type.
             _ => {}
         }
     }

@@ -1,70 +1,70 @@
-//! Data types, whose values merge by themselves: counter, set, map, flag, register. Paper: §4.4 (semantic
+//! Conflict-free replicated data types (CRDTs): counter, set, map, flag and register. Paper: §4.4 (semantic
 //! reconciliation).
 //!
-//! A bucket whose [conflict policy](crate::bucket::Conflict) is a data type holds values that clients never
-//! see as bytes and never send. Clients send [operations](TypedOperation) and get [views](ValueView). Inside the store
-//! such a value is a sibling like any other. Replicas store, send, compare and merge it by its dot and know
-//! nothing of types. Only two places do:
+//! If a bucket's [conflict policy](crate::bucket::Conflict) is a data type, clients never read or write its
+//! values as bytes. They send [operations](TypedOperation) and receive [views](ValueView). In the store, a
+//! CRDT value is an ordinary sibling: replicas store, send, compare and merge it by its dot, without
+//! interpreting it. Only two code paths are aware of types:
 //!
 //! ```text
 //!   typed write, at one coordinator                       typed read, of any merged record
 //!     stored siblings ──merge──▶ value                      siblings ──merge──▶ value ──▶ view, context
 //!     value ──operation, under the next dot──▶ value'
-//!     record: {dot: value'}, having seen all that it had
+//!     record: {dot: value'}, superseding the stored siblings
 //! ```
 //!
-//! # A typed write
-//! [`coordinate`] merges the values of all live siblings on the node and applies the operation. It writes one
-//! sibling under a new dot, whose causal context is *everything that the record here has seen*. So the new
-//! sibling supersedes the siblings that went into it, and no others.
+//! # Typed writes
+//! [`coordinate`] merges the values of all live local siblings and applies the operation. It writes one
+//! sibling under a new dot, whose causal context is *the whole vector clock of the local record*. The new
+//! sibling therefore supersedes exactly the siblings that were merged into it.
 //!
-//! The client's context never supersedes anything. Otherwise an increment that this node has not heard of
-//! would be lost with it. The context only says what a removal removes: the marks of the writes that it
-//! covers. If it covers a write that this node has not heard of yet, the node keeps a claim, and removes the
-//! mark when the write arrives. A removal without a context is refused. So an add wins against a removal that
-//! did not know it, and an enable against a disable.
+//! The client's context does not supersede siblings, because that would lose increments that this node has
+//! not received yet. The context only determines the scope of a removal: the *marks* (per-write entries)
+//! whose dots it covers. If it covers a write that has not arrived yet, the value stores a *claim* (a
+//! deferred removal) and removes the mark when the write arrives. A removal without a context is rejected. So
+//! an add wins over a concurrent removal, and an enable wins over a concurrent disable.
 //!
-//! The reply's context names the new write only if the request's context covers everything that the write was
-//! built upon ([`reply_context`]). The reason: a sibling stands for all writes that went into it, and a
-//! client must not remove what it has not seen.
+//! The reply's context includes the new dot only if the request's context covers all writes that the new
+//! sibling is based on ([`reply_context`]). A sibling represents all writes that were merged into it, and a
+//! client must not remove writes that it has not seen.
 //!
-//! This gives the rule that the tests check. *Every write whose dot a record has seen has its effect in the
-//! merged value of the record's siblings*, unless a removal or delete that knew the write took it back. The
-//! write's sibling is there, or a sibling that contains the write has superseded it. Merging is idempotent,
-//! so reading concurrent siblings counts nothing twice.
+//! The tests check the resulting invariant: *every write whose dot a record has seen is reflected in the
+//! merged value of the record's siblings*, unless a removal or delete that had seen the write undid it.
+//! Either the write's sibling is present, or a sibling that contains the write has superseded it. Merging is
+//! idempotent, so reading concurrent siblings counts nothing twice.
 //!
-//! # Counting once
-//! * Only the node that owns an actor changes the actor's total, and only while the record holds the actor's
-//!   last write. If the record was lost, or restored from a copy, a new epoch begins. The old total then
-//!   stays forever as the other nodes know it. So a lost store never reduces a total.
-//! * An increment with an op id is kept apart from the totals as long as the op id is remembered. A
-//!   coordinator that remembers the op id answers a retry with the first write and applies nothing. A
-//!   coordinator that has not heard of the first attempt applies the retry under a second dot. Where the two
-//!   meet, the smaller dot counts and the other is taken out.
-//! * For each actor the op ids of its latest [`OP_IDS_MAX`] writes of a key are remembered (fewer, but at
-//!   least 16, where more than 8 actors have written with op ids). A retry counts once if both attempts meet
-//!   in one record before the actor of one of them has made that many other writes with op ids. Later it
-//!   counts twice. Increments without op ids are counted as often as they are sent.
-//! * Sets, flags and registers need nothing of this. A retry at a coordinator that has not heard of the first
-//!   attempt is one more concurrent add or assignment.
+//! # Deduplication of increments
+//! * Only the node that owns an actor changes the actor's total, and only while the record contains the
+//!   actor's last write. If the record was lost or restored from a copy, a new epoch begins, and the old
+//!   total keeps the value known to the other nodes. So a lost store never reduces a total.
+//! * An increment with an op id is stored separately from the totals while the op id is retained. A
+//!   coordinator that has the op id responds to a retry with the original write and applies nothing. A
+//!   coordinator that has not received the first attempt applies the retry under a second dot. When the two
+//!   attempts are merged, the smaller dot counts and the duplicate is removed.
+//! * A value retains the op ids of each actor's latest [`OP_IDS_MAX`] writes (fewer, but at least 16, if more
+//!   than 8 actors have written with op ids). A retry counts once if both attempts are merged into one record
+//!   before either attempt's actor has made that many other writes with op ids. After that, it counts twice.
+//!   Increments without op ids count every time they are sent.
+//! * Sets, flags and registers need no deduplication. A retry at a coordinator that has not received the
+//!   first attempt is just another concurrent add or assignment.
 //!
 //! # Deletes
 //! A delete writes a [`tombstone`] that carries its context. A concurrent update survives, but the effects of
 //! all writes that the deleter had seen are removed from the surviving value. The same holds for the removal
 //! of a map's field.
 //!
-//! Counters have one limit. If an actor makes more than [`FOLD_WINDOW`] writes between the deleter's read
-//! and the arrival of the delete, its total mixes deleted and concurrent increments. That total is kept whole,
-//! so that no unseen increment is lost.
+//! Counters have one limitation. If an actor makes more than [`FOLD_WINDOW`] writes between the deleter's
+//! read and the arrival of the delete, its total mixes deleted and concurrent increments. That total is kept
+//! in full, so that no unseen increment is lost.
 //!
-//! # What else to know
-//! * An expired value counts as deleted: the next write begins with an empty value.
-//! * Values are not truncated with the record's clock, and each life of a node adds an actor to the counters
-//!   that it changes. A reader's context holds what the value has seen as well as what the record has seen,
-//!   so removals work after a truncation.
-//! * A record may hold values of other kinds, written while the bucket had another policy. They stay beside
-//!   the value, and [readers](crate::reading) get them too. An operation that adds something replaces those
-//!   that its context covers, so one write can change the kind of a key.
+//! # Expiry, truncation and type changes
+//! * An expired value counts as deleted: the next write starts from an empty value.
+//! * Truncating the record's vector clock does not truncate the value, and each incarnation of a node adds an
+//!   actor to the counters that it changes. A reader's context includes the value's clock as well as the
+//!   record's clock, so removals still work after a truncation.
+//! * A record may hold values of other types, written under an earlier bucket policy. They are kept next to
+//!   the CRDT value, and [readers](crate::reading) receive them too. An operation that removes nothing
+//!   replaces the values that its context covers, so one write can change the type of a key.
 
 mod counter;
 mod fold;

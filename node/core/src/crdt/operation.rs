@@ -1,4 +1,4 @@
-//! The operations that clients send for data types. Only operations change such a value: no client sends one
+//! The CRDT operations that clients send. A CRDT value changes only through operations; clients never send it
 //! as bytes.
 
 use bytes::Bytes;
@@ -6,35 +6,35 @@ use bytes::Bytes;
 use super::store::DotMapKey;
 use crate::wire::{DecodeError, Reader, put_bytes};
 
-/// Longest name of a field, in bytes.
+/// Maximum length of a map field's name, in bytes.
 pub const FIELD_BYTES_MAX: usize = 1 << 10;
-/// Longest element of a set, in bytes.
+/// Maximum length of a set element, in bytes.
 pub const ELEMENT_BYTES_MAX: usize = 64 << 10;
-/// Most elements, or most fields, that one write can name.
+/// Maximum number of set elements or map fields in one operation.
 pub const OPERATION_PARTS_MAX: usize = 1_000;
 
-/// What the values of a bucket are.
+/// The CRDT type of a bucket's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DataType {
     Leaf(LeafType),
-    /// Named values.
+    /// A map of named fields, each of a leaf type.
     Map,
 }
 
-/// What a value or a field can be.
+/// A CRDT type other than a map. It can be the type of a whole value or of a map field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeafType {
-    /// A sum of 64 bits, with a sign.
+    /// A signed 64-bit counter.
     Counter,
-    /// Byte strings, each at most once.
+    /// A set of byte strings.
     Set,
-    /// On or off.
+    /// A boolean flag.
     Flag,
-    /// One byte string.
+    /// A single byte string.
     Register,
 }
 
-/// A field of a map: fields of one name and different types are different fields.
+/// The key of a map field. Fields with the same name but different types are distinct.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Field {
     pub leaf_type: LeafType,
@@ -44,55 +44,56 @@ pub struct Field {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TypedOperation {
-    /// Of a bucket of counters, sets, flags or registers.
+    /// An operation on a counter, set, flag or register.
     Leaf(LeafOperation),
-    /// Of a bucket of maps: all of it at once, 1..=[`OPERATION_PARTS_MAX`] parts, in order.
+    /// An atomic map update of 1..=[`OPERATION_PARTS_MAX`] field operations, applied in order.
     Map(Vec<FieldOperation>),
 }
 
-/// A change to one value.
+/// An operation on a counter, set, flag or register.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeafOperation {
-    /// Adds to a counter; negative amounts take away.
+    /// Adds to a counter. A negative amount decrements it.
     Increment(i64),
     /// Adds elements to a set, each of up to [`ELEMENT_BYTES_MAX`] bytes.
     Add(Vec<Bytes>),
-    /// Removes elements from a set, as far as the context has seen them added.
+    /// Removes elements from a set. Only the adds that the context covers are undone.
     Remove(Vec<Bytes>),
-    /// Switches a flag on.
+    /// Enables a flag.
     Enable,
-    /// Switches a flag off, as far as the context has seen it switched on.
+    /// Disables a flag. Only the enables that the context covers are undone.
     Disable,
     /// Sets a register.
     Assign(Bytes),
 }
 
-/// A change to a map.
+/// An operation on one field of a map.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FieldOperation {
-    /// Changes the field of this name and of the operation's type; makes it if there is none.
+    /// Applies `operation` to the field with this name and the operation's type. Creates the field if it does
+    /// not exist.
     Update {
         /// See [`Field::name`].
         name: Bytes,
         operation: LeafOperation,
     },
-    /// Removes a field, as far as the context has seen what it holds.
+    /// Removes a field. Only the writes that the context covers are undone.
     Remove(Field),
 }
 
-/// An operation that breaks a rule, wherever it arrives.
+/// An invalid operation. These errors do not depend on the stored value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OperationError {
-    /// Not an operation of this bucket's type.
+    /// The operation does not match the bucket's data type.
     #[error("the bucket holds values of type {0}; use an operation of that type")]
     WrongType(DataType),
-    /// A name is empty or too long.
+    /// A field name is empty or too long.
     #[error("a field's name has {0} bytes, it must have 1..={max}", max = FIELD_BYTES_MAX)]
     FieldName(usize),
     /// An element is too long.
     #[error("an element has {0} bytes, {max} at most are accepted", max = ELEMENT_BYTES_MAX)]
     Element(usize),
-    /// Nothing to do, or too much.
+    /// The operation has no elements or fields, or too many.
     #[error("the operation has {0} elements or fields, it must have 1..={max}", max = OPERATION_PARTS_MAX)]
     Parts(usize),
 }
@@ -110,10 +111,10 @@ impl std::fmt::Display for DataType {
 }
 
 impl TypedOperation {
-    /// Checks the operation for a bucket of `data_type`.
+    /// Validates the operation for a bucket of `data_type`.
     ///
     /// # Errors
-    /// If it is of another type, or breaks a limit.
+    /// If the operation is for another type, or exceeds a limit.
     pub fn check(&self, data_type: DataType) -> Result<(), OperationError> {
         match (self, data_type) {
             (Self::Leaf(operation), DataType::Leaf(leaf_type)) if operation.leaf_type() == leaf_type => {
@@ -127,7 +128,8 @@ impl TypedOperation {
         }
     }
 
-    /// Bytes of all names, elements and values, roughly: what it takes while it waits.
+    /// Returns the approximate size of all names, elements and values in bytes, to account for the memory of
+    /// a queued operation.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Leaf(operation) => operation.bytes(),
@@ -141,7 +143,7 @@ impl TypedOperation {
         }
     }
 
-    /// True if some part removes, and so needs a context.
+    /// Returns true if any part of the operation is a removal, which requires a context.
     pub fn removes(&self) -> bool {
         match self {
             Self::Leaf(operation) => operation.removes(),
@@ -164,7 +166,7 @@ impl LeafOperation {
         }
     }
 
-    /// What it changes.
+    /// Returns the type that the operation applies to.
     pub fn leaf_type(&self) -> LeafType {
         match self {
             Self::Increment(_) => LeafType::Counter,
@@ -174,7 +176,7 @@ impl LeafOperation {
         }
     }
 
-    /// True if it removes, and so needs a context.
+    /// Returns true if the operation is a removal, which requires a context.
     pub fn removes(&self) -> bool {
         matches!(self, Self::Remove(_) | Self::Disable)
     }

@@ -1,8 +1,9 @@
-//! The common part of all data types: marks, each under the dot of the write that made it.
+//! Dot stores, the building block of all CRDTs. A dot store holds *marks*: entries keyed by the dot of the
+//! write that created them.
 //!
-//! A store also has the set of dots that its value has seen. A dot that was seen but has no mark was removed.
-//! A dot that was not seen is still to come. So the store can tell a removed write from an unknown one
-//! without tombstones. (Almeida, Shoker, Baquero: Delta state replicated data types, 2016.)
+//! Each store is used together with the set of dots that its value has seen. A seen dot without a mark was
+//! removed, and an unseen dot has not arrived yet. So a store distinguishes removed writes from unknown
+//! writes without tombstones. (Almeida, Shoker, Baquero: Delta state replicated data types, 2016.)
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,48 +14,50 @@ use crate::types::OpId;
 use crate::version::{Actor, Dot, Seen, Stamp};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
-/// Marks by dot, all of them in the value's `seen`.
+/// A map from dots to marks. Every dot is in the value's `seen`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct DotMap<M>(BTreeMap<Dot, M>);
 
-/// Stores by key; none of them is empty.
+/// A map from keys to dot stores. No store is empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeyedStores<K, S>(BTreeMap<K, S>);
 
-/// What a register was set to.
+/// One assignment to a register.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct RegisterValue {
     pub(super) stamp: Stamp,
     pub(super) value: Bytes,
 }
 
-/// Anything that lives and dies by dots.
+/// A CRDT component whose entries are identified, merged and removed by their dots.
 pub(super) trait DotStore: Sized + Clone {
-    /// Keeps what both have, and what one has and the other has never seen.
+    /// Merges `other` into this store. Keeps a mark if both stores have it, or if one store has it and the
+    /// other has never seen its dot.
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen);
     /// Drops every mark whose dot is in `claims`.
     fn drop_covered(&mut self, claims: &Seen);
-    /// True if no mark is left.
+    /// Returns true if no mark is left.
     fn is_empty(&self) -> bool;
-    /// Adds the dots of all marks.
+    /// Adds the dots of all marks to `dots`.
     fn add_dots(&self, dots: &mut Seen);
     fn put(&self, out: &mut Vec<u8>, places: &DotIndex);
 }
 
-/// What stands under a dot. The order breaks the tie between two marks under one dot, which only damage can make.
+/// The payload of a mark. The ordering breaks the tie between two marks under one dot, which only corruption
+/// can cause.
 pub(super) trait DotValue: Clone + Ord {
     const BYTES_MIN: usize;
     fn put(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 }
 
-/// What stores are filed under.
+/// The key type of [`KeyedStores`].
 pub(super) trait DotMapKey: Clone + Ord {
     fn put(&self, out: &mut Vec<u8>);
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 }
 
-/// The dots of a value, by which its marks are written in a few bytes each: place of the actor, counter.
+/// An index of a value's actors, used to encode each dot compactly as (actor index, counter).
 pub(super) struct DotIndex<'a> {
     seen: &'a Seen,
     actors: Vec<Actor>,
@@ -114,7 +117,7 @@ impl<M: DotValue> DotMap<M> {
         self.0.remove(dot)
     }
 
-    /// Drops all marks for one.
+    /// Replaces all marks with a single mark.
     pub(super) fn replace(&mut self, dot: Dot, mark: M) {
         self.0 = BTreeMap::from([(dot, mark)]);
     }
@@ -190,7 +193,8 @@ impl<K: DotMapKey, S: DotStore> KeyedStores<K, S> {
         self.0.get(key)
     }
 
-    /// Changes the store of a key, which is `empty` if there is none. An empty one is dropped afterwards.
+    /// Applies `change` to the store under `key`, starting from `empty` if there is none. Removes the store
+    /// if it is empty afterwards.
     pub(super) fn change<R>(&mut self, key: &K, empty: S, change: impl FnOnce(&mut S) -> R) -> R {
         let store = self.0.entry(key.clone()).or_insert(empty);
         let result = change(store);
@@ -200,17 +204,17 @@ impl<K: DotMapKey, S: DotStore> KeyedStores<K, S> {
         result
     }
 
-    /// The stores, to be changed in ways that do not empty them.
+    /// Returns the stores for mutation. Call [`prune`](Self::prune) after a change that can empty a store.
     pub(super) fn stores_mut(&mut self) -> impl Iterator<Item = &mut S> {
         self.0.values_mut()
     }
 
-    /// Drops what has become empty.
+    /// Removes the empty stores.
     pub(super) fn prune(&mut self) {
         self.0.retain(|_, store| !store.is_empty());
     }
 
-    /// Drops the covered marks of one key.
+    /// Drops the marks under `key` whose dots are in `claims`.
     pub(super) fn drop_covered_of(&mut self, key: &K, claims: &Seen) {
         if let Some(store) = self.0.get_mut(key) {
             store.drop_covered(claims);
@@ -293,7 +297,7 @@ impl DotValue for () {
 impl DotValue for i64 {
     const BYTES_MIN: usize = 1;
 
-    /// Zigzag: small amounts of either sign are short.
+    /// Uses zigzag encoding, so that small amounts of either sign are short.
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, ((self << 1) ^ (self >> 63)) as u64);
     }

@@ -1,4 +1,5 @@
-//! The value of one sibling: its stores, the writes that it has seen, and the op ids that it remembers.
+//! The CRDT value stored in one sibling: its contents, its causal history, and the op ids retained for
+//! deduplication.
 
 use std::collections::BTreeMap;
 
@@ -13,49 +14,49 @@ use crate::types::{OpId, digest_u64};
 use crate::version::{Actor, Content, Dot, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame};
 use crate::wire::{DecodeError, Reader, put_varint};
 
-/// Op ids that a value remembers of each actor's latest writes, unless there are more than 8 actors.
+/// The number of op ids retained per actor for deduplication, if there are at most 8 actors.
 pub const OP_IDS_MAX: usize = 256;
-/// Op ids that a value remembers of all actors together: with more than 8 they share this number.
+/// The number of op ids retained across all actors. More than 8 actors share this budget.
 const OP_IDS_TOTAL: usize = 8 * OP_IDS_MAX;
-/// Op ids that a value remembers of each actor, however many there are.
+/// The minimum number of op ids retained per actor, regardless of the number of actors.
 const OP_IDS_MIN: usize = 16;
 
 const FORMAT_VERSION: u8 = 1;
 const TARGET_FIELD: u8 = 1;
 const TARGET_ELEMENT: u8 = 2;
 
-/// A value of a data type, as it stands in a sibling.
+/// A CRDT value, as stored in a sibling. A *mark* is an entry keyed by the dot of the write that created it.
 ///
 /// ```text
 ///   value    = frame of: type (1 byte) ‖ seen ‖ op ids: marks ‖ contents ‖ claims
-///   marks    = number ‖ (place of the actor in seen ‖ counter ‖ mark)*               ascending
-///   counter  = totals: marks ‖ increments: marks        set = number ‖ (element ‖ marks)*
-///   flag     = marks        register = marks            map = number ‖ (field ‖ contents)*
-///   claims   = number ‖ (target ‖ seen)*                what is removed, should it still come
+///   marks    = count ‖ (index of the actor in seen ‖ counter ‖ mark)*                ascending
+///   counter  = totals: marks ‖ increments: marks        set = count ‖ (element ‖ marks)*
+///   flag     = marks        register = marks            map = count ‖ (field ‖ contents)*
+///   claims   = count ‖ (target ‖ seen)*                 deferred removals of writes not yet received
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Value {
     seen: Seen,
-    /// Of writes that are remembered.
+    /// The op ids of recent writes, for deduplicating retries.
     op_ids: DotMap<OpId>,
     contents: ValueContents,
-    /// Dots that a removal's context knew and this value does not, none of them in `seen`: when they come, what they
-    /// added to the target is removed.
+    /// Deferred removals: the dots that a removal's context covered but that are not in `seen` yet. When
+    /// those writes arrive, their effects on the target are removed.
     claims: BTreeMap<RemovalTarget, Seen>,
 }
 
-/// What a reader gets.
+/// The client-visible view of a CRDT value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ValueView {
     /// The sum.
     Counter(i64),
-    /// The elements, ascending.
+    /// The elements in ascending order.
     Set(Vec<Bytes>),
-    /// On or off.
+    /// True if the flag is enabled.
     Flag(bool),
-    /// The bytes; `None`: never assigned.
+    /// The assigned bytes, or `None` if the register was never assigned.
     Register(Option<Bytes>),
-    /// The fields, by type and name. A set without elements and a flag that is off are no fields.
+    /// The fields, ordered by type and name. Empty sets and disabled flags are omitted.
     Map(Vec<(Field, ValueView)>),
 }
 
@@ -65,7 +66,7 @@ enum ValueContents {
     Map(KeyedStores<Field, Leaf>),
 }
 
-/// What a removal removes: a field or the whole value, or one element of it.
+/// The target of a removal: the whole value, a map field, or one set element of either.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct RemovalTarget {
     field: Option<Field>,
@@ -73,7 +74,7 @@ struct RemovalTarget {
 }
 
 impl Value {
-    /// The value of a key that was never written.
+    /// Creates the empty value of `data_type`.
     pub fn new(data_type: DataType) -> Self {
         Self {
             seen: Seen::new(),
@@ -86,11 +87,11 @@ impl Value {
         }
     }
 
-    /// The value of a sibling that an operation wrote; `None` for plain bytes, a tombstone too.
+    /// Decodes the CRDT value of a sibling. Returns `None` for plain bytes and tombstones.
     ///
-    /// The record says what a value was written as, whatever the bucket's policy says by now. An operation's op id stands
-    /// in the value, and its sibling has none; plain bytes that have none either, and happen to read as a value, are
-    /// [told apart](plain_op_id) by one.
+    /// The sibling itself determines the type, regardless of the bucket's current policy. A CRDT sibling
+    /// never has an op id, because op ids are stored inside the value. Plain bytes that happen to decode as a
+    /// CRDT value always have an op id, [generated](plain_op_id) if necessary.
     pub fn of(sibling: &Sibling) -> Option<Self> {
         let value = sibling.value().filter(|_| sibling.op_id.is_none())?;
         Self::decode(value.clone()).ok()
@@ -126,14 +127,15 @@ impl Value {
         }
     }
 
-    /// The writes whose effects this value holds, or held.
+    /// Returns the dots of all writes that this value reflects, including writes that were later removed.
     pub fn seen(&self) -> &Seen {
         &self.seen
     }
 
-    /// The writes that made what the value holds now. A replica that has seen one of them and has no value of
-    /// this type takes what it made for removed: so a write that leaves the value where it is must not name
-    /// them.
+    /// Returns the dots of the writes that make up the value's current contents.
+    ///
+    /// If a replica has seen one of these dots but has no value of this type, it treats that write as
+    /// removed. A write that keeps this value must therefore not include these dots in its context.
     pub(crate) fn held(&self) -> Seen {
         let mut dots = Seen::new();
         self.op_ids.add_dots(&mut dots);
@@ -144,7 +146,7 @@ impl Value {
         dots
     }
 
-    /// Adds what another value of the same type holds: idempotent, commutative and associative.
+    /// Merges another value of the same type into this value. Idempotent, commutative and associative.
     pub fn merge(&mut self, other: &Self) {
         self.op_ids.join(&self.seen, &other.op_ids, &other.seen);
         match (&mut self.contents, &other.contents) {
@@ -163,7 +165,7 @@ impl Value {
         self.fulfil_claims();
     }
 
-    /// What a reader gets. An increment that two coordinators have applied, as the client tried both, counts once.
+    /// Returns the client-visible view. A retried increment that two coordinators have applied counts once.
     pub fn view(&self) -> ValueView {
         let mut settled = self.clone();
         settled.settle();
@@ -178,7 +180,7 @@ impl Value {
         }
     }
 
-    /// The first write with this op id, if it is remembered.
+    /// Returns the dot of the first write with `op_id`, if the op id is still retained.
     pub fn write_of(&self, op_id: &OpId) -> Option<Dot> {
         self.op_ids
             .iter()
@@ -186,7 +188,7 @@ impl Value {
             .map(|(dot, _)| *dot)
     }
 
-    /// The value as a sibling holds it.
+    /// Encodes the value for storage in a sibling.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(256);
         let places = DotIndex::new(&self.seen);
@@ -207,7 +209,7 @@ impl Value {
         out.into()
     }
 
-    /// Reads a sibling's value, of whatever type it is.
+    /// Decodes a value of any data type.
     ///
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
@@ -233,7 +235,8 @@ impl Value {
         })
     }
 
-    /// Takes out what was counted under a second dot as well: of dots with one op id the smallest stays.
+    /// Removes duplicate increments caused by retries. Among dots with the same op id, the smallest dot is
+    /// kept.
     pub(super) fn settle(&mut self) {
         let mut first: BTreeMap<OpId, Dot> = BTreeMap::new();
         let mut repeated = Vec::new();
@@ -252,14 +255,15 @@ impl Value {
             .change_counters(|counter| counter.take_out(&repeated));
     }
 
-    /// The highest counter of an actor that the value knows of, be it that a removal claims it; 0: none.
+    /// Returns the highest counter of `actor` in the value's clock or its deferred removals, or 0 if there is
+    /// none.
     pub(super) fn counter_max(&self, actor: Actor) -> u64 {
         let claimed = self.claims.values().map(|claimed| claimed.counter_max(actor));
         claimed.max().unwrap_or(0).max(self.seen.counter_max(actor))
     }
 
-    /// Records the writes in `seen` as known. Those that this value had not seen were deleted or have expired,
-    /// and so have the totals that consist of them.
+    /// Adds the writes in `seen` to the value's clock. Writes that the value had not seen were deleted or
+    /// have expired, and so have the totals that consist of those writes.
     pub(super) fn know(&mut self, seen: &Seen) {
         let removed = without_folds(seen).without(&self.seen);
         if self.can_hold_counters() {
@@ -269,7 +273,7 @@ impl Value {
         self.fulfil_claims();
     }
 
-    /// Applies a checked operation as the write `writer.dot`, a new dot.
+    /// Applies a validated operation under `writer.dot`, which must be a new dot.
     pub(super) fn apply(
         &mut self,
         operation: &TypedOperation,
@@ -302,7 +306,7 @@ impl Value {
     }
 
     /// Folds the increments of the writing actor that have left the window, unless their op ids are still
-    /// remembered.
+    /// retained.
     fn fold_counters(&mut self, write: Dot) {
         let Some(fold_dot) = fold_dot(write).filter(|_| self.can_hold_counters()) else {
             return;
@@ -378,7 +382,7 @@ impl Value {
         Ok(())
     }
 
-    /// Notes that what `unknown` dots will add to a target is removed.
+    /// Records a deferred removal: when the `unknown` writes arrive, their effects on the target are removed.
     fn claim(&mut self, field: Option<&Field>, element: Option<&Bytes>, unknown: &Seen) {
         if !unknown.is_empty() {
             let target = RemovalTarget {
@@ -389,7 +393,7 @@ impl Value {
         }
     }
 
-    /// Removes what is claimed and has come.
+    /// Applies the deferred removals whose writes have arrived.
     fn fulfil_claims(&mut self) {
         let Self {
             seen,
@@ -404,7 +408,7 @@ impl Value {
         });
     }
 
-    /// Forgets the oldest op ids of each actor that has too many.
+    /// Evicts the oldest op ids of each actor that exceeds its retention limit.
     fn forget_oldest_op_ids(&mut self) {
         let mut by_actor: BTreeMap<Actor, Vec<Dot>> = BTreeMap::new();
         for (dot, _) in self.op_ids.iter() {
@@ -419,7 +423,8 @@ impl Value {
     }
 }
 
-/// The op id of plain bytes whose client gave none, should they read as a value: one that no other write has.
+/// Returns a unique op id if `content` is plain bytes that happen to decode as a CRDT value, and `None`
+/// otherwise. Used when the client sent no op id, so that the sibling is not mistaken for a CRDT value.
 pub(crate) fn plain_op_id(content: &Content, dot: Dot) -> Option<OpId> {
     let Content::Value(bytes) = content else {
         return None;

@@ -1,4 +1,4 @@
-//! How a coordinator applies an operation, and how a reader merges siblings.
+//! Applies CRDT operations at the coordinator, and merges CRDT siblings for readers.
 
 use super::counter::IncrementStorage;
 use super::fold::without_folds;
@@ -9,7 +9,7 @@ use crate::replica::{CoordinatedWrite, EpochEntry, Minter, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, KeyState, Seen, Sibling, Stamp};
 
-/// Bytes by which a removal may lengthen a value that is too long already.
+/// The number of bytes by which a removal may grow a value that already exceeds the size limit.
 const REMOVAL_BYTES: usize = 1 << 10;
 
 /// The most fields that a map update without an op id may change and still have its increments stored
@@ -21,15 +21,16 @@ pub fn is_wide(operation: &TypedOperation) -> bool {
     matches!(operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX)
 }
 
-/// A client's operation, as the coordinator carries it out.
+/// A client's CRDT operation, as input to the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TypedUpdate {
     pub operation: TypedOperation,
-    /// What the client has seen: all that a removal removes. `None`: the client sent no context.
+    /// The writes that the client has seen. A removal affects only these writes. `None` if the client sent no
+    /// context.
     pub context: Option<Seen>,
-    /// What the client repeats when it retries.
+    /// The client's idempotency key.
     pub op_id: Option<OpId>,
-    /// Taken from this node's clock; orders assignments to registers.
+    /// The timestamp from this node's clock, which orders register assignments.
     pub stamp: Stamp,
     /// The value's expiry after the update, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
@@ -37,43 +38,45 @@ pub struct TypedUpdate {
     pub keeps_expiry: bool,
     /// The current time in Unix milliseconds. The update ignores siblings that have expired by then.
     pub wall_ms: u64,
-    /// Longest value that an operation may make, in bytes; removals may make longer ones. A counter alone takes up to
-    /// 6 KiB per node that coordinates its writes, for the op ids that it remembers.
+    /// The maximum encoded size of the resulting value, in bytes. Removals may exceed it. For its retained op
+    /// ids, a counter needs up to 6 KiB per node that coordinates its writes.
     pub value_bytes_max: usize,
 }
 
-/// Why an operation was not applied. Nothing changes.
+/// The reason why a CRDT operation was rejected. The record is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TypedRefused {
-    /// Not an operation of this bucket, or one that breaks a limit.
+    /// The operation does not match the bucket's data type, or exceeds a limit.
     #[error(transparent)]
     Operation(#[from] OperationError),
-    /// Nobody can remove what he has not seen.
+    /// A removal was sent without a context. A client can only remove writes that it has seen.
     #[error("a removal needs a context; get the key, and pass the context that the get returns")]
     ContextMissing,
     /// The sum would not fit into 64 bits.
     #[error("the counter would leave the range of 64 bits; use several counters")]
     Overflow,
-    /// The value would become too long.
+    /// The value would exceed the size limit.
     #[error(
         "the value would have {bytes} bytes, it may have at most {bytes_max}; remove something or use more keys"
     )]
     TooLong {
-        /// Bytes that the value would have.
+        /// The size that the value would have.
         bytes: usize,
         bytes_max: usize,
     },
 }
 
-/// Applies a client's operation to a record of a bucket of `data_type`; see [the module](super).
+/// Applies a client's operation to a record in a bucket of `data_type`; see [the module](super).
 ///
-/// The rules of [`replica::coordinate`](crate::replica::coordinate) hold for `entry`, `minter` and what comes back. The
-/// delta supersedes all that this node had seen, except values of other kinds: these stay, unless the operation adds and
-/// its context covers them. There is no limit of siblings: a typed write leaves one of its type. If `replayed`, the delta
-/// is the whole record: the first attempt may be anywhere in it.
+/// `entry`, `minter` and the result are as for [`replica::coordinate`](crate::replica::coordinate). The delta
+/// supersedes all local siblings, except values of other types. Those are kept, unless the operation removes
+/// nothing and its context covers them. No sibling limit applies, because a typed write leaves a single
+/// sibling of its type. For a retry (`replayed`), the delta is the whole record, because any sibling may
+/// contain the first attempt.
 ///
 /// # Errors
-/// If the operation breaks a rule.
+/// If the operation is invalid, a removal has no context, a counter would overflow, or the value would become
+/// too long.
 pub fn coordinate(
     data_type: DataType,
     stored: Option<&KeyState>,
@@ -105,7 +108,7 @@ pub fn coordinate(
     let mut context = update.context.unwrap_or_default();
     let mut kept = Seen::new();
     for (dot, held) in others {
-        // A client that removes part of a value has not said that another value may go.
+        // Removing part of a value must not discard a sibling of another type.
         if update.operation.removes() || !context.contains(&dot) {
             kept.insert(dot);
             kept.union(&held);
@@ -115,7 +118,7 @@ pub fn coordinate(
     context = context.without(&kept);
     value.settle();
     value.know(&built_upon);
-    // A node goes on counting only where it still holds what it counted last.
+    // Reuse the actor only if the record still contains its last write.
     let entry = entry.filter(|entry| record.seen().contains(&last_dot(entry)));
     let entry = next_entry(entry, minter, |actor| {
         let known = value.counter_max(actor).max(record.seen().counter_max(actor));
@@ -150,7 +153,7 @@ pub fn coordinate(
     let sibling = Sibling {
         stamp: update.stamp,
         expires_at_ms,
-        // Remembered in the value, where it outlives the sibling.
+        // The op id is stored in the value, where it outlives this sibling.
         op_id: None,
         content: Content::Value(content),
     };
@@ -158,7 +161,8 @@ pub fn coordinate(
     let state = merge(stored.cloned(), &delta).state;
     Ok(CoordinatedWrite {
         entry: Some(entry),
-        // Values of other kinds go along: another replica may hold an older one, which the delta supersedes.
+        // Also send the kept values of other types: a replica may hold an older version of them, which the
+        // delta supersedes.
         delta: if kept.is_empty() { delta } else { state.clone() },
         state,
         dot,
@@ -181,21 +185,23 @@ fn kept_expiry(record: &KeyState, others: &[(Dot, Seen)], wall_ms: u64, initial:
         .unwrap_or(initial)
 }
 
-/// Returns the content and the causal context of the tombstone that deletes what `context` has seen of a
+/// Returns the content and the causal context of the tombstone that deletes the writes in `context` from a
 /// value of `data_type`. Write the tombstone with [`replica::coordinate`](crate::replica::coordinate) and the
 /// expiry [`TOMBSTONE_EXPIRY_MS`](crate::version::TOMBSTONE_EXPIRY_MS).
 ///
 /// The sibling of a concurrent update contains the whole earlier value, and a merged record does not show
-/// which dots a delete had seen. So the tombstone carries them, as an empty value that readers and later
-/// updates merge into the surviving siblings.
+/// which dots a delete had seen. So the tombstone carries those dots, as an empty value that readers and
+/// later updates merge into the surviving siblings.
 pub fn tombstone(data_type: DataType, context: &Seen) -> (Content, Seen) {
     let deletion = Value::deletion(data_type, context);
     (Content::Value(deletion.encode()), without_folds(context))
 }
 
-/// The context of a typed write's reply: what the request covered, and the new write if that covers all that the write
-/// was built upon. Else the client reads before it can remove: the new sibling holds things that the client has not
-/// seen, and a context that names it would remove them with it.
+/// Returns the context for the reply to a typed write: the request's context, plus the new dot if the
+/// request's context covers all writes that the new sibling is based on.
+///
+/// Otherwise the client must read before it can remove the new write. The new sibling then contains writes
+/// that the client has not seen, and a context with its dot would remove those writes too.
 #[must_use]
 pub fn reply_context(request: &Seen, dot: Dot, delta: &KeyState) -> Seen {
     let mut seen = request.clone();
@@ -216,7 +222,8 @@ pub fn resolve(data_type: DataType, state: &KeyState, wall_ms: u64) -> Value {
     sort(data_type, state, wall_ms).0
 }
 
-/// As [`resolve`]; and the live siblings of other kinds, each with the writes that it [holds](Value::held).
+/// Like [`resolve`], but also returns the live siblings of other types, each with the writes that it
+/// [holds](Value::held).
 fn sort(data_type: DataType, state: &KeyState, wall_ms: u64) -> (Value, Vec<(Dot, Seen)>) {
     let (mut merged, mut others) = (Value::new(data_type), Vec::new());
     for (dot, sibling) in state.siblings().iter().filter(|(_, one)| one.is_live(wall_ms)) {
@@ -238,7 +245,7 @@ pub(crate) fn apply_deletes(value: &mut Value, state: &KeyState) {
     }
 }
 
-/// The last write that an entry counts.
+/// Returns the last dot that was issued from `entry`.
 fn last_dot(entry: &EpochEntry) -> Dot {
     Dot {
         actor: entry.actor,

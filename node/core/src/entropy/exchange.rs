@@ -1,23 +1,22 @@
-//! The exchange of one partition between two replicas. The replica that begins it runs this state machine.
+//! An anti-entropy exchange of one partition between two replicas. The initiator runs this state machine.
 //! Paper: §4.7.
 //!
 //! ```text
-//!   begins it                              peer
-//!   root, then children of nodes that differ ──▶   AskHashes   at most 16 levels; equal roots end it
-//!   keys of leaves that differ               ──▶   AskKeys     both lists are read page by page
-//!   keys that only the peer has, or differ   ◀──   Pull        merged here
-//!   keys that only we have, or that the peer
-//!   lacks something of after the pull        ──▶   Push        merged there
+//!   initiator                                    peer
+//!   root, then children of nodes that differ ──▶ AskHashes   at most 16 levels; ends if the roots are equal
+//!   keys of leaves that differ               ──▶ AskKeys     both lists are read page by page
+//!   keys that differ or only the peer has    ◀── Pull        merged locally
+//!   keys that only the initiator has, or on
+//!   which the peer is behind after the pull  ──▶ Push        merged on the peer
 //! ```
 //!
-//! Both replicas go on taking writes. This replica's tree is a copy from the beginning; everything else is
-//! read when it is needed. A key that changes meanwhile is compared in its new state. A key that was reaped
-//! meanwhile is no error and is not brought back.
+//! Both replicas continue to accept writes. The initiator's tree is a snapshot from the start of the
+//! exchange; everything else is read on demand. A key that changes concurrently is compared in its new state.
+//! A key that is garbage-collected concurrently causes no error and is not restored.
 //!
-//! A suspect replica has lost writes, and nobody can tell which. So it only receives (see
-//! [`crate::recovery`]). If it begins the exchange, it uses [`Mode::PullOnly`]; if it is the peer, nothing is
-//! pulled from it. Only where nobody is left who has everything, suspect replicas merge what each of them has:
-//! [`Mode::PullFromAny`].
+//! A suspect replica has lost an unknown set of writes, so it only receives data (see [`crate::recovery`]).
+//! As the initiator it uses [`Mode::PullOnly`]; as the peer, nothing is pulled from it. Only if no complete
+//! replica is left do suspect replicas merge each other's data, with [`Mode::PullFromAny`].
 
 use std::collections::VecDeque;
 
@@ -26,195 +25,209 @@ use super::tree::Tree;
 use crate::listing::Position;
 use crate::version::KeyState;
 
-/// Hashes that one message asks for at most.
+/// Maximum number of tree hashes requested in one message.
 pub const HASHES_PER_MESSAGE: usize = 256;
-/// Leaves that one message asks for keys of at most: each is a seek in the store.
+/// Maximum number of leaves whose keys are requested in one message. Each leaf costs a seek in the store.
 pub const LEAVES_PER_MESSAGE: usize = 64;
-/// Keys that one message lists at most.
+/// Maximum number of keys listed in one message.
 pub const KEYS_PER_MESSAGE: usize = 256;
-/// Records that one effect pulls or pushes at most. The caller sends fewer at a time where they are large.
+/// Maximum number of records in one pull or push effect. The caller transfers fewer at a time if they are
+/// large.
 pub const RECORDS_PER_TRANSFER: usize = 256;
 
-/// Keys that one exchange names at most because the peer lacks them.
+/// Maximum number of keys that [`Exchange::only_here`] reports.
 pub const ONLY_HERE_MAX: usize = 10_000;
 
-/// What an exchange may do.
+/// The directions in which an exchange transfers records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Both replicas have everything afterwards.
+    /// Pull and push, so that both replicas end up with all records.
     Both,
-    /// This store is suspect: what it holds may be older than what was reaped, and is not shown to others.
+    /// Pull only. A suspect store must not push, because it may have values whose tombstones have been
+    /// collected.
     PullOnly,
-    /// As `PullOnly`, and a suspect peer gives what it has, too: no better copy is left.
+    /// Like `PullOnly`, but also pulls from a suspect peer. Used when no better replica is left.
     PullFromAny,
 }
 
-/// A record in a list of keys.
+/// The key and hash of a record, as listed in a [`KeyPage`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySummary {
-    /// Names the key.
+    /// The record's storage key.
     pub position: Position,
-    /// Its [`record_hash`](super::record_hash).
+    /// The record's [`record_hash`](super::record_hash).
     pub hash: u64,
 }
 
-/// Keys of some leaves. Records that are marked for reaping are left out.
+/// One page of the keys in a set of leaves. Records that are marked for garbage collection are omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyPage {
-    /// Strictly ascending by position, at most [`KEYS_PER_MESSAGE`]; fewer where reading them would take long.
+    /// Strictly ascending by position. At most [`KEYS_PER_MESSAGE`] keys, and fewer if reading them would be
+    /// slow.
     pub keys: Vec<KeySummary>,
-    /// More keys may follow behind the last one, so there is a last one.
+    /// True if more keys may follow. `keys` must then not be empty.
     pub more: bool,
 }
 
-/// What became of a key that was to be pulled.
+/// The outcome of pulling one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PullResult {
-    /// The peer's state came and is merged, durably.
+    /// The peer's state was received and durably merged.
     Merged {
-        /// The merged state has something that the peer's had not.
+        /// The merged state has changes that the peer lacks.
         peer_lacks: bool,
     },
-    /// The peer was told what is here and has no more than that, so it sent nothing. See [`has_news_for`].
+    /// The peer sent nothing, because it has no changes beyond the local state in the request. See
+    /// [`has_news_for`].
     NoNews,
-    /// The peer has the key no longer: it was reaped.
+    /// The peer no longer has the key, because it was garbage-collected.
     Gone,
-    /// It could not be read, sent or merged.
+    /// The record could not be read, sent or merged.
     Failed,
 }
 
-/// What became of a key that was to be pushed.
+/// The outcome of pushing one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushResult {
-    /// The peer has merged it, durably.
+    /// The peer has durably merged the record.
     Merged,
-    /// It is here no longer, or marked for reaping: nothing was sent.
+    /// Nothing was sent, because the local record is gone or marked for garbage collection.
     Gone,
-    /// It could not be read, sent or merged.
+    /// The record could not be read, sent or merged.
     Failed,
 }
 
-/// What happens to an exchange: the answer to the last effect, or a failure in its place.
+/// An input to an exchange: the result of the last effect, or a failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeEvent {
     /// The first event.
     Start,
-    /// The answer to `AskHashes`.
+    /// The response to `AskHashes`.
     PeerHashes {
-        /// In the order of the nodes.
+        /// One hash per requested node, in request order.
         hashes: Vec<u64>,
         /// The peer's store is suspect in this partition.
         suspect: bool,
     },
-    /// The answer to `AskKeys`.
+    /// The response to `AskKeys`.
     PeerKeys {
-        /// What the peer has now.
+        /// A page of the peer's current keys.
         page: KeyPage,
-        /// Whether the peer's store is suspect.
+        /// The peer's store is suspect in this partition.
         suspect: bool,
     },
-    /// The answer to `LocalKeys`.
+    /// The result of `LocalKeys`.
     LocalKeys(KeyPage),
-    /// The answer to `Pull`.
+    /// The result of `Pull`.
     Pulled {
-        /// For the first of the positions, at least one; the others are asked for again.
+        /// Results for a non-empty prefix of the requested positions. The remaining positions are requested
+        /// again.
         results: Vec<PullResult>,
-        /// As above: a peer that lost its disk meanwhile has every key no longer.
+        /// The peer's store is suspect in this partition. A peer that lost its disk during the exchange
+        /// reports every key as gone.
         suspect: bool,
     },
-    /// The answer to `Push`: for the first of the positions, at least one; the others are asked for again.
+    /// The result of `Push`, for a non-empty prefix of the positions. The remaining positions are pushed
+    /// again.
     Pushed(Vec<PushResult>),
-    /// The answer to whatever was asked of the peer: its tree is being rebuilt, or it keeps none.
+    /// A possible response to any request: the peer is rebuilding its tree, or has no tree for the partition.
     PeerNotReady {
-        /// Whether the peer's store is suspect.
+        /// The peer's store is suspect in this partition.
         suspect: bool,
     },
-    /// The effect could not be performed: the peer failed, or the local store.
+    /// The effect failed, on the peer or in the local store.
     Failed,
 }
 
-/// What the caller must do for an exchange; it answers each with one event, and may take its time before it does.
+/// An action that the caller must perform for an exchange. The caller responds to each with one event, and
+/// may delay doing so.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeEffect {
-    /// Ask the peer for hashes of its tree: see [`Tree::hashes_of`].
+    /// Request tree hashes from the peer; see [`Tree::hashes_of`].
     AskHashes {
-        /// 0 for the root.
+        /// The tree level; 0 is the root.
         level: u32,
-        /// Ascending, at most [`HASHES_PER_MESSAGE`].
+        /// Node indexes in ascending order, at most [`HASHES_PER_MESSAGE`].
         nodes: Vec<u32>,
     },
-    /// Ask the peer for a page of its keys.
+    /// Request a page of keys from the peer.
     AskKeys {
-        /// Ascending, at most [`LEAVES_PER_MESSAGE`].
+        /// Leaf indexes in ascending order, at most [`LEAVES_PER_MESSAGE`].
         leaves: Vec<u32>,
-        /// The page begins behind it; `None`: with the first key of the leaves.
+        /// The page starts after this position, or at the first key of the leaves if `None`.
         after: Option<Position>,
     },
-    /// Read a page of the keys here, as they are now.
+    /// Read a page of the current local keys.
     LocalKeys {
-        /// Ascending, at most [`LEAVES_PER_MESSAGE`].
+        /// Leaf indexes in ascending order, at most [`LEAVES_PER_MESSAGE`].
         leaves: Vec<u32>,
-        /// As above.
+        /// The page starts after this position, or at the first key of the leaves if `None`.
         after: Option<Position>,
     },
-    /// Get these records from the peer and merge them durably. At most [`RECORDS_PER_TRANSFER`].
+    /// Fetch records from the peer and merge them durably. At most [`RECORDS_PER_TRANSFER`].
     Pull {
-        /// Names the keys; all are records that the peer had.
+        /// The keys to pull, all of which the peer has listed.
         positions: Vec<Position>,
     },
-    /// Send these records, as they are now, for the peer to merge. At most [`RECORDS_PER_TRANSFER`].
+    /// Send the current state of records for the peer to merge. At most [`RECORDS_PER_TRANSFER`].
     Push {
-        /// Names the keys.
+        /// The keys to push.
         positions: Vec<Position>,
     },
-    /// The exchange is over.
+    /// The exchange has ended.
     Done(ExchangeReport),
 }
 
-/// What an exchange came to.
+/// The outcome and statistics of an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExchangeReport {
-    /// Records that the peer sent.
+    /// Number of records received from the peer.
     pub keys_pulled: u64,
-    /// Records that were sent to the peer.
+    /// Number of records sent to the peer.
     pub keys_pushed: u64,
-    /// Hashes of the peer's tree that were compared.
+    /// Number of tree hashes compared.
     pub hashes_compared: u64,
-    /// Keys whose hashes were compared.
+    /// Number of keys whose hashes were compared.
     pub keys_compared: u64,
-    /// Everything that differed was dealt with as far as the mode and the peer's standing allow; nothing failed.
+    /// Nothing failed, and all differences were repaired as far as the mode and the peer's suspect status
+    /// allow.
     pub finished: bool,
-    /// Everything that the peer had when the exchange began is merged here; and `finished`. Never true with a
-    /// peer that is suspect. What was pulled is durable; records that were equal may have come by a write
-    /// that is not synced yet, so a caller that relies on this syncs the store first.
+    /// The exchange `finished`, and all data that the peer had at its start is merged locally. Never true if
+    /// the peer is suspect.
+    ///
+    /// Pulled records are durable. Records that were already equal may stem from writes that are not yet
+    /// synced, so a caller that relies on this flag must sync the store first.
     pub complete: bool,
-    /// The peer's store is suspect in this partition, whatever else became of the exchange.
+    /// The peer's store is suspect in this partition. Set regardless of the outcome.
     pub peer_suspect: bool,
-    /// As `complete`, but of whatever the peer has: a suspect one may lack much.
+    /// Like `complete`, but can also be true for a suspect peer, whose data may itself be incomplete.
     pub merged: bool,
-    /// A tree is being made, as after each start, or the peer is busy with another exchange of the partition.
+    /// A tree is being rebuilt, as after every start, or the peer is busy with another exchange of the
+    /// partition.
     pub not_ready: bool,
 }
 
-/// One exchange with one peer over one partition. One effect at a time is under way.
+/// The state machine of one exchange of one partition with one peer. At most one effect is outstanding at a
+/// time.
 #[derive(Debug)]
 pub struct Exchange {
     tree: Tree,
     mode: Mode,
-    /// A key was left undone; the others go on.
+    /// At least one key failed to transfer. The exchange continues with the other keys.
     key_failed: bool,
     stage: Stage,
-    /// Nodes that differ and have not been looked below, by level. At the leaves' level: leaves to list.
+    /// For each level, the differing nodes whose children have not been compared yet. At the leaf level, the
+    /// leaves whose keys must be listed.
     differing: Vec<VecDeque<u32>>,
     lists: Option<KeyLists>,
     pulls: VecDeque<Position>,
     pushes: VecDeque<Position>,
-    /// With [`Mode::PullFromAny`]: what only this replica has.
+    /// With [`Mode::PullFromAny`]: the keys that only this replica has.
     only_here: Vec<Position>,
     report: ExchangeReport,
 }
 
-/// The effect that is under way.
+/// The outstanding effect.
 #[derive(Debug)]
 enum Stage {
     New,
@@ -226,20 +239,22 @@ enum Stage {
     Done,
 }
 
-/// Whether a merge of `mine` would change the holder of `theirs`, which may come
-/// [without values](KeyState::without_values): what a replica asks itself before it sends a record of which the other
-/// side already has some state. It is only asked about records whose hashes differ as they are now.
+/// Returns true if merging `mine` would change the replica that has `theirs`, which may be given [without
+/// values](KeyState::without_values). Call this only for records whose current hashes differ.
 ///
-/// So a key that one side is behind in travels once, in the right direction.
+/// A replica checks this before sending a record that the other side already has in some state. So a record
+/// that is stale on one side is transferred only once, in the right direction.
 pub fn has_news_for(mine: &KeyState, theirs: &KeyState) -> bool {
     let mine = mine.without_values();
     let mut merged = theirs.without_values();
-    // Records that differ in nothing but values are damage; both sides settle on one by a merge of the whole.
+    // Records that differ only in their values are corrupt. Merging the full records makes both sides
+    // converge.
     merged.merge(&mine) || mine == theirs.without_values()
 }
 
 impl Exchange {
-    /// An exchange that compares a copy of this replica's tree, made no later than the exchange begins.
+    /// Creates an exchange. `tree` is a snapshot of this replica's tree, taken no later than the start of the
+    /// exchange.
     pub fn new(tree: Tree, mode: Mode) -> Self {
         let levels = tree.shape().leaf_level() as usize + 1;
         Self {
@@ -256,9 +271,9 @@ impl Exchange {
         }
     }
 
-    /// Takes what happened and says what is to be done next. After `Done` it says the same again.
+    /// Processes an event and returns the next action. After `Done`, every call returns `Done` again.
     ///
-    /// An answer to something else than what was asked, or one that breaks the rules, ends the exchange unfinished.
+    /// An unexpected or invalid response ends the exchange as unfinished.
     pub fn step(&mut self, event: ExchangeEvent) -> ExchangeEffect {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         let understood = match (stage, event) {
@@ -291,13 +306,13 @@ impl Exchange {
         }
     }
 
-    /// What it came to so far; the whole after `Done`.
+    /// Returns the report so far, which is final after `Done`.
     pub fn report(&self) -> ExchangeReport {
         self.report
     }
 
-    /// With [`Mode::PullFromAny`]: keys of which the peer has nothing, not even that they were deleted; the first
-    /// [`ONLY_HERE_MAX`].
+    /// With [`Mode::PullFromAny`], returns the first [`ONLY_HERE_MAX`] keys for which the peer has neither a
+    /// value nor a tombstone.
     pub fn only_here(&self) -> &[Position] {
         &self.only_here
     }
@@ -310,13 +325,15 @@ impl Exchange {
         !self.report.peer_suspect || self.mode == Mode::PullFromAny
     }
 
-    /// What is known to be needed comes before looking for more, so that little is kept at any time.
+    /// Returns the next effect. Full batches of pending transfers take priority over further comparison,
+    /// which keeps the queues short.
     fn next(&mut self) -> ExchangeEffect {
         if !self.may_push() && !self.may_pull() {
             return self.done();
         }
         if !self.may_pull() {
-            // It turned out suspect meanwhile. What it shares with us is still good for it.
+            // The peer turned out to be suspect. Push the keys that were queued for pulling instead, since it
+            // may need them.
             let pulls = std::mem::take(&mut self.pulls);
             self.pushes.extend(pulls);
         }
@@ -334,7 +351,7 @@ impl Exchange {
         self.look_further()
     }
 
-    /// The deepest nodes first: the list of differing nodes stays short.
+    /// Continues the comparison, deepest level first, which keeps the list of differing nodes short.
     fn look_further(&mut self) -> ExchangeEffect {
         if let Some(lists) = self.lists.take() {
             return self.ask_keys(lists);

@@ -1,4 +1,4 @@
-//! Compares two lists of keys, the peer's and this replica's, side by side. It holds a page or two of each.
+//! Merge-joins the peer's key list with the local key list, buffering only a page or two of each.
 
 use std::collections::BTreeMap;
 
@@ -18,20 +18,20 @@ pub(super) enum ListSide {
 #[derive(Debug)]
 pub(super) struct KeyLists {
     shape: TreeShape,
-    /// Ascending.
+    /// Leaf indexes in ascending order.
     leaves: Vec<u32>,
     peer: KeyList,
     local: KeyList,
 }
 
-/// What is read and not yet compared.
+/// The keys of one side that have been read but not yet compared.
 #[derive(Debug, Default)]
 struct KeyList {
     keys: RecordHashes,
     looked: ListProgress,
 }
 
-/// How far a list has been read. In order.
+/// The position up to which a list has been read. Ordered by progress.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum ListProgress {
     UpTo(Option<Position>),
@@ -52,8 +52,8 @@ impl KeyLists {
         &self.leaves
     }
 
-    /// The page to read next, and behind which position: the list that is behind is read on, the peer's first. `None`:
-    /// both are at their end.
+    /// Returns the side to read next and the position to continue after, or `None` if both lists are
+    /// exhausted. Selects the list that is behind, and the peer's list on a tie.
     pub(super) fn next(&self) -> Option<(ListSide, Option<Position>)> {
         let (whose, list) = if self.peer.looked > self.local.looked {
             (ListSide::Local, &self.local)
@@ -66,7 +66,7 @@ impl KeyLists {
         }
     }
 
-    /// Adds a page. False if it is not what was asked for.
+    /// Adds a page. Returns false if the page does not match the request.
     pub(super) fn take(&mut self, whose: ListSide, page: KeyPage) -> bool {
         let list = match whose {
             ListSide::Peer => &mut self.peer,
@@ -75,7 +75,8 @@ impl KeyLists {
         list.take(page, &self.leaves, self.shape)
     }
 
-    /// Takes out every key that both lists have been read beyond: the peer's keys, and this replica's.
+    /// Removes and returns the keys up to the position that both lists have reached, as (peer's keys, local
+    /// keys).
     pub(super) fn decided(&mut self) -> (RecordHashes, RecordHashes) {
         let up_to = self.peer.looked.clone().min(self.local.looked.clone());
         (self.peer.take_up_to(&up_to), self.local.take_up_to(&up_to))

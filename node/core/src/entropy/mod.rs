@@ -1,15 +1,15 @@
-//! Anti-entropy: finds the differences between two replicas of a partition with little traffic, and makes the
-//! replicas equal. Paper: §4.7.
+//! Anti-entropy: uses Merkle trees to find the differences between two replicas of a partition with little
+//! traffic, and repairs them. Paper: §4.7.
 //!
 //! ```text
 //!   writer ── every changed record ──▶ Trees: one Tree per partition, sums of record hashes
 //!   Schedule ── (partition, peer) ──▶ Exchange: root ▶ branches ▶ leaves ▶ keys ▶ pull, merge, push
 //! ```
 //!
-//! [`tree`] says what is hashed. [`trees`] keeps a node's trees up to date while records change. [`exchange`]
-//! compares two trees and repairs both sides. [`schedule`] chooses the replicas that are compared next.
+//! [`tree`] defines the Merkle tree. [`trees`] keeps a node's trees up to date as records change.
+//! [`exchange`] compares two trees and repairs both sides. [`schedule`] selects the replicas to compare next.
 //!
-//! Differs from the paper: an inner node is the sum of its leaves, so a write updates its tree in place.
+//! Unlike in the paper, an inner node is the sum of its leaves, so a write updates its tree in place.
 
 pub mod exchange;
 mod lists;

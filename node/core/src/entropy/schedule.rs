@@ -1,9 +1,9 @@
-//! Chooses which two replicas compare which partition next, and remembers when each pair last did. Paper:
+//! Schedules anti-entropy exchanges, and records when each (partition, peer) pair was last compared. Paper:
 //! §4.7.
 //!
-//! The period of a pair is `interval` × (N - 1). So each partition is compared with one random co-replica per
-//! interval, or more often. A pair is due at a random moment in the second half of its period; the rest of
-//! the period is a reserve for pairs that have to wait. The pair that has been due longest comes first.
+//! The period of a pair is `interval` × (N - 1), so each partition is compared with one of its other replicas
+//! at least once per interval. A pair becomes due at a random time in the second half of its period; the rest
+//! of the period is slack for pairs that have to wait. The pair that has been due the longest goes first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,33 +11,36 @@ use super::Mode;
 use crate::ring::Placement;
 use crate::types::{MemberId, PartitionId};
 
-/// A period is counted in this many parts.
+/// Number of equal parts that a period is divided into for the constants below.
 const PARTS: u64 = 16;
-/// A pair is due again between `DUE_FIRST` and `DUE_LAST` parts after its exchange began.
+/// A pair becomes due again between `DUE_FIRST` and `DUE_LAST` parts after its last exchange started.
 const DUE_FIRST: u64 = 9;
 const DUE_LAST: u64 = 13;
-/// A new pair is due within this many parts, so that a node that starts does not do everything at once.
+/// New pairs become due at random within this many parts, so that a starting node does not run all exchanges
+/// at once.
 const SPREAD: u64 = 8;
 
-/// A peer that was admitted to a partition keeps others out for this long at most: a store that gets back
-/// what it lost cannot wait for a long period.
+/// Maximum time for which a peer's exchange locks other peers out of a partition. A recovering store cannot
+/// afford to wait for a fraction of a long period.
 const HOLD_MS_MAX: u64 = 10_000;
 
-/// When this node exchanges what with whom. All times are monotonic, in milliseconds.
+/// A node's anti-entropy schedule. All times are monotonic, in milliseconds.
 #[derive(Debug)]
 pub struct Schedule {
     interval_ms: u64,
     period_ms: u64,
     paused: bool,
     peers: BTreeMap<MemberId, ExchangePartner>,
-    /// Partitions of which an exchange is under way that this node began: one at a time, or two peers are asked for the same key.
+    /// Partitions with a locally initiated exchange in progress. Only one runs per partition, or the same key
+    /// would be pulled from two peers.
     running: BTreeSet<PartitionId>,
-    /// Partitions of which a peer has begun one that found a difference, and until when nobody else is let in.
+    /// Partitions locked by a peer whose exchange has found a difference, with that peer and the lock's
+    /// expiry time.
     held: BTreeMap<PartitionId, (MemberId, u64)>,
 }
 
-/// How replicas compare what is due. Each node pulls what it lacks, and its peers do the same: if it also pushed, a replica that
-/// comes back would be sent the same records by all others at once.
+/// The mode of scheduled exchanges. Every node pulls the records that it lacks. If nodes also pushed, a
+/// returning replica would receive the same records from all its peers at once.
 pub const MODE: Mode = Mode::PullOnly;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,10 +49,11 @@ pub struct DueExchange {
     pub peer: MemberId,
 }
 
-/// About 80 bytes a pair: 16,384 partitions with two co-replicas each take less than 3 MiB.
+/// The schedule for one peer. A pair takes about 80 bytes, so 16,384 partitions with two other replicas each
+/// take less than 3 MiB.
 #[derive(Debug, Default)]
 struct ExchangePartner {
-    /// By the moment they are due.
+    /// Partitions ordered by due time.
     queue: BTreeSet<(u64, PartitionId)>,
     pairs: BTreeMap<PartitionId, Pair>,
 }
@@ -58,14 +62,14 @@ struct ExchangePartner {
 struct Pair {
     due_ms: u64,
     since_ms: u64,
-    /// When the last finished exchange began.
+    /// Start time of the last finished exchange.
     last_ms: Option<u64>,
-    /// The peer's store was suspect when it was last asked: nothing is compared with it before it is whole.
+    /// The peer's store was suspect at the last attempt. No comparison with it counts until it has recovered.
     suspect: bool,
 }
 
 impl Schedule {
-    /// Nothing to exchange yet. `interval_ms` is the time in which a partition is exchanged with one co-replica.
+    /// Creates an empty schedule. Each partition will be exchanged with one other replica per `interval_ms`.
     pub fn new(interval_ms: u64) -> Self {
         Self {
             interval_ms,
@@ -77,8 +81,8 @@ impl Schedule {
         }
     }
 
-    /// Takes over the pairs of a ring: the co-replicas of each partition of which `me` is a primary. Pairs that stay
-    /// keep their times.
+    /// Applies a ring: schedules a pair for every other replica of each partition for which `me` is a
+    /// primary. Existing pairs keep their times.
     pub fn place(&mut self, placement: &Placement, me: &MemberId, now_ms: u64, random: u64) {
         let ring = placement.ring();
         let mut pairs = BTreeSet::new();
@@ -95,7 +99,7 @@ impl Schedule {
         self.set_pairs(&pairs, ring.factor(), now_ms, random);
     }
 
-    /// Like [`place`](Self::place), for pairs of another origin. `n` replicas of each partition.
+    /// Like [`place`](Self::place), but takes the pairs directly. `n` is the replication factor.
     pub fn set_pairs(&mut self, pairs: &BTreeSet<(MemberId, PartitionId)>, n: u32, now_ms: u64, random: u64) {
         self.period_ms = self.interval_ms.saturating_mul(u64::from(n.max(2) - 1));
         for (member, peer) in &mut self.peers {
@@ -120,8 +124,8 @@ impl Schedule {
         }
     }
 
-    /// The exchange to begin now, if one is due with a peer that is `reachable`. The caller reports by
-    /// [`ended`](Self::ended) what became of it; until then its partition is not given out again.
+    /// Returns the next due exchange with a `reachable` peer, if any. The caller must report the outcome with
+    /// [`ended`](Self::ended); until then the partition is not returned again.
     pub fn next(&mut self, now_ms: u64, reachable: &dyn Fn(&MemberId) -> bool) -> Option<DueExchange> {
         if self.paused {
             return None;
@@ -145,7 +149,7 @@ impl Schedule {
         })
     }
 
-    /// A peer has said whether its copy of a partition is suspect.
+    /// Records whether a peer has reported its replica of the partition as suspect.
     pub fn heard(&mut self, partition: PartitionId, peer: &MemberId, suspect: bool) {
         let pair = self
             .peers
@@ -156,14 +160,15 @@ impl Schedule {
         }
     }
 
-    /// Whether a peer's copy of a partition was suspect when it was last asked.
+    /// Returns true if the peer last reported its replica of the partition as suspect.
     pub fn is_suspect(&self, partition: PartitionId, peer: &MemberId) -> bool {
         let pair = self.peers.get(peer).and_then(|peer| peer.pairs.get(&partition));
         pair.is_some_and(|pair| pair.suspect)
     }
 
-    /// When this node last compared its data with what members had whose stores are suspect now: of each of them, the beginning
-    /// of the exchange that is the longest ago. `None`: of some partition that is not known.
+    /// Returns, for each peer that is now suspect, the time up to which this node has compared all shared
+    /// partitions with that peer's data from before the loss. This is the earliest start time among the
+    /// partitions' last finished exchanges, or `None` if any partition has had none.
     pub fn last_compared(&self) -> Vec<(MemberId, Option<u64>)> {
         let suspect =
             |(_, peer): &(&MemberId, &ExchangePartner)| peer.pairs.values().any(|pair| pair.suspect);
@@ -177,9 +182,11 @@ impl Schedule {
             .collect()
     }
 
-    /// An exchange that began at `began_ms` is over. `finished` as in the
-    /// [report](super::ExchangeReport::finished); one that is not is tried again soon. A suspect peer is asked again as seldom as
-    /// one that was compared, and does not count as such.
+    /// Records the outcome of an exchange that started at `began_ms`, and reschedules the pair. `finished` is
+    /// the [report's flag](super::ExchangeReport::finished); an unfinished exchange is retried soon.
+    ///
+    /// An exchange with a suspect peer is rescheduled at the normal interval, but does not count as a
+    /// comparison.
     pub fn ended(&mut self, due: &DueExchange, began_ms: u64, finished: bool, now_ms: u64, random: u64) {
         self.running.remove(&due.partition);
         let part_ms = self.parts(1);
@@ -208,9 +215,11 @@ impl Schedule {
         peer.put(due.partition, pair);
     }
 
-    /// Whether a peer whose exchange of a partition found that something differs may go on with it. One at a
-    /// time: two would compare the same keys. An admitted peer keeps others out for a sixteenth of the period
-    /// from its last question, and for ten seconds at most; a refused one tries again soon.
+    /// Returns true if a peer whose exchange has found a difference in the partition may continue. Only one
+    /// exchange per partition is admitted at a time, because two would compare the same keys.
+    ///
+    /// An admitted peer locks out others for 1/16 of the period after its last request, and for at most ten
+    /// seconds. A rejected peer retries soon.
     pub fn lets_in(&mut self, partition: PartitionId, peer: &MemberId, now_ms: u64) -> bool {
         let held = self.held.get(&partition);
         let by_another = held.is_some_and(|(holder, until_ms)| holder != peer && now_ms < *until_ms);
@@ -222,12 +231,12 @@ impl Schedule {
         true
     }
 
-    /// Stops giving out exchanges; those under way are the caller's to stop.
+    /// Stops scheduling exchanges. The caller is responsible for stopping those in progress.
     pub fn pause(&mut self) {
         self.paused = true;
     }
 
-    /// Gives out exchanges again; what has become due meanwhile is due now.
+    /// Resumes scheduling. Exchanges that became due during the pause are due immediately.
     pub fn resume(&mut self) {
         self.paused = false;
     }
@@ -236,7 +245,7 @@ impl Schedule {
         self.paused
     }
 
-    /// Makes all exchanges of a partition due at once: an administrator's `Repair`.
+    /// Makes all exchanges of a partition due immediately, for an administrator's `Repair` request.
     pub fn hurry(&mut self, partition: PartitionId) {
         for peer in self.peers.values_mut() {
             if let Some(pair) = peer.pairs.get(&partition).copied()
@@ -247,22 +256,23 @@ impl Schedule {
         }
     }
 
-    /// The members that hold partitions which this one holds, too.
+    /// Returns the members that share at least one partition with this node.
     pub fn peers(&self) -> impl Iterator<Item = &MemberId> {
         self.peers.keys()
     }
 
-    /// The time in which each pair is exchanged once: interval × (N - 1).
+    /// Returns the period within which each pair is exchanged once: interval × (N - 1).
     pub fn period_ms(&self) -> u64 {
         self.period_ms
     }
 
-    /// When the last finished exchange of a pair began; `None`: never, or no such pair.
+    /// Returns the start time of the pair's last finished exchange, or `None` if there was none or the pair
+    /// does not exist.
     pub fn last_ms(&self, partition: PartitionId, peer: &MemberId) -> Option<u64> {
         self.peers.get(peer)?.pairs.get(&partition)?.last_ms
     }
 
-    /// All pairs, with the beginning of their last finished exchange.
+    /// Returns all pairs, each with the start time of its last finished exchange.
     pub fn pairs(&self) -> impl Iterator<Item = (&MemberId, PartitionId, Option<u64>)> {
         self.peers.iter().flat_map(|(member, peer)| {
             let pairs = peer.pairs.iter();
@@ -270,8 +280,8 @@ impl Schedule {
         })
     }
 
-    /// Pairs that had no exchange for more than a period, counted from the moment they became pairs: 0 is what row D39
-    /// asks for while all peers answer.
+    /// Returns the number of pairs that have had no exchange for more than a period. New pairs count from the
+    /// time when they were added. This should be 0 while all peers are reachable.
     pub fn overdue(&self, now_ms: u64) -> usize {
         let pairs = self.peers.values().flat_map(|peer| peer.pairs.values());
         let latest_ms = |pair: &Pair| pair.last_ms.unwrap_or(pair.since_ms);
@@ -294,7 +304,7 @@ impl ExchangePartner {
     }
 }
 
-/// Makes many random numbers of one (SplitMix64).
+/// A SplitMix64 generator, which derives many random numbers from one seed.
 struct SplitMix(u64);
 
 impl SplitMix {
@@ -306,7 +316,7 @@ impl SplitMix {
         bits ^ (bits >> 31)
     }
 
-    /// 0 to `most`, both included.
+    /// Returns a random number in `0..=most`.
     fn up_to(&mut self, most: u64) -> u64 {
         match most.checked_add(1) {
             Some(count) => self.next() % count,

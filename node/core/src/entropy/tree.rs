@@ -1,16 +1,16 @@
-//! The hash tree of one replica of a partition. Paper: §4.7.
+//! The Merkle tree of one replica of a partition. Paper: §4.7.
 //!
 //! ```text
-//!   hash of a key   │ partition bits │ leaf bits │ ...   leaf bits: 4 a level, the last may have fewer
-//!   level 0         │        root, the sum of all         │
+//!   hash of a key   │ partition bits │ leaf bits │ ...   leaf bits: 4 per level, the last may have fewer
+//!   level 0         │       root, sum of all leaves       │
 //!   level 1         │     16 nodes, sums of their leaves  │
 //!   level n         │     leaves, sums of record hashes   │
 //! ```
 //!
-//! Sums wrap at 2^64. A sum does not depend on the order of the records, so one record can be taken out and
-//! put in again without reading its neighbours. The hash of a record covers its position. So equal sums mean
-//! equal records, except for an accident with a probability of one in 2^64. The tree finds accidents, not
-//! forgeries: peers trust one another.
+//! Sums wrap at 2^64. A sum is independent of the order of the records, so one record can be updated without
+//! reading its neighbours. A record's hash covers its position, so equal sums imply equal records, except for
+//! collisions with a probability of 2^-64. The tree detects accidental differences, not forgeries: peers
+//! trust each other.
 
 use std::ops::RangeInclusive;
 
@@ -19,26 +19,27 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::ring::PARTITIONS_MAX;
 use crate::types::{KeyHash, PartitionId};
 
-/// Leaves of all partitions together that a shape aims at, as a power of two: 8 MiB of hashes.
+/// log2 of the target number of leaves across all partitions, which amounts to 8 MiB of hashes.
 const LEAF_BITS_TOTAL: u32 = 20;
-/// Fewest leaves of a partition, as a power of two.
+/// log2 of the minimum number of leaves per partition.
 const LEAF_BITS_MIN: u32 = 4;
-/// Most leaves of a partition, as a power of two.
+/// log2 of the maximum number of leaves per partition.
 const LEAF_BITS_MAX: u32 = 12;
-/// A node has 2^4 children at most.
+/// log2 of the maximum number of children per node.
 const LEVEL_BITS: u32 = 4;
 
-/// How the trees of a ring with Q partitions look: a function of Q alone, so that all nodes agree without talking.
+/// The dimensions of the trees for a ring with Q partitions. They depend only on Q, so all nodes agree
+/// without coordination.
 ///
-/// A tree takes 8 bytes per leaf: 32 KiB per partition up to Q = 256, 512 bytes at Q = 16,384; never more than 8 MiB
-/// for all partitions of a node.
+/// A tree takes 8 bytes per leaf: 32 KiB per partition up to Q = 256, and 512 bytes at Q = 16,384. All trees
+/// of a node together take at most 8 MiB.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TreeShape {
     partition_bits: u32,
     leaf_bits: u32,
 }
 
-/// The tree of one partition replica.
+/// The Merkle tree of one replica of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
     shape: TreeShape,
@@ -46,16 +47,18 @@ pub struct Tree {
     root: u64,
 }
 
-/// What a record adds to its leaf: XXH3-64 of its encoded state, seeded with XXH3-64 of its position.
+/// Returns the hash that a record adds to its leaf: XXH3-64 of its encoded state, seeded with XXH3-64 of its
+/// position.
 ///
-/// `position` is the data key. The state is in its one canonical encoding, which no clock has a part in: a value that
-/// expires keeps its hash, so expiry causes no repairs.
+/// `position` is the data key. The state must be in its canonical encoding, which does not depend on the
+/// current time. A value keeps its hash when it expires, so expiry causes no repairs.
 pub fn record_hash(position: &[u8], encoded_state: &[u8]) -> u64 {
     xxh3_64_with_seed(encoded_state, xxh3_64(position))
 }
 
 impl TreeShape {
-    /// The shape for a ring of `q` partitions, a power of two: 2^20 / `q` leaves, but 16 at least and 4096 at most.
+    /// Returns the shape for a ring of `q` partitions, where `q` is a power of two. A tree has 2^20 / `q`
+    /// leaves, clamped to 16..=4096.
     pub fn for_partitions(q: u32) -> Self {
         let partition_bits = q.clamp(1, PARTITIONS_MAX).ilog2();
         Self {
@@ -68,34 +71,35 @@ impl TreeShape {
         1 << self.leaf_bits
     }
 
-    /// The level of the leaves; the root's is 0.
+    /// Returns the level of the leaves. The root is at level 0.
     pub fn leaf_level(self) -> u32 {
         self.leaf_bits.div_ceil(LEVEL_BITS)
     }
 
-    /// Nodes of a level. Levels below the leaves have as many as the leaves.
+    /// Returns the number of nodes at a level. For levels below the leaves, returns the number of leaves.
     pub fn nodes(self, level: u32) -> u32 {
         1 << self.level_bits(level)
     }
 
-    /// The nodes of the level below that have `node` of `level` as their parent.
+    /// Returns the indexes of the children of `node` at `level`.
     pub fn children(self, level: u32, node: u32) -> impl Iterator<Item = u32> + use<> {
         let bits = self.level_bits(level + 1) - self.level_bits(level);
         (node << bits)..((node + 1) << bits)
     }
 
-    /// The leaf of a key within its partition: the bits of its hash right below those of the partition.
+    /// Returns a key's leaf within its partition, given by the hash bits that follow the partition bits.
     pub fn leaf_of(self, hash: KeyHash) -> u32 {
         (hash.0 << self.partition_bits >> (u64::BITS - self.leaf_bits)) as u32
     }
 
-    /// The partition of a key.
+    /// Returns the partition of a key.
     pub fn partition_of(self, hash: KeyHash) -> PartitionId {
         let bits = u64::BITS - self.partition_bits;
         PartitionId(hash.0.checked_shr(bits).unwrap_or(0) as u32)
     }
 
-    /// First and last hash of a leaf: where its records stand in the store. A leaf beyond the last is the last.
+    /// Returns the range of key hashes that a leaf covers, which locates its records in the store. An index
+    /// that is out of range selects the last leaf.
     pub fn leaf_range(self, partition: PartitionId, leaf: u32) -> RangeInclusive<u64> {
         let shift = u64::BITS - self.partition_bits - self.leaf_bits;
         let leaf = leaf.min(self.leaves() - 1);
@@ -109,7 +113,7 @@ impl TreeShape {
 }
 
 impl Tree {
-    /// The tree of a partition without records.
+    /// Creates the tree of an empty partition.
     pub fn new(shape: TreeShape) -> Self {
         Self {
             shape,
@@ -122,10 +126,11 @@ impl Tree {
         self.shape
     }
 
-    /// A record changed: `old` and `new` are its [`record_hash`] before and after, `None` where it is not there.
+    /// Applies a record change. `old` and `new` are the [`record_hash`] before and after, or `None` if the
+    /// record is absent.
     ///
-    /// A record that is marked for reaping counts as not there. Every change must come here once; in what order is
-    /// of no account. Cost: two additions.
+    /// A record that is marked for garbage collection counts as absent. Every change must be applied exactly
+    /// once, in any order. Costs two additions.
     pub fn update(&mut self, hash: KeyHash, old: Option<u64>, new: Option<u64>) {
         let change = new.unwrap_or(0).wrapping_sub(old.unwrap_or(0));
         let leaf = &mut self.leaves[self.shape.leaf_of(hash) as usize];
@@ -133,19 +138,20 @@ impl Tree {
         self.root = self.root.wrapping_add(change);
     }
 
-    /// The sum of all record hashes: equal for equal partitions. 0 without records.
+    /// Returns the sum of all record hashes, which is equal for equal replicas and 0 for an empty partition.
     pub fn root(&self) -> u64 {
         self.root
     }
 
-    /// The hashes of `count` nodes of a level from `first` on; fewer where the level ends.
+    /// Returns the hashes of up to `count` consecutive nodes of a level, starting at `first`.
     pub fn hashes(&self, level: u32, first: u32, count: u32) -> Vec<u64> {
         let end = first.saturating_add(count).min(self.shape.nodes(level));
         (first..end).map(|node| self.hash(level, node)).collect()
     }
 
-    /// The hashes of these nodes of a level, in their order: the answer to
-    /// [`AskHashes`](super::ExchangeEffect::AskHashes). `None` if the tree has no such level or node.
+    /// Returns the hashes of `nodes` at `level`, in the given order, as the response to
+    /// [`AskHashes`](super::ExchangeEffect::AskHashes). Returns `None` if the level or any node does not
+    /// exist.
     pub fn hashes_of(&self, level: u32, nodes: &[u32]) -> Option<Vec<u64>> {
         if level > self.shape.leaf_level() {
             return None;
@@ -157,7 +163,8 @@ impl Tree {
             .collect()
     }
 
-    /// Sums up the leaves below a node: at most 4096 additions, which costs less than keeping the inner nodes.
+    /// Sums the leaves below a node. This takes at most 4096 additions, which is cheaper than maintaining the
+    /// inner nodes.
     fn hash(&self, level: u32, node: u32) -> u64 {
         if level == 0 {
             return self.root;

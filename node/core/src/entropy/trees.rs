@@ -1,16 +1,15 @@
-//! The hash trees of a node, kept up to date while records change, and rebuilt from the records. Paper: §4.7.
+//! Maintains a node's Merkle trees as records change, and rebuilds them from the store. Paper: §4.7.
 //!
-//! One thread owns the trees: the one that changes records. A tree can be unknown, for example after a start.
-//! Then it is rebuilt from the partition's records in the order of their positions, one page at a time
-//! between writes:
+//! The writer thread owns the trees. A tree can be unknown, for example after a start. It is then rebuilt by
+//! scanning the partition's records in position order, one page at a time between writes:
 //!
 //! ```text
-//!   records      ──────────────┬──────────────────────▶ order of positions
-//!   in the tree  ██████████████│                          a write here updates the tree
-//!                   built up to                           a write here is read later, so it is ignored now
+//!   records      ──────────────┬──────────────────────▶ position order
+//!   in the tree  ██████████████│                          a write up to the cursor updates the tree
+//!                           cursor                        a write after it is ignored; the scan will read it
 //! ```
 //!
-//! Nothing may use the tree before it is complete: an exchange would "repair" records that are not damaged.
+//! An incomplete tree must not be used, because an exchange would "repair" records that do not differ.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +17,20 @@ use super::tree::{Tree, TreeShape, record_hash};
 use crate::listing::Position;
 use crate::types::{KeyHash, PartitionId};
 
-/// The trees of the partitions that a node holds.
+/// The Merkle trees of a node's partitions.
 #[derive(Debug)]
 pub struct Trees {
     shape: TreeShape,
     trees: BTreeMap<PartitionId, TreeEntry>,
 }
 
-/// How much of a partition is in its tree.
+/// The build state of a partition's tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeState<'a> {
-    /// All of it.
+    /// The tree covers all records of the partition.
     Ready(&'a Tree),
-    /// The records up to here: the fold goes on behind. `None`: nothing yet.
+    /// The tree covers the records up to this position, and the rebuild continues after it. `None` if no
+    /// record has been scanned yet.
     Rebuilding(Option<&'a Position>),
     /// The node keeps no tree for the partition.
     Unknown,
@@ -49,7 +49,7 @@ enum BuildProgress {
 }
 
 impl Trees {
-    /// No trees yet, for a ring of `q` partitions.
+    /// Creates an empty set of trees for a ring of `q` partitions.
     pub fn new(q: u32) -> Self {
         Self {
             shape: TreeShape::for_partitions(q),
@@ -57,12 +57,12 @@ impl Trees {
         }
     }
 
-    /// How all of them look.
+    /// Returns the shape that all trees share.
     pub fn shape(&self) -> TreeShape {
         self.shape
     }
 
-    /// How much is known of a partition.
+    /// Returns the build state of a partition's tree.
     pub fn state(&self, partition: PartitionId) -> TreeState<'_> {
         match self.trees.get(&partition) {
             None => TreeState::Unknown,
@@ -73,7 +73,7 @@ impl Trees {
         }
     }
 
-    /// The tree of a partition, if it is known: a clone of it is what an exchange begins with.
+    /// Returns the partition's tree if it is complete. An exchange starts with a clone of this tree.
     pub fn ready(&self, partition: PartitionId) -> Option<&Tree> {
         match self.state(partition) {
             TreeState::Ready(tree) => Some(tree),
@@ -81,7 +81,8 @@ impl Trees {
         }
     }
 
-    /// The first partition whose tree is being rebuilt, and where its next page begins: behind the position.
+    /// Returns the first partition whose tree is being rebuilt, and the position after which its next page
+    /// starts.
     pub fn next_rebuild(&self) -> Option<(PartitionId, Option<&Position>)> {
         self.trees
             .iter()
@@ -91,34 +92,35 @@ impl Trees {
             })
     }
 
-    /// Partitions whose trees are ready, and those whose trees are being rebuilt.
+    /// Returns the number of ready trees and the number of trees being rebuilt.
     pub fn counts(&self) -> (usize, usize) {
         let ready = |kept: &&TreeEntry| matches!(kept.progress, BuildProgress::Ready);
         let ready = self.trees.values().filter(ready).count();
         (ready, self.trees.len() - ready)
     }
 
-    /// Begins to keep the tree of a partition that certainly has no records; it is ready at once.
+    /// Adds a tree for a partition that is known to be empty. The tree is ready immediately.
     pub fn add_empty(&mut self, partition: PartitionId) {
         self.put(partition, BuildProgress::Ready);
     }
 
-    /// Begins to make a partition's tree from its records, or begins again.
+    /// Starts or restarts rebuilding a partition's tree from its records.
     pub fn rebuild(&mut self, partition: PartitionId) {
         self.put(partition, BuildProgress::UpTo(None));
     }
 
-    /// Drops the tree of a partition that the node holds no longer.
+    /// Drops the tree of a partition that the node no longer holds.
     pub fn forget(&mut self, partition: PartitionId) {
         self.trees.remove(&partition);
     }
 
-    /// Adds the next records, ascending, as [`record_hash`]es. `looked` is how far the page has looked, `None`: to the
-    /// partition's end, and the tree is ready. Does nothing if the tree is not being rebuilt.
+    /// Adds the next page of a rebuild, as positions in ascending order with their [`record_hash`]es.
+    /// `looked` is the position that the scan has reached, or `None` at the end of the partition, which makes
+    /// the tree ready. Does nothing if the tree is not being rebuilt.
     ///
-    /// The page must be read behind the position that [`next_rebuild`](Self::next_rebuild) gave, and must show every
-    /// change that [`changed`](Self::changed) was told of, and no other. Records that are marked for reaping are left
-    /// out.
+    /// The page must start after the position returned by [`next_rebuild`](Self::next_rebuild), and must
+    /// reflect exactly the changes that were passed to [`changed`](Self::changed). It must omit records that
+    /// are marked for garbage collection.
     pub fn fold(
         &mut self,
         partition: PartitionId,
@@ -131,7 +133,7 @@ impl Trees {
         let BuildProgress::UpTo(up_to) = progress else {
             return;
         };
-        // A page that was read twice is folded once.
+        // Skip records that were already added, in case a page was read twice.
         for (position, hash) in records {
             if up_to.as_ref().is_none_or(|last| position > *last) {
                 tree.update(position.hash(), None, Some(hash));
@@ -145,9 +147,10 @@ impl Trees {
         }
     }
 
-    /// A record changed from one encoded state to another; `None`: there is none, or it is marked for reaping.
+    /// Applies a record's change from one encoded state to another. `None` means that the record is absent or
+    /// marked for garbage collection.
     ///
-    /// Hashes nothing if no tree needs it.
+    /// Computes no hashes unless a tree covers the record.
     pub fn changed(&mut self, position: &Position, old: Option<&[u8]>, new: Option<&[u8]>) {
         let hash = position.hash();
         let Some(kept) = self.trees.get_mut(&self.shape.partition_of(hash)) else {
@@ -163,8 +166,8 @@ impl Trees {
         }
     }
 
-    /// Records of a partition that were not there before, as [`record_hash`]es. What a tree that is being made has seen of its
-    /// records is no longer all: it begins again.
+    /// Adds records that did not exist before, given as [`record_hash`]es. If the tree is being rebuilt, the
+    /// rebuild restarts, because the part already scanned may lack some of these records.
     pub fn add(&mut self, partition: PartitionId, records: impl IntoIterator<Item = (KeyHash, u64)>) {
         let Some(kept) = self.trees.get_mut(&partition) else {
             return;

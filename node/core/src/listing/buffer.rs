@@ -14,8 +14,8 @@ pub struct ScanBuffer {
 }
 
 impl ScanBuffer {
-    /// Wraps the response to a scan that started behind `after`. Returns `None` if the page is out of order
-    /// or makes no progress.
+    /// Wraps the response to a scan that started after the position `after`. Returns `None` if the page is
+    /// out of order or makes no progress.
     pub fn new(page: ScanPage, after: Option<Position>) -> Option<Self> {
         well_formed(&SourceProgress::UpTo(after), &page).then(|| Self {
             entries: page.entries.into(),
@@ -28,8 +28,8 @@ impl ScanBuffer {
         self.end.as_ref()
     }
 
-    /// Removes and returns the page for the part of `hashes` behind `after`. Returns `None` if the scan has
-    /// not reached that part yet.
+    /// Removes and returns the page for the part of `hashes` that follows `after`. Returns `None` if the scan
+    /// has not reached that part yet.
     ///
     /// Calls must not go backwards, nor start before the scan did: skipped entries are discarded.
     pub fn take_page(&mut self, hashes: &RangeInclusive<u64>, after: Option<&Position>) -> Option<ScanPage> {

@@ -4,7 +4,7 @@ use super::*;
 use crate::types::Zone;
 use crate::version::{Actor, Content, Dot, Sibling, Stamp};
 
-/// A replica's records in the order of the ring.
+/// A replica's records in ring order.
 type Replica = BTreeMap<Position, KeyState>;
 
 const NODES: usize = 3;
@@ -55,7 +55,7 @@ fn position(key: u32) -> Position {
     Position::new("default", &key.to_be_bytes()).unwrap()
 }
 
-/// What a node answers that looks at `look_max` records per page.
+/// Returns the response of a replica that scans `look_max` records per page.
 fn page(replica: &Replica, after: Option<&Position>, look_max: usize) -> ScanPage {
     let beyond = replica
         .iter()
@@ -72,7 +72,7 @@ fn page(replica: &Replica, after: Option<&Position>, look_max: usize) -> ScanPag
     }
 }
 
-/// Drives a listing to its end; `answer` gives the page or the failure.
+/// Runs a listing to completion. `answer` returns the page or the failure for each request.
 fn run(
     listing: &mut RangeListing,
     mut answer: impl FnMut(&PageRequest) -> Result<ScanPage, FailureKind>,
@@ -108,8 +108,8 @@ impl XorShift {
     }
 }
 
-/// D14: each key and each delete reaches any W = 2 of 3 replicas; each page is of any size; one replica may fail at
-/// any moment. Listed are exactly the keys put and not deleted, in order, each once.
+/// Each put and delete reaches at least W = 2 of 3 replicas, page sizes are random, and one replica may fail
+/// at any time. The listing must return exactly the live keys, in order and without duplicates.
 #[test]
 fn any_two_of_three_replicas_list_what_two_of_three_acknowledged() {
     let mut random = XorShift(0x5eed_1157);

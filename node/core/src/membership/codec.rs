@@ -1,6 +1,6 @@
-//! The stored form of a view, format version 3. Versions 1 and 2 can still be read.
+//! The storage format of a view, version 3. Versions 1 and 2 can still be read.
 //!
-//! Numbers are varints unless said otherwise. A text is preceded by its length as a varint.
+//! Numbers are varints unless stated otherwise. Text is prefixed with its length as a varint.
 //! ```text
 //! 1 byte   format version = 3
 //! 16 bytes cluster id
@@ -8,16 +8,16 @@
 //! varint   number of entries, then for each, ascending by id:
 //!          id, generation, incarnation id (8 bytes), version, peer, client and admin address, zone, release,
 //!          starts, synced (not in version 1)
-//! entries  of the lives before, in the same form, ascending by id and life, at most two of a member
-//!          (not in version 1)
-//! bytes    encoded base ring with its length; 0: none
-//!          with a ring: what follows it, and from whom this life has heard, as in `transition::codec`
-//!          (from version 3)
+//! entries  of earlier incarnations, in the same form, ascending by id and incarnation, at most two per
+//!          member (not in version 1)
+//! bytes    length-prefixed encoded base ring; length 0 if there is none
+//!          if there is a ring: the transition state and the members that have responded to this
+//!          incarnation, as in `transition::codec` (since version 3)
 //! varint   number of rings in the log, ascending: epoch, hash (8 bytes), number of members, their ids
 //!          ascending
-//! varint   number of policies, ascending by name: name, version, contents with their length
+//! varint   number of policies, ascending by name: name, version, length-prefixed contents
 //!          (not in version 1)
-//! 4 bytes  CRC-32C of all bytes before, big-endian
+//! 4 bytes  CRC-32C of all preceding bytes, big-endian
 //! ```
 
 use std::collections::BTreeMap;
@@ -37,13 +37,14 @@ use crate::types::{ClusterId, Incarnation, MemberId, Zone};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 const FORMAT_VERSION: u8 = 3;
-/// The first with `synced`, lives before, and policies.
+/// The first format version with `synced`, earlier incarnations and policies.
 const FORMAT_VERSION_LIVES: u8 = 2;
 const FORMAT_VERSION_FIRST: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
-/// Eight varints or lengths, an id of one letter and the incarnation's 8 bytes.
+/// Minimum encoded size of an entry: its varints and lengths, a one-byte member ID and the 8-byte incarnation
+/// ID.
 const ENTRY_BYTES_MIN: usize = 18;
-/// Epoch, hash and the number of members.
+/// Minimum encoded size of a log entry: epoch, hash and member count.
 const LOG_ENTRY_BYTES_MIN: usize = 10;
 
 pub(super) fn encode(view: &View) -> Bytes {

@@ -1,73 +1,77 @@
-//! Where a member's data live, and how to tell a copy of them from a member that has moved.
+//! Distinguishes a member that has moved to a new address from a copy of its volume.
 //!
-//! The *home* of a store is the address that its member announced last. Administrators also copy volumes: a
-//! backup of a cluster that is started beside the original has the same names and knows the same addresses.
-//! So a node that starts at another address than its home speaks for its member only when it is clear that no
-//! other node does:
+//! The *home* of a store is the address that its member last announced. Administrators also copy volumes: a
+//! cluster backup that is started alongside the original has the same member IDs and knows the same
+//! addresses. So a node that starts away from its home acts as its member only after checking that no other
+//! node does:
 //!
 //! ```text
-//!   at home ───────────────────────────────────────────────────────────────▶ goes on
-//!   elsewhere ──▶ asks its home, its seeds and all members that it knows
-//!                   its own name answers at home, or another copy answers ─▶ a copy: it waits for a decision
-//!                   the cluster answers, and home is silent ───────────────▶ it has moved, and goes on
+//!   at home ─────────────────────────────────────────────────────────────────▶ continues
+//!   elsewhere ──▶ probes its home, its seeds and all known members
+//!                   its own ID responds at home, or another copy responds ───▶ a copy: waits for an administrator
+//!                   the cluster responds, but home does not ─────────────────▶ has moved: continues
 //! ```
-//! Peers follow the same rule: a node that they know and that answers keeps its name
-//! ([`View::doubts`](super::View::doubts)). Paper: §4.8.1 (which has no copies).
+//! Peers apply the same rule: a known node that still responds keeps its member ID
+//! ([`View::doubts`](super::View::doubts)). Paper: §4.8.1 (which does not consider copies).
 
 use std::net::SocketAddr;
 
 use crate::types::Incarnation;
 
-/// A node that starts with the cluster goes on as soon as that answers. One that was there long before it
-/// gives its home this long to answer, too: a node that is started later may be the original. So does who
-/// hears nothing from there: it may be slow.
+/// Time that a relocated node gives its home address to respond.
+///
+/// A node that starts together with the cluster continues as soon as the cluster responds. A node that
+/// started long before the cluster responded waits this much longer, because the original may be among the
+/// nodes that start later. A node whose probes of its home time out also waits this long, because the
+/// original may just be slow.
 pub const HOME_DELAY_MS: u64 = 3000;
-/// A node that finds nobody at all, or has another name while others are where they always were, goes on
-/// after this long.
+/// Time after which a relocated node continues if it finds no other member, or if its hostname changed while
+/// other members are still at their old addresses.
 pub const HOME_PATIENCE_MS: u64 = 60_000;
 
-/// Which node answers at an address.
+/// The result of probing an address for the node that runs there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// Nobody listens, or somebody of another cluster, or who has no part in one.
+    /// Nothing is listening, or the node belongs to another cluster or to none.
     Nobody,
-    /// No answer in time: nobody, or somebody slow.
+    /// The probe timed out. The node is absent or slow.
     Silent,
-    /// The asker's own name, in that life.
+    /// A node with the prober's own member ID, in the given incarnation.
     Namesake(Incarnation),
-    /// A node that waits, since it runs on a copy.
+    /// A node that runs on a copied volume and is waiting for an administrator.
     Copy,
-    /// Another member; `moving`: one that asks itself whether it has moved.
+    /// Another member of the cluster.
     Mate {
-        /// It does not speak for its member yet.
+        /// That member is still checking whether it has moved itself.
         moving: bool,
     },
 }
 
-/// What a start elsewhere comes to.
+/// The outcome of the check for a node that started away from its home address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveVerdict {
-    /// To be asked again.
+    /// Undecided; probe again.
     Open,
-    /// The member lives here now.
+    /// The member has moved to this address.
     Moved,
-    /// The member lives at home; this is a copy of its data.
+    /// The original member is running elsewhere, and this node runs on a copy of its volume.
     Copy,
 }
 
-/// A start on data that have their home elsewhere. Times are monotonic, in milliseconds.
+/// The state of the check for a node that started away from its home address. Times are monotonic, in
+/// milliseconds.
 #[derive(Clone, Debug)]
 pub struct Move {
     began_ms: u64,
-    /// The cluster answers since then.
+    /// The time since which other members have been responding.
     met_ms: Option<u64>,
     renamed: bool,
     alone: bool,
 }
 
 impl Move {
-    /// Begins for data whose home was `home`, and which are now `here`. `alone`: no other member is there to
-    /// be met.
+    /// Starts the check for a store whose address has changed from `home` to `here`. `alone` is true if the
+    /// cluster has no other member.
     pub fn begin(home: &str, here: &str, alone: bool, now_ms: u64) -> Self {
         Self {
             began_ms: now_ms,
@@ -77,8 +81,9 @@ impl Move {
         }
     }
 
-    /// Takes what one round of questions found, in the order in which they are listed: at home; where the
-    /// other members were; and at the seeds. `me`: the life that asks, which may find itself.
+    /// Evaluates one round of probes: of the home address, of the other members' known addresses, and of the
+    /// seeds. `me` is the prober's incarnation, which is ignored in the results because a node may probe
+    /// itself.
     pub fn judge(
         &mut self,
         me: Incarnation,
@@ -97,8 +102,8 @@ impl Move {
         } else {
             None
         };
-        // Pods keep their names: where others are at home, one that has another name was restored somewhere
-        // else.
+        // Pods keep their hostnames. If other members are at their usual addresses, a node with a new
+        // hostname was probably restored somewhere else.
         let restored = self.renamed && known.contains(&ProbeResult::Mate { moving: false });
         let has_moved = match self.met_ms {
             _ if waited_ms >= HOME_PATIENCE_MS => true,
@@ -115,7 +120,7 @@ impl Move {
     }
 }
 
-/// Whether the host has a name, and had another one; IP addresses are no names.
+/// Returns true if both addresses have hostnames, not IP addresses, and the hostnames differ.
 fn has_another_name(home: &str, here: &str) -> bool {
     let name = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

@@ -1,42 +1,43 @@
-//! Decides which peers this node can reach. Each node decides alone: it neither tells others nor believes
-//! them. Paper: §4.8.3.
+//! The failure detector, which tracks the peers that this node can reach. It is purely local: its results are
+//! never gossiped. Paper: §4.8.3.
 //!
-//! Only answers to this node's own requests count. A request *from* a peer proves nothing about the way to
-//! that peer, because a network may be cut in one direction only.
+//! Only responses to this node's own requests count. A request *from* a peer does not prove that the peer is
+//! reachable, because a network partition can be one-way.
 //!
 //! ```text
-//!   refused, or the connection broke    unreachable at once
-//!   silent                              unreachable after three time-outs, each of a request sent after the
-//!                                       one before, with no answer in between
-//!   slow                                reachable: a probe with a longer time-out is answered in between
+//!   connection refused or broken   unreachable immediately
+//!   no response                    unreachable after three consecutive timeouts, each of a request that
+//!                                  was sent after the previous timeout
+//!   slow                           stays reachable, because it responds to a probe with a longer timeout
 //! ```
-//! How long a read waits for a peer follows that peer's own round-trip times.
+//! The read timeout for each peer adapts to that peer's round-trip times.
 
 use std::collections::BTreeMap;
 
 use crate::types::MemberId;
 
-/// An unreachable peer is probed this often.
+/// Interval between probes of an unreachable peer.
 pub const PROBE_INTERVAL_MS: u64 = 1000;
-/// This many consecutive time-outs make a silent peer unreachable.
+/// Number of consecutive timeouts after which a peer is unreachable.
 pub const TIMEOUTS_MAX: u32 = 3;
-/// The shortest time-out is this part of the longest.
+/// The minimum timeout is the maximum timeout divided by this.
 pub const TIMEOUT_PARTS: u64 = 2;
-/// How fast a peer was longer ago says nothing of how fast it is.
+/// Age after which a peer's latency measurement is considered outdated.
 pub const PACE_MS: u64 = 1000;
-/// Longest reason kept.
+/// Maximum length of a stored error message.
 pub const REASON_BYTES_MAX: usize = 256;
 
-/// How a request failed to be answered.
+/// The way in which a request failed to get a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silence {
-    /// No connection, or it broke: nobody is there.
+    /// The connection was refused or broke, so the peer is down.
     Refused,
-    /// Nothing came in time: nobody, or somebody slow.
+    /// The request timed out, so the peer is down or slow.
     TimedOut,
 }
 
-/// What this node's own requests have shown. Times are milliseconds of one monotonic clock.
+/// A failure detector based on the outcomes of this node's own requests. Times are in milliseconds, from one
+/// monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Detector {
     peers: BTreeMap<MemberId, PeerHealth>,
@@ -45,38 +46,38 @@ pub struct Detector {
 
 #[derive(Clone, Debug, Default)]
 struct PeerHealth {
-    /// When it last answered.
+    /// Time of the peer's last response.
     heard_ms: Option<u64>,
-    /// Its round trips; none before the first.
+    /// Round-trip statistics; `None` before the first sample.
     trips: Option<RoundTrips>,
-    /// Time-outs one after the other, and when the last of them was noticed.
+    /// Number of consecutive timeouts. `timed_out_ms` is the time of the last one.
     timeouts: u32,
     timed_out_ms: u64,
-    /// Present while it is unreachable.
+    /// The last error, set while the peer is unreachable.
     trouble: Option<String>,
-    /// Of one that is silent or unreachable.
+    /// Time of the next probe. Used only while the peer is timing out or unreachable.
     probe_due_ms: u64,
 }
 
-/// How fast a peer is, in microseconds.
+/// A peer's read latency, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerLatency {
-    /// What a read takes.
+    /// Smoothed mean latency of a read.
     pub mean_us: u64,
-    /// A read that takes longer is late.
+    /// Latency above which a read is considered late.
     pub late_us: u64,
-    /// One is late, and none has been answered since.
+    /// A read was late, and no read has completed since.
     pub is_late: bool,
 }
 
-/// A mean of the last round trips and how far they lie from it, in microseconds, as TCP has them.
+/// Smoothed round-trip time and its mean deviation, in microseconds, computed as in TCP.
 #[derive(Clone, Copy, Debug)]
 struct RoundTrips {
     mean_us: u64,
     deviation_us: u64,
-    /// When the last one ended.
+    /// Time of the latest sample.
     last_ms: u64,
-    /// Another one should have ended since.
+    /// A read has become overdue since the latest sample.
     is_late: bool,
 }
 
@@ -105,7 +106,8 @@ impl RoundTrips {
 }
 
 impl Detector {
-    /// Nobody has been heard, and everybody counts as reachable. A request waits for `timeout_max_ms` at most.
+    /// Creates a detector in which all peers count as reachable. `timeout_max_ms` is the maximum request
+    /// timeout.
     pub fn new(timeout_max_ms: u64) -> Self {
         Self {
             peers: BTreeMap::new(),
@@ -113,7 +115,8 @@ impl Detector {
         }
     }
 
-    /// A request that was sent at `started_ms` was answered at `now_ms`, be it with an error of the application.
+    /// Records that a request sent at `started_ms` received a response at `now_ms`. Application errors count
+    /// as responses.
     pub fn succeeded(&mut self, member: &MemberId, started_ms: u64, now_ms: u64) {
         debug_assert!(started_ms <= now_ms, "a request ends after its start");
         let peer = self.peer(member);
@@ -122,25 +125,24 @@ impl Detector {
         peer.timeouts = 0;
     }
 
-    /// Records how long a read of one record at a peer took, from its sending to its answer, which came at
-    /// `now_ms`.
+    /// Records the round-trip time of a single-record read from a peer, whose response arrived at `now_ms`.
     pub fn round_trip(&mut self, member: &MemberId, trip_us: u64, now_ms: u64) {
         let peer = self.peer(member);
         peer.trips = Some(RoundTrips::with(peer.trips, trip_us, now_ms));
     }
 
-    /// A read of one record at a peer should have been answered by now.
+    /// Records that a single-record read from a peer is overdue.
     pub fn late(&mut self, member: &MemberId) {
         if let Some(trips) = self.peers.get_mut(member).and_then(|peer| peer.trips.as_mut()) {
             trips.is_late = true;
         }
     }
 
-    /// A request that was sent at `started_ms` got no answer by `now_ms`.
+    /// Records that a request sent at `started_ms` had received no response by `now_ms`.
     ///
-    /// A peer that refuses becomes unreachable, and so does one that is silent for the third time; unless it has answered
-    /// something after that request was sent: then the failure says less than the answer. Of requests that wait at the
-    /// same time one counts, and none whose caller waited for less than the shortest time-out.
+    /// A refused connection or a third consecutive timeout makes the peer unreachable. The failure is ignored
+    /// if the peer has responded to any request since `started_ms`. Timeouts of concurrent requests count as
+    /// one, and a timeout does not count if the caller waited for less than the minimum timeout.
     pub fn failed(
         &mut self,
         member: &MemberId,
@@ -163,7 +165,7 @@ impl Detector {
             peer.timeouts += 1;
             peer.timed_out_ms = now_ms;
             if calm {
-                // One that may be only slow is asked at once.
+                // The peer may just be slow, so probe it immediately.
                 peer.probe_due_ms = now_ms;
             }
             if peer.timeouts < TIMEOUTS_MAX {
@@ -172,13 +174,16 @@ impl Detector {
         } else if calm {
             peer.probe_due_ms = now_ms + PROBE_INTERVAL_MS;
         }
-        // A failing probe does not shift the rhythm of probing.
+        // A failed probe does not change the probe schedule.
         peer.trouble = Some(shortened(reason));
     }
 
-    /// How long a read of one record at the peer should wait for its answer: by its round trips, and twice as long after each
-    /// time-out; between half of the longest and the longest, which also holds while nothing is known.
-    /// Not for writes: they wait for a disk, whose next sync may take much longer than the last ones.
+    /// Returns the timeout for a single-record read from the peer. It is derived from the peer's round-trip
+    /// times, doubles with each consecutive timeout, and stays between half the maximum and the maximum.
+    /// Without samples it is the maximum.
+    ///
+    /// Do not use this for writes: they wait for a disk sync, which may take much longer than recent ones
+    /// did.
     pub fn timeout_ms(&self, member: &MemberId) -> u64 {
         let most = self.timeout_max_ms;
         let Some((trips, timeouts)) = self
@@ -193,8 +198,9 @@ impl Detector {
         (usual_ms.max(least) << timeouts.min(TIMEOUTS_MAX)).min(most)
     }
 
-    /// How long the peer's last reads took, and from when on one is late: what TCP would wait for, four deviations beyond
-    /// the mean, which is rare. `None` if there was none within [`PACE_MS`].
+    /// Returns the peer's recent read latency, or `None` if there was no sample within [`PACE_MS`]. A read
+    /// counts as late at four deviations above the mean, as in TCP's retransmission timeout, so late reads
+    /// are rare.
     pub fn pace(&self, member: &MemberId, now_ms: u64) -> Option<PeerLatency> {
         let trips = self.peers.get(member)?.trips?;
         (now_ms.saturating_sub(trips.last_ms) <= PACE_MS).then_some(PeerLatency {
@@ -204,17 +210,17 @@ impl Detector {
         })
     }
 
-    /// Whether requests to the peer are worth sending; unknown peers count as reachable.
+    /// Returns true unless the peer is considered down. Unknown peers count as reachable.
     pub fn reachable(&self, member: &MemberId) -> bool {
         self.peers.get(member).is_none_or(|peer| peer.trouble.is_none())
     }
 
-    /// Why the peer is unreachable; `None` if it is not.
+    /// Returns the error that made the peer unreachable, or `None` if it is reachable.
     pub fn last_error(&self, member: &MemberId) -> Option<&str> {
         self.peers.get(member)?.trouble.as_deref()
     }
 
-    /// All unreachable peers, ascending by id.
+    /// Returns all unreachable peers, in ascending order of ID.
     pub fn unreachable(&self) -> impl Iterator<Item = &MemberId> {
         self.peers
             .iter()
@@ -222,16 +228,20 @@ impl Detector {
             .map(|(member, _)| member)
     }
 
-    /// The peer has asked something, or others have news of it: it runs. Whether it also answers shows a probe, which is due
-    /// at once if the peer is doubted.
+    /// Records indirect evidence that the peer is running, such as a request from it or gossip about it. This
+    /// does not make the peer reachable, but a peer that is unreachable or timing out becomes due for a probe
+    /// immediately.
     pub fn sign_of_life(&mut self, member: &MemberId, now_ms: u64) {
         if let Some(peer) = self.peers.get_mut(member) {
             peer.probe_due_ms = peer.probe_due_ms.min(now_ms);
         }
     }
 
-    /// The unreachable and the silent peers to probe now: each once in [`PROBE_INTERVAL_MS`], however often this is asked.
-    /// A probe should wait longer than the longest time-out: what answers it late is slow, not gone.
+    /// Returns the unreachable or timing-out peers that are due for a probe. Each is returned once per
+    /// [`PROBE_INTERVAL_MS`], however often this is called.
+    ///
+    /// A probe should use a timeout longer than the maximum, so that a slow peer is not mistaken for a failed
+    /// one.
     pub fn probes_due(&mut self, now_ms: u64) -> Vec<MemberId> {
         let mut due = Vec::new();
         for (member, peer) in &mut self.peers {
@@ -244,7 +254,7 @@ impl Detector {
         due
     }
 
-    /// Forgets the peers that `keep` refuses, such as those that have left.
+    /// Drops the state of peers for which `keep` returns false, such as those that have left.
     pub fn retain(&mut self, keep: impl Fn(&MemberId) -> bool) {
         self.peers.retain(|member, _| keep(member));
     }

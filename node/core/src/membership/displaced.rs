@@ -1,18 +1,19 @@
-//! What members said in earlier lives. These statements show when a volume was put back to an older state, or
-//! emptied.
+//! Keeps the entries of members' earlier incarnations. They are the evidence that a volume was rolled back or
+//! wiped.
 
 use std::collections::BTreeMap;
 
 use super::entry::MemberEntry;
 use crate::types::{Incarnation, MemberId};
 
-/// Lives before the present one that are remembered of a member.
+/// Maximum number of earlier incarnations kept per member.
 pub(super) const DISPLACED_MAX: usize = 2;
 
-/// Of each other member the last statement of the life before its present one, and of an earlier one that said more.
+/// For each other member, the last entry of its previous incarnation, and that of an earlier incarnation that
+/// announced a higher `synced`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Displaced {
-    /// At most [`DISPLACED_MAX`] each, ascending by incarnation.
+    /// At most [`DISPLACED_MAX`] entries per member, in ascending order of incarnation.
     lives: BTreeMap<MemberId, Vec<MemberEntry>>,
 }
 
@@ -29,7 +30,8 @@ impl Displaced {
         self.lives.remove(member);
     }
 
-    /// Adds what comes after all that is here; false if it does not, or is one too many of its member.
+    /// Appends an entry while decoding. Returns false if it does not sort after all existing entries or
+    /// exceeds the limit per member.
     pub(super) fn push(&mut self, entry: MemberEntry) -> bool {
         let last = self.lives.last_key_value().and_then(|(_, lives)| lives.last());
         if last.is_some_and(|last| (&last.member, last.incarnation) >= (&entry.member, entry.incarnation)) {
@@ -40,11 +42,13 @@ impl Displaced {
         lives.len() <= DISPLACED_MAX
     }
 
-    /// Keeps the last statement of a life that is over, or of a larger `synced` than the member now says.
+    /// Keeps the last entry of an incarnation that has ended, or an entry with a higher `synced` than the
+    /// member now announces.
     ///
-    /// A short life after a volume was put back says less than the one before; it must not be all that is remembered. So does one that
-    /// began with nothing, after its member had left or its volume was emptied; then what the life before said proves nothing any more.
-    /// Nobody can tell which it is: both are kept.
+    /// A short incarnation after a rollback announces a lower `synced` than its predecessor, and must not
+    /// evict that evidence. But so does an incarnation that started empty after its member left or its volume
+    /// was wiped, and then the predecessor's entry proves nothing. The two cases are indistinguishable, so
+    /// both entries are kept.
     pub(super) fn keep(&mut self, entry: MemberEntry) {
         let kept = self.lives.entry(entry.member.clone()).or_default();
         let place = kept.partition_point(|known| known.incarnation < entry.incarnation);
@@ -65,12 +69,14 @@ impl Displaced {
     }
 }
 
-/// Somebody else lives under this node's id, or has since.
+/// Returns true if `theirs` is a different incarnation of the same or a later generation, meaning that
+/// another process runs, or has since run, under this member ID.
 pub(super) fn is_another_life(mine: Incarnation, theirs: Incarnation) -> bool {
     theirs.id != mine.id && theirs.generation >= mine.generation
 }
 
-/// Two lives neither of which can follow the other.
+/// Returns true for two different incarnations of the same generation, neither of which can be the other's
+/// successor.
 pub(super) fn rivals(one: Incarnation, other: Incarnation) -> bool {
     one.id != other.id && one.generation == other.generation
 }

@@ -1,4 +1,4 @@
-//! The statement that a member makes about itself.
+//! The gossip entry in which a member announces its own state.
 
 use crate::types::{Incarnation, MemberId, Zone};
 
@@ -12,45 +12,47 @@ pub const COUNTER_MAX: u64 = 1 << 48;
 /// Upper bound of storage sequence numbers. Unreachable: at a million writes a second it takes 2,000 years.
 pub const SYNCED_MAX: u64 = 1 << 56;
 
-/// A member's own statement, spread by gossip; nobody else may change it. Ordered by (incarnation, version).
+/// A member's state, spread by gossip. Only the member itself may change it. Entries are ordered by
+/// (incarnation, version).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberEntry {
-    /// Who says it.
+    /// The member that this entry describes.
     pub member: MemberId,
-    /// Which life of the member's data.
+    /// The incarnation of the member's store.
     pub incarnation: Incarnation,
-    /// Grows with every change within one incarnation; below [`COUNTER_MAX`].
+    /// Increases with every change within one incarnation; less than [`COUNTER_MAX`].
     pub version: u64,
-    /// host:port for nodes.
+    /// `host:port` for peer traffic.
     pub peer_address: String,
-    /// host:port for clients.
+    /// `host:port` for the client API.
     pub client_address: String,
-    /// host:port for administrators.
+    /// `host:port` for the admin API.
     pub admin_address: String,
-    /// The failure domain it was told when it joined.
+    /// The failure domain assigned to the member when it joined.
     pub zone: Zone,
-    /// For people: the software it runs.
+    /// The software release that the member runs, for display.
     pub release: String,
-    /// Starts of the process on this data; below [`COUNTER_MAX`]. Exposes a volume rolled back in time.
+    /// Number of process starts on this store; less than [`COUNTER_MAX`]. Used to detect a rolled-back
+    /// volume.
     pub starts: u64,
-    /// Up to which storage sequence number its data is known synced, announced now and then; below [`SYNCED_MAX`].
-    /// Exposes a volume rolled back in time.
+    /// The storage sequence number up to which the store is known to be synced, announced periodically; less
+    /// than [`SYNCED_MAX`]. Used to detect a rolled-back volume.
     pub synced: u64,
 }
 
-/// An entry that no node writes.
+/// A limit violation in a member entry. A correct node never produces such an entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// A text is too long.
+    /// A string field is too long.
     #[error("the {field} of member {member} has {bytes} bytes, at most {bytes_max} are allowed")]
     TooLong {
         member: MemberId,
         field: &'static str,
         bytes: usize,
-        /// How long it may be.
+        /// The maximum length.
         bytes_max: usize,
     },
-    /// A number is too large.
+    /// A numeric field is too large.
     #[error("the {field} of member {member} is {value}, which no node reaches")]
     TooLarge {
         member: MemberId,
@@ -60,15 +62,15 @@ pub enum EntryError {
 }
 
 impl MemberEntry {
-    /// What orders the statements of one member.
+    /// Returns the key that orders the entries of one member.
     pub fn order(&self) -> (Incarnation, u64) {
         (self.incarnation, self.version)
     }
 
-    /// Whether all fields are within their bounds.
+    /// Checks that all fields are within their limits.
     ///
     /// # Errors
-    /// Names the first field that is not.
+    /// Identifies the first field that exceeds its limit.
     pub fn check(&self) -> Result<(), EntryError> {
         let texts = [
             ("peer address", &self.peer_address, ADDRESS_BYTES_MAX),

@@ -1,38 +1,40 @@
-//! Chooses the peer to gossip with. Once a second the shell asks for one and exchanges views with it. Paper:
+//! Selects the gossip partner. Once a second the node picks a partner and exchanges views with it. Paper:
 //! §4.8.1, §4.8.2.
 
 use super::{Detector, View};
 use crate::types::MemberId;
 
-/// One round in this many goes to a seed, so that groups which do not know each other meet.
+/// On average, one in this many rounds goes to a seed, so that groups of nodes that are unaware of each other
+/// merge.
 pub const SEED_ROUND_EVERY: u64 = 10;
 
-/// The choice of partners, for a node with some configured seeds.
+/// Selects gossip partners among the known members and the configured seeds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gossip {
     seeds: usize,
 }
 
-/// With whom to exchange views in this round.
+/// The node to exchange views with in one gossip round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GossipPartner {
     /// A member, at the peer address of its entry.
     Member(MemberId),
-    /// An address of the configuration, by its index; any node may answer there, including this one.
+    /// A configured seed address, by index. Any node may be listening there, including this one.
     Seed(usize),
 }
 
 impl Gossip {
-    /// For a configuration of that many seeds.
+    /// Creates a selector for `seeds` configured seed addresses.
     pub fn new(seeds: usize) -> Self {
         Self { seeds }
     }
 
-    /// One random peer that answers; a seed in one round of [`SEED_ROUND_EVERY`] and while no peer answers.
+    /// Returns a random reachable peer. Returns a seed instead in one of [`SEED_ROUND_EVERY`] rounds, and
+    /// whenever no peer is reachable.
     ///
-    /// A member that [lost its memory](crate::transition) first hears those whom it has not heard yet. Without seeds, a node
-    /// that reaches nobody tries any peer. `random` is 64 fresh random bits. `None`: there is
-    /// nobody to talk to.
+    /// A member that [lost its transition state](crate::transition) prefers peers that have not responded to
+    /// it yet. A node with no seeds and no reachable peer tries any peer. `random` must be 64 fresh random
+    /// bits. Returns `None` if there are no peers and no seeds.
     pub fn next_target(&self, view: &View, detector: &Detector, random: u64) -> Option<GossipPartner> {
         let me = &view.me().member;
         let others = || {

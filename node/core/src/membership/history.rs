@@ -1,36 +1,40 @@
-//! How a member notices that its volume was put back to an older state, and how it tells others how much of
-//! its data is synced.
+//! Rollback detection: a member announces how much of its data is synced, so that peers can later tell that
+//! its volume was rolled back.
 //!
-//! A member announces the sequence number up to which its storage is synced. Other members also keep this
-//! statement from the life before the present one. In every digest the member says up to which number it can
-//! account for its lives. A peer that has heard a larger number sends back the statement that proves it.
-//! Paper: §4.8.1 (which has no such check).
+//! A member announces the sequence number up to which its store is synced. Peers keep this announcement, also
+//! for the member's previous incarnation. Every digest that the member sends includes a [`Claim`] with the
+//! sequence numbers that its store actually has. A peer that has seen a higher number sends back the entry
+//! that proves it. Paper: §4.8.1 (which has no such check).
 
 use super::view::View;
 use crate::types::{Incarnation, MemberId};
 
-/// The shortest interval at which a node announces how far its storage is synced.
+/// Minimum interval between announcements of the synced sequence number.
 pub const ANNOUNCE_INTERVAL_MS: u64 = 10_000;
 
 /// Maximum number of unconfirmed incarnations that a member records. At this number, the check for a missing
 /// incarnation is skipped until a peer confirms the store.
 pub const LIVES_SINCE_MAX: usize = 64;
 
-/// What a member knows of its own past when it starts.
+/// A member's own incarnation history, as found on disk at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelfHistory {
-    /// The last life of the data that a peer has compared, if it is not the present one.
+    /// The last incarnation whose store a peer has confirmed, unless it is the current incarnation.
     pub previous: Option<Incarnation>,
-    /// Lives between that one and the present one, at most 64: no peer has compared them, and they
-    /// lost nothing that the comparison of `previous` would not show.
+    /// The incarnations between `previous` and the current one, at most 64. No peer has confirmed them, and
+    /// checking `previous` also reveals any data that they lost.
     pub since: Vec<Incarnation>,
-    /// The storage sequence number up to which the store was found at this start.
+    /// The storage sequence number that the store was recovered to at startup.
     pub recovered: u64,
 }
 
 impl SelfHistory {
-    /// What a start knows. `kept`: what the one before has written, if no peer has compared the store since; `last`: the life
-    /// of that one; `now`: the present life. `compared`: a peer has ever compared the store.
+    /// Builds the history at startup.
+    ///
+    /// - `kept`: the history that the previous process persisted, if no peer has confirmed the store since.
+    /// - `last`: the incarnation of the previous process.
+    /// - `now`: the current incarnation.
+    /// - `compared`: true if a peer has ever confirmed the store.
     pub fn at_start(
         kept: Option<Self>,
         last: Option<Incarnation>,
@@ -39,7 +43,8 @@ impl SelfHistory {
         recovered: u64,
     ) -> Self {
         match (kept, last) {
-            // Later lives are no excuse for what an earlier one lost.
+            // Keep the unconfirmed history, so that restarts cannot hide data that an earlier incarnation
+            // lost.
             (Some(mut kept), Some(last)) => {
                 kept.outlived(last);
                 kept
@@ -52,7 +57,8 @@ impl SelfHistory {
         }
     }
 
-    /// Takes down another start before any peer has compared: until it, the data lived in `last`.
+    /// Records a restart that happened before any peer confirmed the store. `last` is the incarnation before
+    /// the restart.
     pub fn outlived(&mut self, last: Incarnation) {
         let known = self.previous == Some(last) || self.since.last() == Some(&last);
         if !known && self.since.len() < LIVES_SINCE_MAX {
@@ -60,7 +66,8 @@ impl SelfHistory {
         }
     }
 
-    /// Whether a life that others remember came after the previous one, and this volume does not: then it is an older copy.
+    /// Returns true if `remembered`, an incarnation that peers know, is later than `previous` but missing
+    /// from this history. The volume is then an older copy.
     pub(super) fn lacks(&self, present: Incarnation, remembered: Incarnation) -> bool {
         let Some(previous) = self.previous.filter(|_| self.since.len() < LIVES_SINCE_MAX) else {
             return false;
@@ -71,27 +78,28 @@ impl SelfHistory {
     }
 }
 
-/// One life of a member and how far its storage has come in it.
+/// An incarnation of a member, with its synced sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LifeEntry {
     pub incarnation: Incarnation,
-    /// The largest storage sequence number that the member can account for.
+    /// The highest storage sequence number that the member's store has for this incarnation.
     pub synced: u64,
 }
 
-/// What the sender of a digest says about its own lives.
+/// The incarnations and synced sequence numbers that a digest's sender has on disk. Peers check them against
+/// the sender's earlier announcements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The sender.
     pub member: MemberId,
-    /// At most [`LIVES_MAX`].
+    /// At most [`LIVES_MAX`] incarnations.
     pub lives: Vec<LifeEntry>,
 }
 
 /// Incarnations in one claim. Never exceeded: a node names only its current and its previous incarnation.
 pub const LIVES_MAX: usize = 2;
 
-/// Decides when a member says how far its storage is synced.
+/// Rate-limits a member's announcements of its synced sequence number.
 #[derive(Clone, Copy, Debug)]
 pub struct Announcer {
     interval_ms: u64,
@@ -99,7 +107,8 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Announces at most once per interval. Nothing has been announced in this process.
+    /// Creates an announcer that announces at most once per `interval_ms`. The first announcement is not
+    /// delayed.
     pub fn every(interval_ms: u64) -> Self {
         Self {
             interval_ms,
@@ -107,8 +116,10 @@ impl Announcer {
         }
     }
 
-    /// Raises what `view` says about its own storage to `synced`: not too often, and only if it has
-    /// grown. True if it did. `now_ms` is monotonic; what is not yet synced must not be announced.
+    /// Raises `synced` in this node's own entry, if the value has grown and the interval has passed. Returns
+    /// true if the entry changed.
+    ///
+    /// `now_ms` is monotonic. `synced` must not cover writes that are not yet synced to disk.
     pub fn announce(&mut self, view: &mut View, synced: u64, now_ms: u64) -> bool {
         let too_soon = self
             .last_ms

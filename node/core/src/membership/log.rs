@@ -1,5 +1,5 @@
-//! The rings that any node of the cluster has accepted. The set only grows, so it becomes the same on all
-//! members, also on those that were away during changes.
+//! The membership log: the rings that any node of the cluster has accepted. It is a grow-only set, so it
+//! converges on all members, including those that were down during a change.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,10 @@ use super::view::MEMBERS_MAX;
 use crate::ring::Ring;
 use crate::types::MemberId;
 
-/// Rings that the membership log keeps: the largest.
+/// Maximum number of rings in the membership log. The highest versions are kept.
 pub const LOG_ENTRIES_MAX: usize = 1000;
-/// Members that the log entries of one delta name together, unless one entry alone names more; about 1 MB.
+/// Maximum total number of member IDs in the log entries of one delta, about 1 MB. A delta with a single log
+/// entry may exceed it.
 pub const DELTA_LOG_MEMBERS_MAX: usize = 16 << 10;
 
 /// A ring that some node has accepted.
@@ -18,7 +19,7 @@ pub const DELTA_LOG_MEMBERS_MAX: usize = 16 << 10;
 pub struct LogEntry {
     pub epoch: u64,
     pub hash: u64,
-    /// Its members, ascending.
+    /// The ring's members, in ascending order.
     pub members: Vec<MemberId>,
 }
 
@@ -33,7 +34,7 @@ impl LogEntry {
         }
     }
 
-    /// As a ring has it: 1 to [`MEMBERS_MAX`] members, ascending.
+    /// Returns true if the member list is valid for a ring: 1 to [`MEMBERS_MAX`] members, in ascending order.
     pub(super) fn is_sound(&self) -> bool {
         (1..=MEMBERS_MAX).contains(&self.members.len()) && self.members.is_sorted_by(|a, b| a < b)
     }
@@ -50,7 +51,7 @@ impl From<&Ring> for LogEntry {
 }
 
 impl MembershipLog {
-    /// Ascending.
+    /// Returns the entries in ascending order of version.
     pub(super) fn entries(&self) -> impl ExactSizeIterator<Item = &LogEntry> {
         self.0.values()
     }
@@ -59,7 +60,8 @@ impl MembershipLog {
         self.0.keys().copied().collect()
     }
 
-    /// False if it is known, or older than all of a full log.
+    /// Adds an entry. Returns false if it is already present, or if the log is full and the entry is older
+    /// than all others.
     pub(super) fn insert(&mut self, entry: LogEntry) -> bool {
         let version = entry.version();
         if !self.wants(version) {
@@ -72,14 +74,15 @@ impl MembershipLog {
         true
     }
 
-    /// Which of another log's rings this one lacks.
+    /// Returns the versions in a peer's log that this log lacks.
     pub(super) fn lacks(&self, theirs: &[RingVersion]) -> Vec<RingVersion> {
         let newest = theirs.len().saturating_sub(LOG_ENTRIES_MAX);
         let lacked = theirs.iter().skip(newest).copied();
         lacked.filter(|version| self.wants(*version)).collect()
     }
 
-    /// The entries that a node with those rings lacks, newest first, as many as one delta may hold.
+    /// Returns the entries that are missing from a peer's log (`theirs`), newest first, up to the limit of
+    /// one delta.
     pub(super) fn beyond(&self, theirs: &[RingVersion]) -> Vec<LogEntry> {
         let theirs: std::collections::BTreeSet<&RingVersion> = theirs.iter().take(LOG_ENTRIES_MAX).collect();
         let floor = theirs.first().filter(|_| theirs.len() == LOG_ENTRIES_MAX);
@@ -90,7 +93,7 @@ impl MembershipLog {
         bounded(lacked.map(|(_, entry)| entry))
     }
 
-    /// These entries, newest first, as many as one delta may hold.
+    /// Returns the requested entries, newest first, up to the limit of one delta.
     pub(super) fn select(&self, wanted: &[RingVersion]) -> Vec<LogEntry> {
         let known = wanted.iter().rev().take(LOG_ENTRIES_MAX);
         bounded(known.filter_map(|version| self.0.get(version)))

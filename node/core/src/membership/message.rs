@@ -9,63 +9,66 @@ use super::policies::{PoliciesDigest, PolicyEntry};
 use crate::ring::Ring;
 use crate::types::{ClusterId, Incarnation, MemberId};
 
-/// Most entries of one delta, about 1 MB; what is left over comes with the next round.
+/// Maximum number of member entries in one delta, about 1 MB. The rest are sent in the next round.
 pub const DELTA_ENTRIES_MAX: usize = 1024;
 
-/// How new a member's statement is.
+/// The version of a member's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberDigest {
     pub member: MemberId,
     pub incarnation: Incarnation,
-    /// Which statement of that life.
+    /// The entry's version within the incarnation.
     pub version: u64,
 }
 
-/// Which ring; the larger wins.
+/// Identifies and orders rings. The higher version wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RingVersion {
     pub epoch: u64,
     pub hash: u64,
 }
 
-/// What a node knows, without the contents.
+/// A summary of a node's view, with versions and hashes in place of the contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewDigest {
     /// The sender's cluster.
     pub cluster: ClusterId,
-    /// One for each member.
+    /// The entry version of each known member.
     pub members: Vec<MemberDigest>,
-    /// Absent while the node has no ring.
+    /// The version of the base ring, or `None` if the node has no ring.
     pub ring: Option<RingVersion>,
-    /// Of the rings that are to follow it: [`NextRings::hash`](crate::transition::NextRings::hash).
+    /// The [`NextRings::hash`](crate::transition::NextRings::hash) of the sender's transition state.
     pub followers: u64,
-    /// The rings of its log, ascending.
+    /// The versions of the rings in the sender's membership log, in ascending order.
     pub log: Vec<RingVersion>,
-    /// Absent if the sender knows nothing of policies.
+    /// `None` if the sender does not support policies.
     pub policies: Option<PoliciesDigest>,
-    /// How far the sender can account for its own lives; absent if it does not say.
+    /// The sender's synced sequence numbers, for rollback detection. `None` if the sender does not report
+    /// them.
     pub claim: Option<Claim>,
 }
 
-/// Contents for another node.
+/// The parts of a view that one node sends to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
     /// The sender's cluster.
     pub cluster: ClusterId,
-    /// At most [`DELTA_ENTRIES_MAX`]; the first may be one about the receiver's own past that contradicts its claim.
+    /// At most [`DELTA_ENTRIES_MAX`] entries. The first may be an earlier entry of the receiver that
+    /// contradicts its [`Claim`].
     pub members: Vec<MemberEntry>,
     /// The encoded base ring.
     pub ring: Option<Bytes>,
-    /// What follows it: encoded [`NextRings`](crate::transition::NextRings).
+    /// The transition state, as encoded [`NextRings`](crate::transition::NextRings).
     pub followers: Option<Bytes>,
-    /// Rings of the log, newest first, as many as [`DELTA_LOG_MEMBERS_MAX`](super::log::DELTA_LOG_MEMBERS_MAX) allows.
+    /// Membership log entries, newest first, limited by
+    /// [`DELTA_LOG_MEMBERS_MAX`](super::log::DELTA_LOG_MEMBERS_MAX).
     pub log: Vec<LogEntry>,
     /// All policies with their names, or none.
     pub policies: Vec<(String, PolicyEntry)>,
 }
 
 impl Delta {
-    /// Takes the entries of one member out, as a delta of their own; `None` if there are none.
+    /// Removes the entries of `member` and returns them as a separate delta, or `None` if there are none.
     pub fn take_member(&mut self, member: &MemberId) -> Option<Self> {
         let members: Vec<_> = self
             .members
@@ -82,25 +85,25 @@ impl Delta {
     }
 }
 
-/// What a node lacks.
+/// A request for the parts of a peer's view that the sender lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeltaRequest {
-    /// At most [`DELTA_ENTRIES_MAX`].
+    /// Members whose entries are requested; at most [`DELTA_ENTRIES_MAX`].
     pub members: Vec<MemberId>,
-    /// The base ring and what follows it, too.
+    /// Requests the base ring and the transition state.
     pub ring: bool,
-    /// These rings of the log, ascending.
+    /// The requested membership log entries, in ascending order.
     pub log: Vec<RingVersion>,
-    /// All policies too.
+    /// Requests all policies.
     pub policies: bool,
 }
 
 /// The reply to a digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestReply {
-    /// What this node knows better.
+    /// The state that is newer on the replying node.
     pub delta: Delta,
-    /// What the other knows better.
+    /// A request for the state that is newer on the digest's sender.
     pub wanted: DeltaRequest,
 }
 

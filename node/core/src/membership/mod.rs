@@ -1,21 +1,27 @@
-//! The members of the cluster, as one node knows them and tells others.
+//! Cluster membership: each node's view of the members, the gossip protocol that spreads it, and failure
+//! detection. Paper: §4.8.
 //!
 //! ```text
 //!   every second:  Gossip ─▶ target ─▶ digest ──────────────▶ answer ─┐
 //!                                       merge ◀── delta, wanted ◀─────┘
 //!                                       delta_for(wanted) ──▶ merge
-//!   every reply:   Detector: which peers answer this node; it does not tell others
+//!   every reply:   Detector: tracks which peers respond to this node; never gossiped
 //! ```
 //!
-//! Modules in reading order: [`entry`], what a member says about itself; [`log`], the rings so far;
-//! [`policies`], settings of the cluster; [`message`], what two nodes send each other; [`view`], everything
-//! that one node knows, with the ring; [`history`], which finds volumes that were put back to an older state;
-//! [`copy_check`], which finds copies that run beside the original; [`gossip`], which peer to talk to;
-//! [`detector`], which peers answer, and how fast; [`admission`], from which members a node takes data.
-//! Paper: §4.8.
+//! Modules in reading order:
 //!
-//! Only an administrator changes the membership, by creating a ring with a larger epoch. Gossip spreads it. A
-//! crash changes nothing here (§4.8.1).
+//! - [`entry`]: the state that a member announces about itself
+//! - [`log`]: the history of rings
+//! - [`policies`]: bucket policies and cluster-wide settings
+//! - [`message`]: the gossip messages
+//! - [`view`]: one node's complete membership state, including the ring
+//! - [`history`]: detection of rolled-back volumes
+//! - [`copy_check`]: detection of copied volumes that run alongside the original
+//! - [`gossip`]: selection of the gossip partner
+//! - [`detector`]: the failure detector and peer latency
+//!
+//! Only an administrator changes the membership, by creating a ring with a higher epoch, which gossip then
+//! spreads. A crash does not change the membership (§4.8.1).
 
 mod codec;
 

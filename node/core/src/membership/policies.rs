@@ -15,8 +15,8 @@ use crate::formats::{Formats, POLICY_PURGE};
 use crate::types::digest_u64;
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
-/// The setting whose version is the generation of formats that the cluster has finished its upgrades to. The first release
-/// carries it like any other, and finds that it is no bucket's policy.
+/// Name of the setting whose version is the format generation that the cluster has finished upgrading to. The
+/// first release replicates it like any other entry and does not treat it as a bucket policy.
 pub const FORMATS_NAME: &str = "!formats";
 /// The setting whose version is the floor. Written only from generation [`POLICY_PURGE`].
 pub const FLOOR_NAME: &str = "!floor";
@@ -35,24 +35,24 @@ pub(super) fn is_setting(name: &str) -> bool {
     [FORMATS_NAME, FLOOR_NAME].contains(&name)
 }
 
-/// One setting; the larger wins.
+/// A versioned bucket policy or setting. The higher (version, bytes) wins a merge.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// Grows with every change.
+    /// Increases with every change.
     pub version: u64,
-    /// What the owner of the setting wrote.
+    /// The encoded contents, which are opaque to the merge.
     pub bytes: Bytes,
 }
 
-/// Whether two nodes hold the same policies.
+/// A summary of a policy set, used to check whether two nodes have the same policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoliciesDigest {
     pub count: u64,
-    /// The first 8 bytes of the SHA-256 of all of them.
+    /// The first 8 bytes of the SHA-256 of the encoded set.
     pub hash: u64,
 }
 
-/// A policy that cannot be kept.
+/// The reason why a policy entry was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyEntryError {
     /// The name is empty or too long.
@@ -61,7 +61,7 @@ pub enum PolicyEntryError {
     /// The contents are too long.
     #[error("policy {name:?} has {bytes} bytes, at most {POLICY_BYTES_MAX} are allowed")]
     TooLong { name: String, bytes: usize },
-    /// There is no room for another.
+    /// The maximum number of policies is reached.
     #[error("policy {0:?} was not kept: at most {POLICIES_MAX} are")]
     Full(String),
 }
@@ -182,7 +182,8 @@ impl Policies {
         }
     }
 
-    /// Number, then for each, ascending by name: name, version, contents.
+    /// Appends the number of entries, then the name, version and contents of each, in ascending order of
+    /// name.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
         for (name, policy) in &self.0 {
@@ -236,18 +237,19 @@ impl View {
         Ok(())
     }
 
-    /// How far the cluster has finished its upgrades.
+    /// Returns the format generation that the cluster has finished upgrading to.
     pub fn formats(&self) -> Formats {
         self.policy_set().formats()
     }
 
-    /// Finishes the upgrade to a generation of formats. To be on disk before anybody is told of it.
+    /// Finishes the upgrade to a format generation. The caller must persist the view before gossiping the
+    /// change.
     pub fn finish_upgrade(&mut self, generation: u32) {
         let setting = PolicyEntry {
             version: generation.into(),
             bytes: Bytes::new(),
         };
-        // There is always room for it.
+        // This cannot fail, because settings do not count towards the policy limit.
         let _ = self.put_policy(FORMATS_NAME, setting);
     }
 }

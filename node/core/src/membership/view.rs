@@ -1,12 +1,12 @@
-//! Everything that one node knows about the cluster: the members' statements, the ring, and the rings before
-//! it.
+//! One node's view of the cluster: the member entries, the ring, the ring history and the policies.
 //!
-//! Two nodes update each other with three messages. The first node sends its [`ViewDigest`]. The second answers
-//! with what it knows better ([`Delta`]) and with what it wants ([`DeltaRequest`]). The first sends what is wanted.
-//! Equal nodes need two messages, which hold digests only. Merging is idempotent and commutative, so lost,
-//! repeated and reordered messages do no harm. Paper: §4.8.1.
+//! Two nodes reconcile their views in three messages. The initiator sends its [`ViewDigest`]. The peer
+//! responds with the state that is newer on its side ([`Delta`]) and a request for the state that it lacks
+//! ([`DeltaRequest`]). The initiator then sends the requested state. Nodes with equal views need only two
+//! messages, with no contents beyond the digest. Merging is idempotent and commutative, so lost, duplicated
+//! and reordered messages are harmless. Paper: §4.8.1.
 //!
-//! For policies the digest holds a count and a hash. If these differ, each side sends all of its policies.
+//! For policies, the digest holds a count and a hash. If these differ, each side sends all of its policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use crate::transition::{LocalProgress, NextRings, ProposeRefused, StepMark, Tran
 use crate::types::{ClusterId, Incarnation, MemberId};
 use crate::wire::DecodeError;
 
-/// Most members that a view holds.
+/// Maximum number of members in a view.
 pub const MEMBERS_MAX: usize = crate::ring::MEMBERS_MAX;
 
-/// One node's knowledge. Only [`View::update_self`] changes what it says about itself.
+/// One node's view of the cluster. Only [`View::update_self`] changes the contents of the node's own entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     cluster: ClusterId,
@@ -43,11 +43,11 @@ pub struct View {
     transition: Option<Transition>,
     log: MembershipLog,
     policies: Policies,
-    /// Not persisted: every start finds out again.
+    /// Not persisted; determined again at every start.
     history: Option<SelfHistory>,
 }
 
-/// What a view is made of, for its persisted form.
+/// The fields of a view, as decoded from its persisted form.
 #[derive(Debug)]
 pub(super) struct ViewParts {
     pub(super) cluster: ClusterId,
@@ -59,57 +59,59 @@ pub(super) struct ViewParts {
     pub(super) policies: Policies,
 }
 
-/// What a merge has changed.
+/// The result of merging a delta into a view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Whose entries are new or newer, ascending.
+    /// Members whose entries were added or updated, in ascending order.
     pub members: Vec<MemberId>,
-    /// The base ring is another, or there is news of what follows it.
+    /// The base ring or the state of the ring transition changed.
     pub ring: bool,
-    /// The log has rings that it did not have.
+    /// Rings were added to the membership log.
     pub log: bool,
     /// The names of the policies that were added, changed or removed, ascending.
     pub policies: Vec<String>,
-    /// Somebody else lives under this node's id, or has: the largest such incarnation. This node must not go on as
-    /// it is (its volume is a copy or was rolled back, or another process took its identity): it needs a new
-    /// incarnation, and its store is suspect.
+    /// The highest conflicting incarnation of this member. The local volume is a copy or was rolled back, or
+    /// another process took over the identity. The node must start a new incarnation and treat its store as
+    /// suspect.
     pub self_superseded: Option<Incarnation>,
-    /// Parts of the delta that were not taken; worth a line in the log.
+    /// Parts of the delta that were rejected, for the caller to log.
     pub refused: Vec<DeltaRefusal>,
 }
 
-/// Why a part of a delta was not taken.
+/// The reason why part of a delta was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaRefusal {
-    /// The whole delta: it belongs to another cluster.
+    /// The entire delta belongs to another cluster.
     #[error("gossip of cluster {0} refused: this node belongs to another")]
     ForeignCluster(ClusterId),
-    /// The ring: its bytes are damaged or break a rule.
+    /// The encoded ring is corrupt or invalid.
     #[error("a ring received by gossip was refused: {0}")]
     RingDamaged(DecodeError),
-    /// The ring: it belongs to another cluster.
+    /// The ring belongs to another cluster.
     #[error("a ring of cluster {0} refused: this node belongs to another")]
     RingForeign(ClusterId),
-    /// An entry is out of bounds.
+    /// A member entry exceeds a limit.
     #[error("an entry received by gossip was refused: {0}")]
     Entry(#[from] EntryError),
-    /// There is no room for another member.
+    /// The view already holds the maximum number of members.
     #[error("the entry of member {0} was refused: {MEMBERS_MAX} members are known already")]
     Full(MemberId),
-    /// A ring of the log has no members, too many, or not in order.
+    /// The member list of a ring in the log is empty, too long or unsorted.
     #[error("ring {0} of the log received by gossip was refused: its members are not as a ring has them")]
     Log(u64),
-    /// A policy breaks a bound.
+    /// A policy exceeds a limit.
     #[error("a policy received by gossip was refused: {0}")]
     Policy(#[from] PolicyEntryError),
 }
 
-/// What a member says after a start is newer than all that it has said before. So an old copy of its volume, which has fewer starts, is
-/// told of the later ones, however much it has said before it met anybody. One statement in ten seconds is usual.
+/// Entry versions reserved per process start, so that entries from a later start always sort higher. A node
+/// on an old copy of the volume thus receives them however many updates it has made, typically one in ten
+/// seconds.
 const STATEMENTS_PER_START: u64 = 1 << 20;
 
 impl View {
-    /// What a node knows that has just been told its identity; `me` must be within bounds.
+    /// Creates the view of a node that has just been assigned its identity. `me` must pass
+    /// [`MemberEntry::check`].
     pub fn new(cluster: ClusterId, me: MemberEntry, ring: Option<Arc<Ring>>) -> Self {
         let mut view = Self {
             cluster,
@@ -127,10 +129,10 @@ impl View {
         view
     }
 
-    /// Adds what this node knows of its own past: from then on a statement of `previous` or of the present life with a
-    /// larger `synced` than this node can account for is reported as [`Changes::self_superseded`].
+    /// Enables rollback detection: a gossiped entry of the `previous` or current incarnation with a higher
+    /// `synced` than the local store has is then reported as [`Changes::self_superseded`].
     ///
-    /// To be called at every start, after [`View::update_self`] has set the incarnation and `synced`.
+    /// Call this at every start, after [`View::update_self`] has set the incarnation and `synced`.
     #[must_use]
     pub fn with_history(mut self, history: SelfHistory) -> Self {
         self.history = Some(history);
@@ -141,41 +143,42 @@ impl View {
         self.cluster
     }
 
-    /// What this node says about itself.
+    /// Returns this node's own entry.
     pub fn me(&self) -> &MemberEntry {
         &self.entries[&self.me]
     }
 
-    /// All members that ever said something, this node included, ascending by id.
+    /// Returns the entries of all known members, including this node, in ascending order of ID.
     pub fn members(&self) -> impl ExactSizeIterator<Item = &MemberEntry> {
         self.entries.values()
     }
 
-    /// What a member says about itself.
+    /// Returns the latest known entry of a member.
     pub fn get(&self, member: &MemberId) -> Option<&MemberEntry> {
         self.entries.get(member)
     }
 
-    /// The base ring: the one that serves until all members read from the next.
+    /// Returns the base ring, which stays in effect until all members read from the next ring.
     pub fn ring(&self) -> Option<&Arc<Ring>> {
         self.transition.as_ref().map(Transition::base)
     }
 
-    /// The base ring and what follows it; `None` before the first ring.
+    /// Returns the base ring with its proposed successors, or `None` before the first ring.
     pub fn transition(&self) -> Option<&Transition> {
         self.transition.as_ref()
     }
 
-    /// Proposes on this node that a ring follows. To be on disk before anybody is told of it.
+    /// Proposes the next ring. The caller must persist the view before gossiping the proposal.
     ///
     /// # Errors
-    /// If the plan is stale, or this member may not; [`ProposeRefused::NoMember`] also before the first ring.
+    /// If the plan is stale or this member may not propose. Before the first ring, returns
+    /// [`ProposeRefused::NoMember`].
     pub fn propose(&mut self, ring: Arc<Ring>, dead: BTreeSet<MemberId>) -> Result<(), ProposeRefused> {
         let transition = self.transition.as_mut().ok_or(ProposeRefused::NoMember)?;
         transition.propose(ring, dead)
     }
 
-    /// Takes an administrator's word that members are gone for good; see [`Transition::declare_dead`].
+    /// Records that an administrator has declared members dead; see [`Transition::declare_dead`].
     pub fn declare_dead(&mut self, dead: &BTreeSet<MemberId>) -> bool {
         let transition = self.transition.as_mut();
         let news = transition.is_some_and(|transition| transition.declare_dead(dead));
@@ -183,12 +186,12 @@ impl View {
         news
     }
 
-    /// The mark that this member has to give next; see [`Transition::due`].
+    /// Returns the transition step that this member can confirm next; see [`Transition::due`].
     pub fn due(&self, local: LocalProgress) -> Option<StepMark> {
         self.transition.as_ref()?.due(local)
     }
 
-    /// Gives a mark. To be on disk before anybody is told of it.
+    /// Records a completed transition step. The caller must persist the mark before gossiping it.
     pub fn give(&mut self, mark: StepMark) {
         if let Some(transition) = &mut self.transition {
             transition.give(mark);
@@ -196,8 +199,8 @@ impl View {
         self.log_base();
     }
 
-    /// A member whose own store waits for nobody's word has answered this life, and what it knows has been merged. True if this
-    /// member therefore [remembers](Transition::remembers) everything again.
+    /// Records a merged gossip response from `member`, which must not be awaiting confirmation of its own
+    /// store. Returns true if the transition state is now [complete](Transition::remembers) again.
     pub fn heard_from(&mut self, member: &MemberId) -> bool {
         let Some(transition) = &mut self.transition else {
             return false;
@@ -207,45 +210,45 @@ impl View {
         !before && transition.remembers()
     }
 
-    /// Whether its word counts that another member has lost nothing: not while it has lost its own memory of what that announced.
+    /// Returns true if this node has a record of its peers' announcements, and so can confirm their stores.
     pub fn vouches(&self) -> bool {
         self.transition.as_ref().is_some_and(Transition::remembers)
     }
 
-    /// The volume is not that of the last life; see [`Transition::forget`].
+    /// Records that the volume may lack state of the previous incarnation; see [`Transition::forget`].
     pub fn forget(&mut self) {
         if let Some(transition) = &mut self.transition {
             transition.forget();
         }
     }
 
-    /// Rings that some node has accepted, oldest first, the last [`LOG_ENTRIES_MAX`](super::log::LOG_ENTRIES_MAX).
+    /// Returns the last [`LOG_ENTRIES_MAX`](super::log::LOG_ENTRIES_MAX) accepted rings, oldest first.
     pub fn log(&self) -> impl ExactSizeIterator<Item = &LogEntry> {
         self.log.entries()
     }
 
-    /// All policies with their names, ascending by name.
+    /// Returns all policies with their names, in ascending order of name.
     pub fn policies(&self) -> impl ExactSizeIterator<Item = (&str, &PolicyEntry)> {
         self.policies.iter()
     }
 
-    /// The policy of that name.
+    /// Returns the policy with the given name.
     pub fn policy(&self, name: &str) -> Option<&PolicyEntry> {
         self.policies.get(name)
     }
 
-    /// Takes a policy set on this node; false if the one known is the same or larger.
+    /// Stores a policy that was set on this node. Returns false if the known entry is equal or newer.
     ///
     /// # Errors
-    /// If the policy is out of bounds or there is no room for another.
+    /// If the policy exceeds a size limit or the maximum number of policies is reached.
     pub fn put_policy(&mut self, name: &str, policy: PolicyEntry) -> Result<bool, PolicyEntryError> {
         self.policies.put(name, policy)
     }
 
-    /// Changes what this node says about itself; the statement becomes newer than the last.
+    /// Applies `change` to this node's own entry and increments the entry's version.
     ///
-    /// The id cannot be changed. With another incarnation the lives before it are no longer compared: what they have
-    /// lost is known by then.
+    /// The member ID cannot be changed. Changing the incarnation ends rollback detection for earlier
+    /// incarnations, because any data that they lost is known by then.
     pub fn update_self(&mut self, change: impl FnOnce(&mut MemberEntry)) {
         if let Some(entry) = self.entries.get_mut(&self.me) {
             let (before, starts) = (entry.incarnation, entry.starts);
@@ -268,13 +271,13 @@ impl View {
         }
     }
 
-    /// Takes a ring that serves already, or is the cluster's first; `false` if it is not the largest known or belongs to
-    /// another cluster.
+    /// Adopts a ring that is already in effect, or is the cluster's first ring. Returns false if it is not
+    /// newer than the base ring or belongs to another cluster.
     pub fn adopt(&mut self, ring: Arc<Ring>) -> bool {
         ring.cluster_id() == self.cluster && self.hear_of_base(ring)
     }
 
-    /// True if that changed anything.
+    /// Merges a base ring. Returns true if the local base ring changed.
     fn hear_of_base(&mut self, base: Arc<Ring>) -> bool {
         let told = TransitionState {
             base,
@@ -287,7 +290,7 @@ impl View {
                 return false;
             }
         } else {
-            // A node that hears of its first ring may have had a part in others, and lost its memory of that.
+            // A node receiving its first ring may have been in earlier rings and lost that state.
             let me = self.me();
             let mut transition = Transition::new(me.member.clone(), me.incarnation, told.base, true);
             for entry in self.entries.values() {
@@ -299,7 +302,7 @@ impl View {
         true
     }
 
-    /// True if that changed anything.
+    /// Merges proposals and step marks. Returns true if the transition state changed.
     fn hear_of_followers(&mut self, followers: NextRings) -> bool {
         let Some(transition) = &mut self.transition else {
             return false;
@@ -323,7 +326,7 @@ impl View {
         base.is_some_and(|entry| self.log.insert(entry))
     }
 
-    /// What this node knows, without the contents.
+    /// Returns a digest of this view, with versions and hashes in place of the contents.
     pub fn digest(&self) -> ViewDigest {
         let digest = |entry: &MemberEntry| MemberDigest {
             member: entry.member.clone(),
@@ -341,12 +344,12 @@ impl View {
         }
     }
 
-    /// Compares another node's knowledge with this one's. A foreign digest is answered with nothing.
+    /// Returns the state that a peer's digest lacks, and a request for the state that this node lacks. A
+    /// digest from another cluster gets an empty reply.
     ///
-    /// What is known of two lives that began from the same one is told even if the other's is the larger: one
-    /// of them is that of a volume which was emptied or copied, and its node has to hear of it. A peer that
-    /// knows of another life of this member is asked for that first, and told nothing of this one, which
-    /// would make it forget the other.
+    /// If a member has two incarnations of one generation, the local entry is sent even if it sorts lower:
+    /// one of the two runs on a wiped or copied volume and must find out. If the peer knows a conflicting
+    /// incarnation of this member, the reply requests it and omits this node's entry, which would replace it.
     pub fn answer(&self, digest: &ViewDigest) -> DigestReply {
         let mut delta = self.empty_delta();
         let mut wanted = DeltaRequest::default();
@@ -398,14 +401,15 @@ impl View {
             delta.policies = self.all_policies();
         }
         if let Some(claim) = &digest.claim {
-            // First, so that it is sent; what is cut off comes with the next round.
+            // Insert these first so that they survive truncation. Truncated entries are sent in the next
+            // round.
             delta.members.splice(0..0, self.contradicts(claim).cloned());
             delta.members.truncate(DELTA_ENTRIES_MAX);
         }
         DigestReply { delta, wanted }
     }
 
-    /// The contents that another node asked for.
+    /// Returns the state that a peer has requested.
     pub fn delta_for(&self, wanted: &DeltaRequest) -> Delta {
         let mut delta = self.empty_delta();
         let known = wanted
@@ -424,19 +428,20 @@ impl View {
         delta
     }
 
-    /// Takes what is newer. Nothing in a delta changes what this node says about itself, except that its version is
-    /// raised above one that is already out, so that the next change is heard.
+    /// Merges the newer parts of a delta. A delta never changes this node's own entry, except to raise its
+    /// version above one that is already in circulation, so that peers accept the next update.
     pub fn merge(&mut self, delta: Delta) -> Changes {
         let mut changes = Changes::default();
         if delta.cluster != self.cluster {
             changes.refused.push(DeltaRefusal::ForeignCluster(delta.cluster));
             return changes;
         }
-        // The ring goes first: its members are those for whom room is made.
+        // Merge the ring first, because its members have priority when the view is full.
         if let Some(bytes) = delta.ring {
             match self.check_ring(bytes) {
                 Ok(ring) => {
-                    // The sender has accepted it, so it belongs to the log also if it comes too late to be used.
+                    // The sender has accepted this ring, so it belongs in the log even if it is already
+                    // outdated.
                     changes.log |= self.log.insert(LogEntry::from(&ring));
                     changes.ring |= self.hear_of_base(Arc::new(ring));
                 }
@@ -454,7 +459,7 @@ impl View {
                 self.hear_of(entry, &mut changes);
             }
         }
-        // Marks go last: they count for the lives that the entries tell of.
+        // Merge step marks last, because their validity depends on the incarnations in the entries.
         if let Some(bytes) = delta.followers {
             match NextRings::decode(bytes, self.cluster) {
                 Ok(followers) => changes.ring |= self.hear_of_followers(followers),
@@ -466,15 +471,16 @@ impl View {
         changes
     }
 
-    /// The persisted form, with a format version and a checksum.
+    /// Encodes the view for storage, with a format version and a checksum.
     pub fn encode(&self) -> Bytes {
         codec::encode(self)
     }
 
-    /// Reads what [`View::encode`] wrote. The node then says what is new about itself by [`View::update_self`].
+    /// Decodes the output of [`View::encode`]. The caller then refreshes its entry with
+    /// [`View::update_self`].
     ///
     /// # Errors
-    /// If the bytes are damaged or of an unknown format.
+    /// If the bytes are corrupt or have an unknown format version.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         codec::decode(bytes)
     }
@@ -515,7 +521,7 @@ impl View {
             .collect()
     }
 
-    /// How far this node can account for its own lives; nothing before it knows its past.
+    /// Returns the store's synced sequence numbers by incarnation, or `None` before the history is set.
     fn claim(&self) -> Option<Claim> {
         let history = self.history.as_ref()?;
         let me = self.me();
@@ -533,8 +539,8 @@ impl View {
         })
     }
 
-    /// Statements of the claim's sender, from a life that it names, of more than it can account for, or from one that it
-    /// should know of and does not.
+    /// Returns the sender's known entries that contradict its claim: those with a higher `synced` than
+    /// claimed, and those of an incarnation that the sender should know but does not list.
     fn contradicts<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a MemberEntry> {
         let present = self.entries.get(&claim.member).into_iter();
         let known = present.chain(self.displaced.of(&claim.member));
@@ -542,8 +548,9 @@ impl View {
             let lives = || claim.lives.iter().take(LIVES_MAX);
             let less =
                 lives().any(|life| life.incarnation == entry.incarnation && life.synced < entry.synced);
-            // A life that it does not know of, no older than one that it claims: its volume was emptied. Random ids do
-            // not order lives of one generation, so that its newer statement proves nothing.
+            // An unlisted incarnation that is no older than a listed one means that the sender's volume was
+            // wiped. Random IDs do not order the incarnations of one generation, so an entry that sorts
+            // higher proves nothing.
             let unknown = lives().all(|life| life.incarnation.id != entry.incarnation.id)
                 && lives().any(|life| life.incarnation.generation <= entry.incarnation.generation);
             less || unknown
@@ -567,9 +574,9 @@ impl View {
             .map_or(0, |transition| transition.followers().hash())
     }
 
-    /// Adds the base ring and what follows it, and before all entries the lives that rival a present one: a
-    /// node that gets a ring begins to serve, and so does any node that gets it from there. Had one of them
-    /// another life, it must hear of that first.
+    /// Adds the base ring and the transition state, and prepends displaced entries that conflict with a
+    /// current incarnation. A node starts serving as soon as it receives a ring, even indirectly, so it must
+    /// first learn of any conflicting incarnation of itself.
     fn add_ring(&self, delta: &mut Delta) {
         delta.ring = self.ring().map(|ring| ring.encode());
         let followers = self.transition.as_ref().map(Transition::followers);
@@ -612,8 +619,9 @@ impl View {
     fn hear_of(&mut self, entry: MemberEntry, changes: &mut Changes) {
         let known = self.entries.get(&entry.member).map(MemberEntry::order);
         if let Some(known) = known.filter(|known| *known >= entry.order()) {
-            // Of two lives that began from the same one the other may be the true one: its node has to hear of it, also
-            // from those who met the false one first.
+            // Of two incarnations of the same generation, the one that sorts lower may be the genuine one.
+            // Keep its entry, so that the member can learn of the conflict even from peers that saw the other
+            // incarnation first.
             if rivals(known.0, entry.incarnation) {
                 self.displaced.keep(entry);
             }
@@ -628,7 +636,7 @@ impl View {
         if known.is_none_or(|known| known.0 != incarnation)
             && let Some(transition) = &mut self.transition
         {
-            // Marks of the life before count no more, those of this one do: they may be what was waited for.
+            // Marks of the new incarnation now count instead, which may unblock the transition.
             changes.ring |= transition.next().is_some();
             transition.lives(&entry.member, incarnation);
         }
@@ -645,9 +653,9 @@ impl View {
         };
         let (mine, theirs) = (me.incarnation, entry.incarnation);
         let another_life = is_another_life(mine, theirs);
-        // The same life has been started more often than this volume remembers: an older copy of it runs here.
+        // The incarnation was started more often than the volume records, so the volume is an old copy.
         let later_start = theirs.id == mine.id && entry.starts > me.starts;
-        // A life that this volume remembers has synced more than is found here.
+        // An incarnation that this volume knows has announced more synced data than the store has.
         let rolled_back = self.history.as_ref().is_some_and(|history| {
             let before = history.previous == Some(theirs) && entry.synced > history.recovered;
             before
@@ -662,7 +670,7 @@ impl View {
         }
     }
 
-    /// A member of the ring displaces one that is not in it; others find room only below the bound.
+    /// Returns true if an entry of `member` fits. In a full view, a ring member evicts a non-member.
     fn make_room(&mut self, member: &MemberId) -> bool {
         if self.entries.len() < MEMBERS_MAX {
             return true;

@@ -1,4 +1,5 @@
-//! The state machine of one round of removals. The first primary of the partition runs it.
+//! The coordinator's state machine for one round of tombstone garbage collection. It runs on the partition's
+//! first primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,22 +9,24 @@ use super::{Opinion, ROUND_KEYS_MAX, ReapProposal, ReapRefusal, ReapTarget, Roun
 use crate::transition::Layouts;
 use crate::types::{MemberId, PartitionId};
 
-/// The members that a round asks.
+/// The participants in a round.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapParties {
-    /// The member that runs the round: one of the primaries. It is asked like the others, locally.
+    /// The coordinator, which is one of the primaries. It handles the same requests as the others, locally.
     pub me: MemberId,
     /// All N primaries of the partition.
     pub primaries: Vec<MemberId>,
-    /// Every member of the ring, and every other one that is not declared dead, up or down.
+    /// Every member of the ring, and every other member that is not declared dead, whether it is up or down.
     pub members: Vec<MemberId>,
-    /// Fault hook: asks nobody whether it is clear. Never set outside tests: overwritten values may come back.
+    /// Fault injection: skips the `Clear` phase. Never set this outside tests, because overwritten values may
+    /// reappear.
     pub force: bool,
 }
 
 impl ReapParties {
-    /// Every member is asked, since it may keep hints or copies from earlier rings. One that has left is not: nobody takes
-    /// data from it any more.
+    /// Returns the participants for a partition. All members take part, because any of them may have hints or
+    /// stray copies from earlier rings. Members that have left do not, because their data is no longer
+    /// accepted.
     pub fn of(layouts: &Layouts, partition: PartitionId, me: &MemberId) -> Self {
         let members = layouts.base().ring().members();
         let primaries = layouts.base().primaries(partition).iter();
@@ -38,86 +41,89 @@ impl ReapParties {
     }
 }
 
-/// What happens in a round. A call that failed, or whose answer is damaged, is an empty answer.
+/// An input to the state machine. Report a failed call or an invalid response as an empty response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReapEvent {
     /// The first event.
     Start,
-    /// A primary's answer to `Agree`, by position.
+    /// A primary's response to `Agree`.
     Agreed {
         member: MemberId,
-        /// What it says of each key.
+        /// The primary's vote on each key, by position.
         opinions: BTreeMap<Bytes, Opinion>,
     },
-    /// A member's answer to `Clear`.
+    /// A member's response to `Clear`.
     Cleared {
         member: MemberId,
-        /// `Err(Silent)` if there was none.
+        /// `Err(Silent)` if the member did not respond.
         result: Result<(), ReapRefusal>,
     },
-    /// A primary's answer to `Prepare`, by position; its marks are synced.
+    /// A primary's response to `Prepare`, sent after it has synced its marks.
     Prepared {
         member: MemberId,
-        /// What it says of each key.
+        /// The primary's vote on each key, by position.
         opinions: BTreeMap<Bytes, Opinion>,
     },
-    /// A primary has committed.
+    /// A primary's response to `Commit`.
     Committed {
         member: MemberId,
-        /// The keys that it has brought to their target.
+        /// The keys that the primary has removed or truncated.
         positions: BTreeSet<Bytes>,
     },
-    /// The round has taken too long: members that have not answered will not.
+    /// The round has timed out, and outstanding responses are no longer expected.
     DeadlineReached,
 }
 
-/// What the caller must do for a round.
+/// An action that the caller must perform for a round.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ReapEffect {
-    /// Ask a primary for its opinion: [`agree`](super::agree).
+    /// Request a primary's vote; see [`agree`](super::agree).
     Agree {
         member: MemberId,
         proposals: Vec<ReapProposal>,
     },
-    /// Ask a member whether it is clear: [`clear`](super::clear).
+    /// Check that a member has no hints or stray copies for the partition; see [`clear`](super::clear).
     Clear { member: MemberId },
-    /// Ask a primary to mark: [`prepare`](super::prepare).
+    /// Request that a primary mark the records; see [`prepare`](super::prepare).
     Prepare {
         member: MemberId,
         proposals: Vec<ReapProposal>,
     },
-    /// Ask a primary to remove what it has marked: [`commit`](super::commit). For truncation the caller adds the states.
+    /// Request that a primary remove the marked records; see [`commit`](super::commit). For truncation, the
+    /// caller attaches the truncated states.
     Commit {
         member: MemberId,
         proposals: Vec<ReapProposal>,
     },
-    /// The round is over. Comes exactly once.
+    /// The round has ended. Emitted exactly once.
     Done(ReapReport),
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReapReport {
-    /// Keys that are at their target on all N primaries.
+    /// Number of keys that are at their target on all N primaries.
     pub removed: u64,
-    /// Keys that all had prepared and that some have not committed, as far as is known: a later round finishes them.
+    /// Number of keys that all primaries prepared but not all are known to have committed. A later round
+    /// completes them.
     pub unfinished: u64,
-    /// Keys that were stopped, by the reason that was heard first.
+    /// Number of vetoed keys, by the first reason received for each.
     pub refused: BTreeMap<ReapRefusal, u64>,
-    /// The first member that was not clear, which stopped the whole round.
+    /// The first member that failed the `Clear` phase, which aborted the whole round.
     pub not_clear: Option<(MemberId, ReapRefusal)>,
 }
 
-/// One round: asks, compares, and goes on to the next question only when all have answered well.
+/// The state machine of one garbage collection round. It advances to the next phase only when all
+/// participants have responded, and only with the keys that none has vetoed.
 ///
-/// Answers of members that were not asked, or were heard already, and of earlier questions are ignored; so the
-/// machine may be fed with whatever arrives.
+/// Unsolicited responses, duplicates and responses to earlier phases are ignored, so the caller may pass in
+/// every response that arrives.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapCoordinator {
     round: Round,
     parties: ReapParties,
     keys: BTreeMap<Bytes, ReapingKey>,
     phase: ReapPhase,
-    /// The members that were asked and have not answered.
+    /// The members whose responses are outstanding in the current phase.
     waiting: BTreeSet<MemberId>,
     report: ReapReport,
 }
@@ -138,12 +144,13 @@ struct ReapingKey {
     proposal: ReapProposal,
     /// Primaries that are at the target already.
     at_target: BTreeSet<MemberId>,
-    /// Some primary has a standing mark for it, from before this round.
+    /// True if any primary has a valid mark for the key from an earlier round.
     marked: bool,
 }
 
 impl ReapCoordinator {
-    /// A round over at most [`ROUND_KEYS_MAX`] keys of one partition; more are left for the next one.
+    /// Creates a round for at most [`ROUND_KEYS_MAX`] keys of one partition. Excess proposals are left for a
+    /// later round.
     pub fn new(round: Round, parties: ReapParties, proposals: Vec<ReapProposal>) -> Self {
         let keys = proposals.into_iter().take(ROUND_KEYS_MAX).map(|proposal| {
             let key = ReapingKey {
@@ -163,17 +170,17 @@ impl ReapCoordinator {
         }
     }
 
-    /// The round that every question names.
+    /// Returns the round that every request must carry.
     pub fn round(&self) -> Round {
         self.round
     }
 
-    /// True once `Done` is out.
+    /// Returns true once `Done` has been emitted.
     pub fn finished(&self) -> bool {
         self.phase == ReapPhase::Done
     }
 
-    /// Takes an event, returns what is to be done.
+    /// Processes an event and returns the actions that the caller must perform.
     pub fn step(&mut self, event: ReapEvent) -> Vec<ReapEffect> {
         match (event, self.phase) {
             (ReapEvent::Start, ReapPhase::New) => {
@@ -228,7 +235,8 @@ impl ReapCoordinator {
             |key| match (opinion_of(opinions, key), key.at_target.contains(member)) {
                 (Opinion::Holds { .. }, false) | (Opinion::AtTarget, true) => Ok(()),
                 (Opinion::Refuses(refusal), _) => Err(refusal),
-                // Its record has come or gone since `Agree`: another round is at work, or something arrived.
+                // The record has appeared or disappeared since `Agree`, because of a concurrent round or an
+                // arriving merge.
                 _ => Err(ReapRefusal::Differs),
             },
         );
@@ -241,7 +249,7 @@ impl ReapCoordinator {
         self.report.unfinished += (before - self.keys.len()) as u64;
     }
 
-    /// Keeps the keys for which `judge` is content, counts the others.
+    /// Retains the keys for which `judge` returns `Ok`, and counts the others as refused.
     fn keep(&mut self, mut judge: impl FnMut(&mut ReapingKey) -> Result<(), ReapRefusal>) {
         let refused = &mut self.report.refused;
         self.keys.retain(|_, key| match judge(key) {
@@ -253,7 +261,7 @@ impl ReapCoordinator {
         });
     }
 
-    /// Puts the next question once all have answered this one.
+    /// Starts the next phase once all responses for the current phase have arrived.
     fn go_on(&mut self) -> Vec<ReapEffect> {
         if self.keys.is_empty() {
             return self.finish();
@@ -263,7 +271,7 @@ impl ReapCoordinator {
         }
         match self.phase {
             ReapPhase::Agreeing => {
-                // See "Why it ends" in the module's documentation.
+                // See "Liveness" in the documentation of the parent module.
                 self.keep(|key| {
                     let is_agreed =
                         key.proposal.target == ReapTarget::Absent || key.marked || key.at_target.is_empty();
@@ -293,13 +301,13 @@ impl ReapCoordinator {
         let questions = self.questions();
         self.waiting = questions.keys().cloned().collect();
         if questions.is_empty() {
-            // No primary is left to commit: those of this phase are at the target already.
+            // Nothing to commit in this phase: its primaries are already at the target.
             return self.go_on();
         }
         questions.into_values().collect()
     }
 
-    /// Whom the phase asks what. Each member once.
+    /// Returns the requests of the current phase, at most one per member.
     fn questions(&self) -> BTreeMap<MemberId, ReapEffect> {
         let all = || self.keys.values().map(|key| key.proposal.clone()).collect();
         let ReapParties {
@@ -334,14 +342,14 @@ impl ReapCoordinator {
             .collect()
     }
 
-    /// What a primary has to commit, if it is not at the target with all keys already.
+    /// Returns the `Commit` request for a primary, or `None` if all its keys are already at the target.
     fn commit_of(&self, member: MemberId) -> Option<ReapEffect> {
         let open = self.keys.values().filter(|key| !key.at_target.contains(&member));
         let proposals: Vec<ReapProposal> = open.map(|key| key.proposal.clone()).collect();
         (!proposals.is_empty()).then_some(ReapEffect::Commit { member, proposals })
     }
 
-    /// Some will not answer any more.
+    /// Ends the round after a timeout.
     fn give_up(&mut self) -> Vec<ReapEffect> {
         match self.phase {
             ReapPhase::CommittingOthers | ReapPhase::CommittingSelf => {
@@ -358,7 +366,7 @@ impl ReapCoordinator {
         }
     }
 
-    /// Ends the round for all keys that are left.
+    /// Ends the round and counts all remaining keys as refused.
     fn stop(&mut self, refusal: ReapRefusal) -> Vec<ReapEffect> {
         self.keep(|_| Err(refusal));
         self.finish()

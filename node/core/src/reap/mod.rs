@@ -1,84 +1,91 @@
-//! Two-phase removal of records that are only tombstones (reaping), and of a record's memory of writers that
-//! no longer exist (truncation). Paper: §4.4 truncates clocks by count alone and says nothing of tombstones.
-//! Both can bring overwritten values back there; neither can here.
+//! Tombstone garbage collection (*reaping*) and version vector pruning (*truncation*), as a two-phase
+//! protocol. Reaping removes records that contain only tombstones. Truncation removes the entries of actors
+//! that no longer exist from a record's version vector.
+//!
+//! Paper: §4.4 truncates vector clocks by count alone and does not cover tombstones. There, both operations
+//! can resurrect overwritten values; here, neither can.
 //!
 //! ```text
-//!             first primary of the partition                       asked
-//!   Start ─▶ Agree   same digest, quiet for the grace?             all N primaries
+//!             run by the partition's first primary                  sent to
+//!   Start ─▶ Agree   same digest, quiet for the grace period?      all N primaries
 //!         ─▶ Clear   no hint, no stray copy?                       every member that is not declared dead
-//!         ─▶ Prepare same digest, quiet *still*? then a mark       all N primaries
-//!         ─▶ Commit  if mark and digest are unchanged: remove      N-1 primaries, and itself last
+//!         ─▶ Prepare same digest, *still* quiet? then mark it      all N primaries
+//!         ─▶ Commit  if mark and digest are unchanged: remove      N-1 primaries, then the coordinator
 //! ```
-//! Every member answers from its own knowledge. A missing answer, or one "no", stops the removal of the key
-//! (for `Clear`, the whole round), with nothing changed but marks. Nothing is ever removed by time alone.
+//! Every member responds from its local state. A missing response or a single refusal aborts the removal of
+//! the key (for `Clear`, the whole round), and leaves nothing changed except marks. Elapsed time alone never
+//! removes anything.
 //!
-//! # Why nothing comes back
-//! Let S be the state that is removed. A *danger* is a state, anywhere, in which a write that S has seen is
-//! live although it is not live in S: a value v without the tombstone that supersedes it. The claim is:
-//! **when all N primaries have prepared, no danger is left anywhere**. Merging states that are no dangers
-//! gives no danger, and new writes have new names. So no danger appears later either. From then on it does
-//! not matter who removes S, when, and how many do.
+//! # Safety: deleted values never reappear
+//! Let S be the state that is removed. A *dangerous* state is any state, anywhere, in which a write that S
+//! has seen is live although it is not live in S: a value v without the tombstone that supersedes it. The
+//! claim is that **once all N primaries have prepared, no dangerous state exists anywhere**. Merging harmless
+//! states yields a harmless state, and new writes have new dots, so no dangerous state can appear later
+//! either. From then on it does not matter which replicas remove S, or when.
 //!
-//! The argument rests on two rules that the caller keeps:
+//! The argument relies on two rules that the caller must enforce:
 //!
-//! - *Message life*: what an operation sends is merged within `life` after the operation began, or never.
-//!   This includes delays of the network and short pauses of the process. `grace >= life`.
-//! - *Quiet* time of a record counts from the last merge that **arrived** for it, whether or not it changed
-//!   anything ([`QuietTable`]). If the process started or stood still later than that, it counts from then.
+//! - *Message lifetime*: a message is merged within `life` of the start of the operation that sent it, or
+//!   never. This includes network delays and short process pauses. `grace >= life`.
+//! - A record's *quiet* time counts from the last merge that **arrived** for it, whether or not that merge
+//!   changed anything ([`QuietTable`]). If the process started or was paused after that, it counts from then.
 //!
 //! Let p be the time of the last `Prepare`. Every primary then has S or no record, and has been in that state
-//! since p - grace. All `Clear` answers were given before the first `Prepare`. What could still carry v?
+//! since p - grace. All `Clear` responses were sent before the first `Prepare`. These are the possible
+//! carriers of v:
 //!
-//! - *A write or its retry to another fallback* that began before p - life: its messages have expired. If it
-//!   began later, its dot is not in S, or a primary would have changed since. So it is a new write and no
-//!   danger. The same holds for hints that a member accepts after its `Clear`.
-//! - *A hint, its delivery, or a second delivery that overtook the first*: at `Clear` the hint is gone, so
+//! - *A write, or its retry to another fallback node.* If it started before p - life, its messages have
+//!   expired. If it started later, its dot is not in S, or a primary would have changed since. So it is a new
+//!   write and harmless. The same holds for hints that a member accepts after its `Clear`.
+//! - *A hint, its delivery, or a second delivery that overtook the first.* At `Clear` the hint is gone, so
 //!   its owner has acknowledged it. That merge arrived before p - grace, since the owner was quiet at its
-//!   `Prepare`. The first delivery began even earlier and has expired. This is why `Prepare` checks quiet
-//!   again, and why a merge that changes nothing counts.
-//! - *A stray copy of a former owner*: the same argument. It is erased only after every owner has
-//!   acknowledged it durably.
-//! - *A read repair*: its read began after p - life, or the repair has expired. So it holds the answer of a
-//!   primary, which is S, more, or nothing. It may bring S itself back: that is a tombstone, no danger, and is reaped
-//!   again.
-//! - *A push of anti-entropy*: it comes from a primary, so the same argument holds.
-//! - *A primary that fell behind S*: a crash cannot cause this. The mark is synced, and its sync included
-//!   everything written before, S too. A primary that lost its disk lost everything. It is then suspect: it
-//!   refuses `Agree` and `Prepare`, is no source and pushes nothing. It may lose its disk after `Agree` and
-//!   accept a hint with v before the holder answers `Clear`. Then `Prepare` finds another digest, or a
-//!   suspect store. This is why S is compared again after `Clear`.
-//! - *A member that is down with a hint or a copy*: it does not answer, so nothing is removed, however long
-//!   it takes. If it is declared dead, its requests are refused forever. An old volume is a suspect store.
-//! - *A ring change*: all answers are given under the round's epoch, with no transition. A later owner gets
-//!   its data from primaries and hints of this epoch, and none of these is a danger.
+//!   `Prepare`. The first delivery started even earlier and has expired. This is why `Prepare` checks the
+//!   quiet time again, and why a merge that changes nothing counts.
+//! - *A stray copy on a former owner.* The same argument applies, because a stray copy is erased only after
+//!   every owner has durably acknowledged it.
+//! - *A read repair.* Either its read started after p - life, or the repair has expired. So it carries a
+//!   primary's response, which is S, a newer state, or nothing. It may restore S itself, which is a harmless
+//!   tombstone and is collected again.
+//! - *An anti-entropy push.* It comes from a primary, so the same argument applies.
+//! - *A primary that fell behind S.* A crash cannot cause this, because the mark is synced, and that sync
+//!   covers all earlier writes, including S. A primary that lost its disk has lost everything and is suspect:
+//!   it rejects `Agree` and `Prepare`, is not a source, and pushes nothing. It may lose its disk after
+//!   `Agree` and accept a hint with v before the hint's holder responds to `Clear`. `Prepare` then finds a
+//!   different digest or a suspect store. This is why S is compared again after `Clear`.
+//! - *A member that is down and has a hint or a stray copy.* It does not respond, so nothing is removed,
+//!   however long it stays down. If it is declared dead, its requests are rejected permanently. An old volume
+//!   is a suspect store.
+//! - *A ring transition.* All responses are sent under the round's ring epoch, with no transition in
+//!   progress. A later owner gets its data from the primaries and hints of this epoch, none of which is
+//!   dangerous.
 //!
-//! # Why it ends
-//! Marked records take no part in exchanges, and read repair does not spread them. So a primary that has
-//! removed S and one that has it marked do not undo each other's work. (Recovery and handoff copy marked
-//! records all the same, see [`visible_to_exchange`]: that may bring S back, but never v.)
+//! # Liveness: collection terminates
+//! Marked records are excluded from anti-entropy, and read repair does not spread them. So a primary that has
+//! removed S and a primary that has marked it do not undo each other's work. (Recovery and handoff do copy
+//! marked records; see [`visible_to_exchange`]. That may restore S, but never v.)
 //!
-//! *A primary without the record agrees to its deletion.* It holds no danger, and any arrival would have
-//! created the record. So the collector does not wait for anti-entropy to copy garbage to primaries that
-//! missed it, or that a bucket with a smaller N never writes to.
+//! *A primary without the record agrees to its removal.* It holds no dangerous state, and any arriving merge
+//! would have created the record. So the collector does not wait for anti-entropy to copy garbage to
+//! primaries that missed it, or that a bucket with a smaller N never writes to.
 //!
-//! A round that fails halfway leaves some primaries at the target and some marked, and the next round finishes
-//! it. For truncation, a primary that is already at the target agrees only if some primary has a standing mark
-//! for this digest and target, which shows that an earlier round reached `Prepare`. The primary that runs the
-//! round changes its own record last, so its next scan finds the key again if another primary failed.
+//! A round that fails halfway leaves some primaries at the target and some marked, and the next round
+//! completes it. For truncation, a primary that is already at the target agrees only if some primary has a
+//! valid mark for this digest and target, which proves that an earlier round reached `Prepare`. The
+//! coordinator changes its own record last, so its next scan finds the key again if another primary failed.
 //!
-//! Any merge that arrives for a record clears its mark. A late `Commit` then finds no mark, or another
-//! round's. Marks of other epochs and old marks are dropped ([`ReapMark::is_stale`]). That is always safe: S
-//! takes part in exchanges again and spreads, and a later round starts over.
+//! Any merge that arrives for a record clears its mark. A late `Commit` then finds no mark, or the mark of
+//! another round. Old marks and marks of other epochs are dropped ([`ReapMark::is_stale`]). That is always
+//! safe: S takes part in anti-entropy again and spreads, and a later round starts over.
 //!
 //! A member reports a new ring as `known` only when none of its records is marked
-//! ([`LocalProgress::unmarked`](crate::transition::LocalProgress::unmarked)). Otherwise a new holder would not get the marked
-//! records, and the old copies are erased afterwards.
+//! ([`LocalProgress::unmarked`](crate::transition::LocalProgress::unmarked)). Otherwise a new replica would
+//! not receive the marked records before the old copies are erased.
 //!
-//! # A key created again
-//! Removing a record also removes the node's own epoch entry for it, in the same batch. The next write there
-//! has a new actor, which no old state knows, so no old state supersedes it. This does not depend on the
-//! questions above, and holds also when they are skipped (`force`, tests only): then v may come back as a
-//! sibling, and the new value stays.
+//! # Recreating a key
+//! Removing a record also removes the node's own epoch entry for it, in the same batch. The next write of the
+//! key on that node has a new actor, which no old state has seen, so no old state supersedes it. This does
+//! not depend on the checks above, and also holds when they are skipped (`force`, tests only): v may then
+//! reappear as a sibling, but the new value survives.
 
 use bytes::Bytes;
 
@@ -99,34 +106,35 @@ pub use replica::{
 
 const MARK_FORMAT_VERSION: u8 = 1;
 
-/// A mark whose record has been quiet for this many grace periods was left behind: its round has ended long
-/// ago.
+/// A mark is considered abandoned once its record has been quiet for this many grace periods, because its
+/// round must have ended long ago.
 const MARK_GRACES: u64 = 4;
 
-/// Most keys of one round, so that its messages and its locks stay short.
+/// Maximum number of keys in one round, which keeps messages small and lock times short.
 pub const ROUND_KEYS_MAX: usize = 256;
 
 /// One attempt to remove a batch of keys of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Round {
-    /// The ring under which everybody is asked.
+    /// The ring epoch that all participants must be using.
     pub epoch: u64,
-    /// 64 random bits: never the same twice.
+    /// A unique ID of 64 random bits.
     pub id: u64,
 }
 
-/// What a record becomes.
+/// The state that a round brings a record to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ReapTarget {
-    /// Removed, with the node's own epoch entry. Only for a state that is
+    /// The record is removed, along with the node's own epoch entry. Valid only for a state that contains
     /// nothing but tombstones and expired values.
     Absent,
-    /// Replaced by the truncated state with this digest, whose siblings are the same. The caller sends that
-    /// state along with `Commit`.
+    /// The record is replaced by the truncated state with this digest, which has the same siblings. The
+    /// caller sends that state with `Commit`.
     Truncated(u64),
 }
 
-/// What may go of a record: all of it, or a part of its history; then also what is left.
+/// Returns the target for a record that can be removed or truncated, or `None` if neither is possible. For
+/// truncation, also returns the truncated state.
 pub fn removable(
     state: &KeyState,
     wall_ms: u64,
@@ -165,73 +173,74 @@ fn last_write_ms(state: &KeyState) -> u64 {
     written_ms.max().unwrap_or(0)
 }
 
-/// One key of a round.
+/// The proposed removal or truncation of one key in a round.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapProposal {
     /// The record's data key.
     pub position: Bytes,
     /// Digest of the state that all primaries must hold.
     pub digest: u64,
-    /// What is to be made of it.
+    /// The state to bring the record to.
     pub target: ReapTarget,
 }
 
-/// A primary's durable promise that it holds a state which may go. Stored beside the record, synced before it is
-/// spoken of, and removed in the same batch as any merge that arrives for the record.
+/// A primary's durable record that it has prepared a key for removal or truncation. The mark is stored next
+/// to the record and synced before the primary responds. Any merge that arrives for the record removes the
+/// mark in the same batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReapMark {
-    /// The only round that may commit it.
+    /// The only round that may commit this mark.
     pub round: Round,
-    /// The state that was marked.
+    /// Digest of the marked state.
     pub digest: u64,
     pub target: ReapTarget,
 }
 
-/// How a primary stands to a proposal.
+/// A primary's vote on a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Opinion {
-    /// It holds the state, quiet for the grace.
+    /// The primary has the proposed state, and the record has been quiet for the grace period.
     Holds {
-        /// With a standing mark for the same digest and target, from this or an earlier round.
+        /// The primary has a valid mark for the same digest and target, from this or an earlier round.
         marked: bool,
     },
-    /// It is at the target already, quiet for the grace.
+    /// The record is already at the target and has been quiet for the grace period.
     AtTarget,
-    /// It stops the key.
+    /// The primary vetoes the proposal.
     Refuses(ReapRefusal),
 }
 
-/// Why a replica stops a removal. Nothing is wrong: a later round asks again.
+/// The reason why a member vetoes a removal. This is not a failure: a later round tries again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
 pub enum ReapRefusal {
-    /// It uses another ring.
+    /// The member uses a different ring epoch.
     #[error("the replica uses another ring epoch; the round begins anew when they agree")]
     OtherEpoch,
-    /// A ring change is under way.
+    /// A ring transition is in progress.
     #[error("a ring change is under way; nothing is removed until it ends")]
     Transition,
-    /// Its store is suspect: it does not know what it has forgotten.
+    /// The member's store is suspect, so it may have lost writes to the key.
     #[error("the replica's store is suspect; nothing is removed until it is whole")]
     Suspect,
-    /// It holds another state.
+    /// The replica has a different state.
     #[error("the replica holds another state; anti-entropy has to make them equal first")]
     Differs,
-    /// Something arrived for the record within the grace.
+    /// A write or merge arrived for the record within the grace period.
     #[error("the record was written to within the grace; it is asked again later")]
     NotQuiet,
-    /// It holds a hint or a stray copy for the partition.
+    /// The member has a hint or a stray copy for the partition.
     #[error("the member holds data for the partition that its owners may lack; it has to be delivered first")]
     NotClear,
-    /// The mark is gone or is another round's.
+    /// The mark is missing or belongs to another round.
     #[error("the mark of this round is gone; a later round begins anew")]
     NotMarked,
-    /// No answer, or a damaged one.
+    /// The member sent no response, or an invalid one.
     #[error("no answer; nothing is removed without one")]
     Silent,
 }
 
 impl ReapMark {
-    /// The mark as it is stored.
+    /// Encodes the mark for storage.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(48);
         seal_frame(&mut out, MARK_FORMAT_VERSION, |out| {
@@ -249,10 +258,10 @@ impl ReapMark {
         out.into()
     }
 
-    /// Reads a stored mark.
+    /// Decodes a stored mark.
     ///
     /// # Errors
-    /// If the bytes are not exactly what [`encode`](Self::encode) writes.
+    /// If the bytes are not exactly the output of [`encode`](Self::encode).
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(open_frame(bytes, MARK_FORMAT_VERSION)?);
         let round = Round {
@@ -273,9 +282,9 @@ impl ReapMark {
         })
     }
 
-    /// True if the mark no longer stands and is to be dropped, by which the record joins the exchanges again:
-    /// another ring is to follow, whose new holders must be given the record; it is another ring's; or it was
-    /// left behind by a round that died. `quiet_ms` is the [replica's](ReapReplica::quiet_ms).
+    /// Returns true if the mark must be dropped, which returns the record to anti-entropy. A mark is stale if
+    /// a ring transition is in progress (the new replicas must receive the record), if it belongs to another
+    /// ring epoch, or if its round was abandoned. `quiet_ms` is [`ReapReplica::quiet_ms`].
     pub fn is_stale(&self, standing: NodeCondition, quiet_ms: u64, grace_ms: u64) -> bool {
         let left_behind = quiet_ms > grace_ms.saturating_mul(MARK_GRACES);
         standing.transition || self.round.epoch != standing.epoch || left_behind

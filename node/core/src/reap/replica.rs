@@ -1,54 +1,59 @@
-//! What one member answers in a round of removals, and what it removes. The caller reads the record and
-//! passes it in. It may change the record only if that is still the same.
+//! The participant's side of a garbage collection round. The caller reads the record and passes it in, and
+//! may apply a change only if the record has not changed since that read.
 
 use super::{Opinion, ReapMark, ReapProposal, ReapRefusal, ReapTarget, Round};
 
-/// How the whole node stands when it is asked.
+/// The node-wide state at the time of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeCondition {
-    /// Epoch of the ring it uses.
+    /// Epoch of the ring that the node uses.
     pub epoch: u64,
-    /// A ring change is under way.
+    /// A ring transition is in progress.
     pub transition: bool,
-    /// Its store is suspect: emptied, rolled back or repaired, and not whole again.
+    /// The store is suspect: it was wiped, rolled back or repaired, and has not fully recovered.
     pub suspect: bool,
 }
 
-/// What a member keeps of a partition on behalf of others.
+/// The data that a member stores for a partition on behalf of other members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Holdings {
-    /// Hints for one of its keys, for any owner.
+    /// The member has hints for keys of the partition, for any owner.
     pub hints: bool,
-    /// Records of it, while not one of its primaries.
+    /// The member has records of the partition without being one of its primaries.
     pub strays: bool,
 }
 
-/// A record on a primary that is asked about it.
+/// A primary's local state for one key of a round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReapReplica {
-    /// Digest of the state; `None`: there is no record. (A read error is neither: then no answer is given.)
+    /// Digest of the record's state, or `None` if there is no record. After a read error the caller must not
+    /// vote at all.
     pub digest: Option<u64>,
-    /// By this node's own clock and judgement the state is nothing but tombstones and expired values.
+    /// The state contains only tombstones and values that have expired by this node's clock.
     pub reapable: bool,
-    /// The mark stored beside it, stale ones left out.
+    /// The record's mark, unless it is stale.
     pub mark: Option<ReapMark>,
-    /// Monotonic milliseconds since a merge last arrived for it, changing or not, or a local write; no more than
-    /// since the start of the process. For an absent record: since that start.
+    /// Monotonic milliseconds since the last local write or arriving merge for the record, even if that
+    /// changed nothing. Never more than the time since the process started, which is also the value for an
+    /// absent record.
     pub quiet_ms: u64,
 }
 
-/// What a commit does, in one batch that also removes the mark.
+/// The change that a commit applies, in one batch that also removes the mark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Removal {
-    /// Remove the record and the node's own epoch entry for it, so that its next write here has a new actor.
+    /// Remove the record and the node's own epoch entry for it, so that the key's next write on this node has
+    /// a new actor.
     Delete,
-    /// Store the truncated state that came with the commit, if it has this digest; else refuse. The epoch entry stays.
+    /// Store the truncated state sent with the commit if it has this digest, and reject the commit otherwise.
+    /// The epoch entry is kept.
     Replace(u64),
 }
 
-/// Answers [`Agree`](super::ReapEffect::Agree) for one key.
+/// Handles [`Agree`](super::ReapEffect::Agree) for one key.
 ///
-/// `grace_ms` is at least the message life (see the module) and the same on all nodes.
+/// `grace_ms` must be the same on all nodes, and at least the message lifetime (see the [module
+/// documentation](super)).
 pub fn agree(
     standing: NodeCondition,
     round: Round,
@@ -80,9 +85,11 @@ pub fn agree(
     Opinion::Holds { marked }
 }
 
-/// Answers [`Prepare`](super::ReapEffect::Prepare) for one key: the same question as [`agree`], asked again after
-/// everybody was clear. On `Holds` the returned mark has to be stored *and synced* before the answer leaves, in
-/// every durability mode; it replaces an earlier one. The quiet time goes on: a mark is no merge.
+/// Handles [`Prepare`](super::ReapEffect::Prepare) for one key: repeats the checks of [`agree`] after all
+/// members have passed `Clear`.
+///
+/// On `Holds`, the caller must store *and sync* the returned mark before responding, in every durability
+/// mode. The mark replaces any earlier one. Storing a mark is not a merge and does not reset the quiet time.
 pub fn prepare(
     standing: NodeCondition,
     round: Round,
@@ -99,12 +106,13 @@ pub fn prepare(
     (opinion, mark)
 }
 
-/// Answers [`Commit`](super::ReapEffect::Commit) for one key: compare and set on mark and digest.
+/// Handles [`Commit`](super::ReapEffect::Commit) for one key, as a compare-and-set on the mark and the
+/// digest.
 ///
-/// Asks neither for the epoch nor for quiet: once all have prepared, nothing can make the removal wrong.
+/// Checks neither the epoch nor the quiet time: once all primaries have prepared, the removal is always safe.
 ///
 /// # Errors
-/// If the mark is not this round's, or the state is not the one it names.
+/// If the mark does not belong to this round, or the record's digest differs from the mark's.
 pub fn commit(round: Round, replica: &ReapReplica) -> Result<Removal, ReapRefusal> {
     let mark = replica
         .mark
@@ -119,10 +127,12 @@ pub fn commit(round: Round, replica: &ReapReplica) -> Result<Removal, ReapRefusa
     })
 }
 
-/// Answers [`Clear`](super::ReapEffect::Clear): this member keeps nothing of the partition that a primary may lack.
+/// Handles [`Clear`](super::ReapEffect::Clear): confirms that this member has no data of the partition that a
+/// primary may lack.
 ///
 /// # Errors
-/// What it keeps, or why it cannot know.
+/// If the member has hints or stray copies, its store is suspect, its ring epoch differs, or a transition is
+/// in progress.
 pub fn clear(standing: NodeCondition, round: Round, holdings: Holdings) -> Result<(), ReapRefusal> {
     admits(standing, round)?;
     if holdings.hints || holdings.strays {
@@ -131,11 +141,12 @@ pub fn clear(standing: NodeCondition, round: Round, holdings: Holdings) -> Resul
     Ok(())
 }
 
-/// False: the record counts in no Merkle tree, is no key of an exchange between whole replicas, and its state repairs
-/// nobody after a read. It still answers reads, and still merges; merging makes this true again, for that removes the mark.
+/// Returns false for a marked record. Such a record is excluded from Merkle trees, from anti-entropy between
+/// healthy replicas and from read repair. It still serves reads and accepts merges. A merge removes the mark
+/// and so makes the record visible again.
 ///
-/// Recovery of a suspect store and handoff are no such exchanges. They copy marked records too, without the mark: a
-/// record that is to be truncated holds live values, which an emptied primary must not count as whole without.
+/// Recovery of a suspect store and handoff do copy marked records, without their marks. A record that is
+/// marked for truncation has live values, and a wiped primary must not count as recovered without them.
 pub fn visible_to_exchange(mark: Option<&ReapMark>) -> bool {
     mark.is_none()
 }

@@ -1,6 +1,8 @@
-//! What becomes of a store that was put back to an older state. It may hold acknowledged writes that no other copy has, and
-//! keys that were removed everywhere since. It gives way only if the second is possible and the other copies can give
-//! everything back. Else it is merged with them.
+//! Decides whether a rolled-back ("older") store is merged or quarantined ("set aside").
+//!
+//! A rolled-back store may hold acknowledged writes that no other replica has, but also keys that have since
+//! been deleted and garbage-collected everywhere else. It is quarantined only if deleted keys could reappear
+//! and the other replicas are intact. Otherwise it is merged with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,55 +10,63 @@ use super::Recovery;
 use crate::types::MemberId;
 use crate::version::KeyState;
 
-/// A store that was put back to an older state, and keeps what it held then.
+/// A store that was rolled back to an earlier snapshot and still holds that snapshot's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OlderStore {
-    /// When it was copied, in milliseconds since 1970; 0: not known. Writes that were acknowledged later may be missing.
+    /// Time of the snapshot, in Unix milliseconds; 0 if unknown. Writes acknowledged later may be missing.
     pub as_of_ms: u64,
-    /// It was copied while it was getting back what it had lost: it proves nothing to others, nor to itself.
+    /// The snapshot was taken while the store was recovering, so neither this node nor its peers can rely on
+    /// it being complete.
     pub partial: bool,
-    /// It is merged with the other copies. Until then it may still be set aside.
+    /// True once the decision to merge with the other replicas is made. Until then the store may still be
+    /// quarantined.
     pub merges: bool,
 }
 
-/// What another primary says of its own copy, to a member whose store is an older one.
+/// The state of another primary's store, as reported to a member whose store was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyCondition {
-    /// It is whole.
+    /// The store is intact.
     Whole {
-        /// All others have compared it since its start, so that it will not turn out to be an older one itself.
+        /// All other members have confirmed the store since its start, so it will not turn out to be rolled
+        /// back itself.
         compared: bool,
-        /// It has helped to remove no key for good after this moment, in milliseconds since 1970; 0: not known.
+        /// The peer has not taken part in tombstone garbage collection after this time, in Unix milliseconds;
+        /// 0 if unknown.
         as_of_ms: u64,
     },
-    /// It is an older one, too.
+    /// The store was also rolled back.
     Older,
-    /// It was emptied, and has not got everything back.
+    /// The store was wiped and has not fully recovered.
     Emptied,
-    /// It does not answer, or does not know yet.
+    /// The peer did not respond, or does not know the state of its store yet.
     Silent,
 }
 
-/// What becomes of an older store.
+/// The decision about a rolled-back store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OlderStoreFate {
-    /// All others are whole and can give everything back, or this node has no part in the ring: it restarts
-    /// with an empty store.
+    /// Quarantine the store and restart with an empty one. Chosen if deleted keys could reappear and all
+    /// other replicas are intact, or if this node has no partitions in the ring.
     SetAside,
-    /// Others are older copies as well, so together they are all that there is; or no deleted key can come back with this one.
+    /// Merge the store with the other replicas. Chosen if another store was also rolled back, so that no
+    /// better data exists, or if merging cannot resurrect a deleted key.
     Merge,
-    /// It is not known yet who of them has what.
+    /// Undecided: the state of the other replicas is not known well enough yet.
     Open,
 }
 
-/// Whether a key that the older of two copies holds can have been deleted, and removed for good, by the moment of the newer one.
-/// Moments are in milliseconds since 1970; 0: not known.
+/// Returns true if a key in the older of two snapshots may have been deleted and garbage-collected by the
+/// time of the newer snapshot. Times are in Unix milliseconds; 0 means unknown.
 pub fn lie_apart(older_ms: u64, newer_ms: u64, grace_ms: u64) -> bool {
     older_ms == 0 || newer_ms == 0 || older_ms.saturating_add(grace_ms) < newer_ms
 }
 
-/// Whether a record that an older copy has, and a newer one of that moment has not, was most likely deleted in between: deleted keys
-/// are removed for good after the grace. Else it was never there. Times are in milliseconds since 1970.
+/// Returns true if a record is probably a resurrected deleted key. `state` is a record that a rolled-back
+/// store has and that a newer snapshot, taken at `newer_ms`, lacks.
+///
+/// Tombstones are collected only after the grace period, so a record written more recently than that was
+/// never in the newer snapshot. Times are in Unix milliseconds.
 pub fn has_returned(state: &KeyState, newer_ms: u64, grace_ms: u64) -> bool {
     let siblings = state.siblings().values();
     let last_ms = siblings.map(|sibling| sibling.stamp.ms()).max();
@@ -64,7 +74,7 @@ pub fn has_returned(state: &KeyState, newer_ms: u64, grace_ms: u64) -> bool {
 }
 
 impl Recovery {
-    /// Begins for a store that was put back to the state of that moment, in milliseconds since 1970; 0: not known.
+    /// Starts recovery of a store that was rolled back to `as_of_ms`, in Unix milliseconds (0 if unknown).
     pub fn of_older(as_of_ms: u64, partial: bool, start_ms: u64, longest_deadline_ms: u64) -> Self {
         Self {
             older: Some(OlderStore {
@@ -76,27 +86,31 @@ impl Recovery {
         }
     }
 
-    /// What is known of the store if it was not emptied, but is an older copy.
+    /// Returns the rollback details if the store was rolled back rather than wiped.
     pub fn older(&self) -> Option<OlderStore> {
         self.older
     }
 
-    /// Whether the store is an older copy that may still be set aside. Nothing is pulled into it before.
+    /// Returns true if the store was rolled back and may still be quarantined. Nothing is pulled into it
+    /// until that is decided.
     pub fn is_undecided(&self) -> bool {
         self.older.is_some_and(|older| !older.merges)
     }
 
-    /// All other primaries of this node's partitions, but for the dead.
+    /// Returns all other primaries of this node's partitions, except those declared dead.
     pub fn others(&self) -> BTreeSet<MemberId> {
         let others = self.partitions.values().flat_map(|partition| &partition.others);
         others.cloned().collect()
     }
 
-    /// Decides on an older store, by what all [others](Self::others) say. `asked`: since its start another older one has asked this
-    /// member the same. That one may be whole by now, having merged what is here.
+    /// Decides whether to merge or quarantine a rolled-back store, from the states that all [other
+    /// primaries](Self::others) report.
     ///
-    /// A copy that calls itself whole may have been put back too, by less than its peers can tell. So this one does not give way
-    /// without need.
+    /// `asked` is true if another rolled-back member has requested this store's state since this process
+    /// started. That member may report itself as intact by now only because it has merged this store's data.
+    ///
+    /// A peer that reports itself as intact may also have been rolled back, by too little for its peers to
+    /// detect. So this store is quarantined only when necessary.
     pub fn fate(
         &self,
         standings: &BTreeMap<MemberId, CopyCondition>,
@@ -135,7 +149,8 @@ impl Recovery {
         }
     }
 
-    /// An older store is not set aside, but merged with the other copies. True if that is news, and to be persisted.
+    /// Records the decision to merge the rolled-back store instead of quarantining it. Returns true if the
+    /// state changed and must be persisted.
     pub fn merges(&mut self) -> bool {
         let Some(older) = self.older.as_mut().filter(|older| !older.merges) else {
             return false;
@@ -147,7 +162,7 @@ impl Recovery {
         true
     }
 
-    /// A member says whether its store is suspect and an older copy.
+    /// Records whether `member` has reported that its store is suspect because it was rolled back.
     pub fn heard(&mut self, member: &MemberId, is_older: bool) {
         if !is_older {
             self.older_members.remove(member);

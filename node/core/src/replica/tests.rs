@@ -9,7 +9,7 @@ const CAPS: SiblingCaps = SiblingCaps {
     bytes: 1000,
 };
 
-/// One node's share in one record.
+/// One node's state for one record.
 struct Node {
     minter: Minter,
     state: Option<KeyState>,
@@ -103,8 +103,8 @@ fn another_life_of_the_node_begins_an_epoch() {
     assert_eq!(node.write(put("y")).dot, dot(2, 0, 1));
 }
 
-/// The record, the context, or both know a write of this node's actor that its entry does not: an older copy of the
-/// entry came back.
+/// The epoch entry was rolled back: the record, the context, or both contain a later write of this node's
+/// actor.
 #[test]
 fn meeting_its_own_actor_beyond_its_counter_begins_an_epoch() {
     let own = |counter| Seen::from_iter([dot(1, 0, counter)]);
@@ -170,7 +170,7 @@ fn a_delta_is_the_write_alone() {
     assert_eq!(node.values(), ["not seen", "new"]);
 }
 
-/// D1: without a context nothing is overwritten.
+/// A put without a context overwrites nothing.
 #[test]
 fn a_blind_put_makes_a_sibling() {
     let mut node = Node::new(1);
@@ -179,7 +179,6 @@ fn a_blind_put_makes_a_sibling() {
     assert_eq!(node.values(), ["x", "y"]);
 }
 
-/// D3.
 #[test]
 fn a_delete_is_a_write_of_a_tombstone() {
     let mut node = Node::new(1);
@@ -219,8 +218,8 @@ fn a_retry_gets_the_first_dot_and_sends_its_delta_again() {
     );
     assert_eq!(node.values(), ["x", "other"]);
 
-    // Another coordinator that has the first write answers the same; one that has not makes a sibling of it, which
-    // readers do not see.
+    // Another coordinator that has the original write returns the same dot. A coordinator without it stores a
+    // duplicate sibling, which is hidden from readers.
     let mut informed = Node::new(2);
     informed.take_in(&first.delta);
     assert_eq!(informed.write(operation.clone()).dot, first.dot);
@@ -262,7 +261,6 @@ fn what_only_looks_like_a_retry_is_a_write() {
     }
 }
 
-/// D16.
 #[test]
 fn only_a_write_that_adds_a_sibling_meets_the_limit() {
     let mut node = Node::new(1);
@@ -297,12 +295,12 @@ fn only_a_write_that_adds_a_sibling_meets_the_limit() {
     );
     let context = Seen::from_iter([first.dot]);
     node.try_write(Update { context, ..put("d") }, caps(2)).unwrap();
-    // A limit that was lowered since: what makes them no more is still taken.
+    // After the limit is lowered, a write that does not increase the sibling count is still accepted.
     let context = Seen::from_iter([dot(1, 0, 2)]);
     node.try_write(Update { context, ..put("e") }, caps(1)).unwrap();
     assert_eq!(node.values(), ["d", "e"]);
 
-    // Merging is never refused.
+    // A merge is never rejected.
     for id in 2..200 {
         node.take_in(&Node::new(id).write(put("x")).delta);
     }
@@ -337,8 +335,8 @@ fn entries_are_read_as_they_were_written() {
     }
 }
 
-/// D48, the "password" demo: two clients change a password on two sides of a split; afterwards one of the two is in
-/// force, on every replica the same, and blind puts do not pile up.
+/// The "password" demo: two clients change a password on the two sides of a network partition. Afterwards all
+/// replicas agree on one of the passwords, and blind puts do not accumulate siblings.
 #[test]
 fn the_last_write_wins_on_all_replicas() {
     let now = |ms: u64| Stamp::from_ms(ms);
@@ -364,7 +362,7 @@ fn the_last_write_wins_on_all_replicas() {
     b.take_in(&from_a);
     assert_eq!(a.state, b.state);
     assert_eq!(winner(&a), Some(Bytes::from_static(b"hunter3")));
-    // Equal stamps: the larger dot.
+    // With equal timestamps, the larger dot wins.
     let mut both = from_b;
     both.merge(&KeyState::from_write(
         &Seen::new(),
@@ -440,8 +438,8 @@ impl Primary {
     }
 }
 
-/// D48: whatever a clock showed once, it costs no later write: not of the same node, nor of another, of the same key or a new
-/// one, with a context or blind, and a delete as little as a put.
+/// A past clock error never hides a later write. This holds for puts and deletes, on the same or another
+/// node, for the same or a new key, with or without a context.
 #[test]
 fn a_clock_that_was_wrong_hides_no_later_write() {
     let later = Content::Value(Bytes::from_static(b"later"));
@@ -497,7 +495,8 @@ fn a_clock_that_was_wrong_hides_no_later_write() {
     }
 }
 
-/// D48: a node that was away while a wrong stamp was replaced knows only that one. Its next write is the last all the same.
+/// A node that missed the overwrite of a far-future timestamp still has that timestamp. The node's next write
+/// must win nevertheless.
 #[test]
 fn a_wrong_stamp_ends_with_the_first_write_that_replaces_it() {
     let value = |value: &'static str| Content::Value(Bytes::from_static(value.as_bytes()));
@@ -506,7 +505,7 @@ fn a_wrong_stamp_ends_with_the_first_write_that_replaces_it() {
     let early = a.write(NOW_MS, value("early"), Seen::new());
     b.node.take_in(&early.delta);
     c.node.take_in(&early.delta);
-    // The node with the smallest dots is the one that was away: no tie decides for it.
+    // `b` misses this write. Its dots are smaller than those of `c`, so it cannot win by a tie-break.
     let replaced = c.write(NOW_MS + 1_000, value("replaced"), Seen::new());
     let last = b.write(NOW_MS + 2_000, value("last"), Seen::new());
     for primary in [&mut a, &mut b, &mut c] {
@@ -519,8 +518,8 @@ fn a_wrong_stamp_ends_with_the_first_write_that_replaces_it() {
 proptest! {
     #![proptest_config(Config { cases: 2_000, rng_seed: RngSeed::Fixed(48), failure_persistence: None, ..Config::default() })]
 
-    /// D48: clocks jump both ways, by seconds and by years. Ten seconds after they are right again the last write wins, by
-    /// whichever node, and however late the others hear of it.
+    /// Clocks jump in both directions, by seconds and by years. Ten seconds after they are corrected, the
+    /// last write wins, regardless of its coordinator and of replication delays.
     #[test]
     fn once_clocks_are_right_the_last_write_wins(
         wrong in prop::collection::vec((0..3_usize, prop_oneof![-9_000..9_000_i64, -YEAR_MS..YEAR_MS]), 0..10),
@@ -559,7 +558,7 @@ proptest! {
     }
 }
 
-/// D48: a delete is a write like any other, and a retry is the write that it repeats.
+/// A delete competes like any other write, and a retry resolves to its original write.
 #[test]
 fn a_later_tombstone_wins_and_a_retry_is_found() {
     let mut node = Node::new(1);
@@ -579,7 +578,7 @@ fn a_later_tombstone_wins_and_a_retry_is_found() {
     )
     .unwrap();
     assert!(again.replayed && again.dot == first.dot);
-    // A write of another client came between the two, by way of another node.
+    // Another client's write, coordinated by another node, arrives between the original write and its retry.
     let between = Update {
         stamp: Stamp::from_ms(7),
         ..put("y")
@@ -630,7 +629,7 @@ fn sibling(value: &'static str) -> Sibling {
     }
 }
 
-/// D16, D52: what the cap is for is the size of the record.
+/// The purpose of the sibling limit is to bound the record's size.
 #[test]
 fn only_a_write_that_adds_a_sibling_meets_the_limit_in_bytes() {
     let mut node = Node::new(1);

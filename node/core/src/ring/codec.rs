@@ -8,10 +8,10 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
-/// A member takes at least an id of one letter, an empty zone and a weight.
+/// Minimum encoded size of a member: a one-byte ID, an empty zone and a weight.
 const MEMBER_BYTES_MIN: usize = 4;
 
-/// What the hash covers: the encoding without its checksum.
+/// Returns the encoding without its checksum, which is the input to the ring's hash.
 pub(super) fn body(parts: &RingParts) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + parts.members.len() * 32 + parts.owners.len() * 2);
     out.push(FORMAT_VERSION);

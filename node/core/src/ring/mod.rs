@@ -1,4 +1,4 @@
-//! The ring: Q equal partitions of the hash space and the member that owns each, as an immutable value.
+//! The consistent hashing ring: an immutable map from Q equal partitions of the hash space to their owners.
 //!
 //! ```text
 //!   hash space   0 ──────────────────────────────▶ 2^64
@@ -7,10 +7,10 @@
 //!                      └─▶ walk clockwise: the preference list, by `preference`
 //! ```
 //!
-//! The place of every key is a pure function of this value. So nodes that hold the same ring (epoch and hash)
-//! agree without talking to each other. Paper: §4.2 (virtual nodes), §4.3 (preference list), §6.2 (strategy
-//! 3: Q fixed, equal ranges). Differs: preference lists spread over zones by a rule, and weights share the
-//! tokens exactly.
+//! The placement of every key is a pure function of the ring, so nodes with the same ring (epoch and hash)
+//! agree without coordination. Paper: §4.2 (virtual nodes), §4.3 (preference list), §6.2 (strategy 3: fixed
+//! Q, equal ranges). Unlike in the paper, preference lists follow a rule that spreads replicas over zones,
+//! and tokens are divided exactly by weight.
 
 use std::ops::RangeInclusive;
 
@@ -29,18 +29,18 @@ pub use placement::Placement;
 pub use plan::{DesiredRing, Plan, PlanError, ShareChange, plan};
 pub use preference::PreferenceList;
 
-/// Fewest partitions of a ring.
+/// Minimum number of partitions in a ring.
 pub const PARTITIONS_MIN: u32 = 8;
-/// Most partitions of a ring.
+/// Maximum number of partitions in a ring.
 pub const PARTITIONS_MAX: u32 = 16_384;
-/// Most members of a ring.
+/// Maximum number of members in a ring.
 pub const MEMBERS_MAX: usize = 4096;
-/// Most replicas of a key.
+/// Maximum replication factor.
 pub const FACTOR_MAX: u32 = 7;
-/// Largest weight of a member.
+/// Maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 100;
 
-/// One member as the ring knows it: what placement depends on, and nothing that changes with an address.
+/// The attributes of a member that determine placement. Addresses are not part of the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The identity that owns tokens.
@@ -51,14 +51,14 @@ pub struct Member {
     pub weight: u32,
 }
 
-/// Everything a ring is made of, unchecked: what [`Ring::new`] takes.
+/// The unvalidated fields of a ring, as input to [`Ring::new`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingParts {
     /// The cluster that the ring belongs to.
     pub cluster_id: ClusterId,
-    /// 1 for the first ring; grows by one with every change.
+    /// 1 for the first ring; increases by one with every change.
     pub epoch: u64,
-    /// N, 1..=7 and at most the number of members.
+    /// The replication factor N: 1..=7, and at most the number of members.
     pub factor: u32,
     /// Strictly ascending by id.
     pub members: Vec<Member>,
@@ -66,25 +66,26 @@ pub struct RingParts {
     pub owners: Vec<u16>,
 }
 
-/// A checked ring. Rings are ordered by (epoch, hash); the larger wins everywhere.
+/// A validated ring. Rings are ordered by (epoch, hash), and the higher one always wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     parts: RingParts,
     hash: u64,
 }
 
-/// Why a ring cannot be made.
+/// The reason why a ring is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
-    /// Q is not a power of two in range.
+    /// The partition count Q is not a power of two, or is out of range.
     #[error(
         "a ring cannot have {0} partitions: use a power of two from {PARTITIONS_MIN} to {PARTITIONS_MAX}"
     )]
     Partitions(u32),
-    /// Q cannot be changed together with the members.
+    /// The partition count differs from that of the previous ring. It cannot change together with the
+    /// members.
     #[error("a ring of {previous} partitions cannot become one of {partitions} while tokens are claimed")]
     PartitionsChanged {
-        /// Of the previous ring.
+        /// The partition count of the previous ring.
         previous: u32,
         partitions: u32,
     },
@@ -97,21 +98,21 @@ pub enum RingError {
     )]
     TooFewPartitions {
         members: usize,
-        /// Q.
+        /// The partition count Q.
         partitions: u32,
     },
-    /// N is out of range.
+    /// The replication factor is out of range.
     #[error("a replication factor of {factor} is not possible with {members} members: use 1 to {}", FACTOR_MAX.min(*.members as u32))]
     Factor {
-        /// N.
+        /// The replication factor N.
         factor: u32,
-        /// How many members there are.
+        /// The number of members.
         members: usize,
     },
     /// A member is listed twice.
     #[error("member {0} is listed twice")]
     Duplicate(MemberId),
-    /// A ring's members are not in the order of their ids.
+    /// The members are not sorted by ID.
     #[error("member {0} is not in the order of the ids")]
     Unordered(MemberId),
     /// A weight is out of range.
@@ -120,21 +121,22 @@ pub enum RingError {
     /// A partition's owner is not a member.
     #[error("partition {0} has an owner that is not a member")]
     Owner(u32),
-    /// A member owns nothing, so that no walk would find it.
+    /// A member owns no token, so it would not appear in any preference list.
     #[error("member {0} owns no token")]
     NoToken(MemberId),
-    /// Epochs begin at 1.
+    /// The epoch is 0 or too large.
     #[error("a ring's epoch must be at least 1 and below 2^63")]
     Epoch,
 }
 
 impl Ring {
-    /// The first ring of a cluster: epoch 1, tokens claimed with no previous ring.
+    /// Creates a cluster's first ring, with epoch 1 and a fresh token assignment.
     ///
-    /// Members may come in any order; the ring is the same.
+    /// The order of `members` does not affect the result.
     ///
     /// # Errors
-    /// If the partitions, the factor or a member is out of range, or a member is listed twice.
+    /// If the partition count, the replication factor or a member is out of range, or a member is listed
+    /// twice.
     pub fn bootstrap(
         cluster_id: ClusterId,
         members: Vec<Member>,
@@ -151,10 +153,10 @@ impl Ring {
         })
     }
 
-    /// The ring of the next epoch with these members instead, moving as little as it can.
+    /// Returns the ring of the next epoch with the given members, moving as little data as possible.
     ///
     /// # Errors
-    /// If the factor does not fit the members, or a member is out of range or listed twice.
+    /// If there are fewer members than the replication factor, or a member is out of range or listed twice.
     pub fn with_members(&self, members: Vec<Member>) -> Result<Self, RingError> {
         let owners = claim(&members, self.partitions(), self.factor(), Some(self))?;
         Self::new(RingParts {
@@ -166,10 +168,10 @@ impl Ring {
         })
     }
 
-    /// Checks the parts and makes them a ring.
+    /// Validates the parts and creates a ring.
     ///
     /// # Errors
-    /// If any of them breaks a rule of [`RingParts`], or a member owns no token.
+    /// If a field violates a constraint documented on [`RingParts`], or a member owns no token.
     pub fn new(parts: RingParts) -> Result<Self, RingError> {
         check_shape(&parts.members, parts.owners.len() as u32, parts.factor)?;
         if let Some(pair) = parts.members.windows(2).find(|pair| pair[0].id >= pair[1].id) {
@@ -191,7 +193,7 @@ impl Ring {
         Ok(Self { parts, hash })
     }
 
-    /// The same ring of another cluster.
+    /// Returns a copy of this ring with a different cluster ID.
     #[must_use]
     pub fn of_cluster(&self, cluster_id: ClusterId) -> Self {
         let parts = RingParts {
@@ -202,72 +204,73 @@ impl Ring {
         Self { parts, hash }
     }
 
-    /// The cluster that the ring belongs to.
+    /// Returns the ID of the cluster that the ring belongs to.
     pub fn cluster_id(&self) -> ClusterId {
         self.parts.cluster_id
     }
 
-    /// 1 for the first ring; grows by one with every change.
+    /// Returns the epoch, which is 1 for the first ring and increases by one with every change.
     pub fn epoch(&self) -> u64 {
         self.parts.epoch
     }
 
-    /// First 8 bytes, big-endian, of the SHA-256 of [`Ring::encode`] without its last 4 bytes, the checksum.
+    /// Returns the first 8 bytes, big-endian, of the SHA-256 of [`Ring::encode`] without its 4-byte checksum.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// What orders rings: the larger wins.
+    /// Returns (epoch, hash), which orders rings. The higher version wins.
     pub fn version(&self) -> (u64, u64) {
         (self.epoch(), self.hash)
     }
 
-    /// N: replicas of every key.
+    /// Returns the replication factor N.
     pub fn factor(&self) -> u32 {
         self.parts.factor
     }
 
-    /// All members, ascending by id.
+    /// Returns all members, in ascending order of ID.
     pub fn members(&self) -> &[Member] {
         &self.parts.members
     }
 
-    /// Where a member stands in [`Ring::members`].
+    /// Returns a member's index in [`Ring::members`].
     pub fn index_of(&self, member: &MemberId) -> Option<usize> {
         self.members()
             .binary_search_by(|candidate| candidate.id.cmp(member))
             .ok()
     }
 
-    /// Q, a power of two.
+    /// Returns the partition count Q, a power of two.
     pub fn partitions(&self) -> u32 {
         self.parts.owners.len() as u32
     }
 
-    /// The owner of every partition, clockwise from hash 0, as indexes into [`Ring::members`].
+    /// Returns the owner of every partition, clockwise from hash 0, as indexes into [`Ring::members`].
     pub fn owners(&self) -> &[u16] {
         &self.parts.owners
     }
 
-    /// The owner of a partition, as an index into [`Ring::members`]. Numbers beyond Q wrap around.
+    /// Returns a partition's owner, as an index into [`Ring::members`]. Partition IDs wrap around at Q.
     pub fn owner(&self, partition: PartitionId) -> usize {
         usize::from(self.parts.owners[self.position(partition)])
     }
 
-    /// The partition that holds a key: the top bits of its hash.
+    /// Returns a key's partition, given by the top bits of its hash.
     pub fn partition_of(&self, hash: KeyHash) -> PartitionId {
         PartitionId((hash.0 >> self.shift()) as u32)
     }
 
-    /// First and last hash of a partition. Numbers beyond Q wrap around.
+    /// Returns the range of key hashes in a partition. Partition IDs wrap around at Q.
     pub fn range(&self, partition: PartitionId) -> RangeInclusive<u64> {
         let first = (self.position(partition) as u64) << self.shift();
         first..=first + ((1 << self.shift()) - 1)
     }
 
-    /// The ring's one encoding, format version 1: equal rings have equal bytes.
+    /// Returns the canonical encoding, format version 1. Equal rings have equal bytes.
     ///
-    /// Numbers are LEB128 varints in their shortest form unless said otherwise; names carry their length as a varint.
+    /// Numbers are LEB128 varints in their shortest form unless stated otherwise. Names are prefixed with
+    /// their length as a varint.
     /// ```text
     /// 1 byte   format version = 1
     /// 16 bytes cluster id
@@ -275,14 +278,14 @@ impl Ring {
     /// varint   factor N
     /// varint   number of members, then for each, ascending by id: id, zone, varint weight
     /// varint   number of partitions Q, then for each, clockwise: its owner's index as 2 bytes, big-endian
-    /// 4 bytes  CRC-32C of all bytes before, big-endian
+    /// 4 bytes  CRC-32C of all preceding bytes, big-endian
     /// ```
     /// The ring's hash covers everything before the checksum.
     pub fn encode(&self) -> Bytes {
         codec::encode(&self.parts)
     }
 
-    /// Reads what [`Ring::encode`] wrote, and nothing else.
+    /// Decodes the output of [`Ring::encode`]. Accepts only the canonical encoding.
     ///
     /// # Errors
     /// If the bytes are not the encoding of a valid ring.
@@ -299,13 +302,13 @@ impl Ring {
     }
 }
 
-/// Members in the order of a ring.
+/// Sorts members by ID, as a ring requires.
 fn sorted(mut members: Vec<Member>) -> Vec<Member> {
     members.sort_by(|a, b| a.id.cmp(&b.id));
     members
 }
 
-/// The rules that need no owners and no order.
+/// Checks the constraints that do not depend on token owners or member order.
 fn check_shape(members: &[Member], partitions: u32, factor: u32) -> Result<(), RingError> {
     if !partitions.is_power_of_two() || !(PARTITIONS_MIN..=PARTITIONS_MAX).contains(&partitions) {
         return Err(RingError::Partitions(partitions));

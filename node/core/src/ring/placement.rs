@@ -6,11 +6,12 @@ use super::preference::{Picks, PreferenceList, Spread, zone_indexes};
 use super::{Member, Ring};
 use crate::types::{KeyHash, PartitionId};
 
-/// What follows from a ring: computed once, 2·N·Q bytes, then read without a walk.
+/// The precomputed primaries of a ring. Takes 2·N·Q bytes and makes a lookup possible without walking the
+/// ring.
 #[derive(Clone, Debug)]
 pub struct Placement {
     ring: Arc<Ring>,
-    /// `factor` members for each partition.
+    /// `factor` member indexes per partition.
     primaries: Vec<u16>,
     tokens: Vec<u32>,
     replica_partitions: Vec<u32>,
@@ -18,7 +19,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Walks from every partition.
+    /// Computes the primaries of every partition.
     pub fn new(ring: Arc<Ring>) -> Self {
         let zones = zone_indexes(ring.members());
         let spread = Spread::new(&zones, &vec![true; zones.len()], ring.factor() as usize);
@@ -47,59 +48,62 @@ impl Placement {
         }
     }
 
-    /// The ring it was computed from.
+    /// Returns the ring that this placement was computed from.
     pub fn ring(&self) -> &Arc<Ring> {
         &self.ring
     }
 
-    /// The N members that hold a partition, best first, as indexes into the ring's members.
+    /// Returns the N primaries of a partition in preference order, as indexes into the ring's members.
     pub fn primaries(&self, partition: PartitionId) -> &[u16] {
         let n = self.ring.factor() as usize;
         let begin = self.ring.position(partition) * n;
         &self.primaries[begin..begin + n]
     }
 
-    /// The N members that hold a key, best first, as indexes into the ring's members.
+    /// Returns the N primaries of a key in preference order, as indexes into the ring's members.
     pub fn primaries_of(&self, hash: KeyHash) -> &[u16] {
         self.primaries(self.ring.partition_of(hash))
     }
 
-    /// Primaries and fallbacks of a partition. Cost: one walk around the ring, for the fallbacks.
+    /// Returns the primaries and fallback nodes of a partition. Finding the fallback nodes costs one walk
+    /// around the ring.
     pub fn preference_list(&self, partition: PartitionId) -> PreferenceList {
         self.ring.preference_list(partition)
     }
 
-    /// Whether a member is one of a partition's primaries.
+    /// Returns true if the member is one of the partition's primaries.
     pub fn holds(&self, partition: PartitionId, member: usize) -> bool {
         self.primaries(partition)
             .iter()
             .any(|primary| usize::from(*primary) == member)
     }
 
-    /// The partitions of which a member is a primary, clockwise.
+    /// Returns the partitions for which the member is a primary, in ring order.
     pub fn partitions_of(&self, member: usize) -> impl Iterator<Item = PartitionId> {
         (0..self.ring.partitions())
             .map(PartitionId)
             .filter(move |partition| self.holds(*partition, member))
     }
 
-    /// Partitions whose token the member owns.
+    /// Returns the number of partitions whose token the member owns.
     pub fn tokens(&self, member: usize) -> u32 {
         self.tokens[member]
     }
 
-    /// Partitions of which the member is a primary: what fills its disk.
+    /// Returns the number of partitions for which the member is a primary, which determines its disk usage.
     pub fn replica_partitions(&self, member: usize) -> u32 {
         self.replica_partitions[member]
     }
 
-    /// Partitions whose primaries break the zone rule, for want of members in some zone; 0 if there are enough.
+    /// Returns the number of partitions whose primaries violate the zone rule because some zone has too few
+    /// members.
     pub fn zone_violations(&self) -> u32 {
         self.zone_violations
     }
 }
 
-/// Replicas lie in min(N, Z) zones, and no zone has more than ceil(N/Z) of them.
+/// The zone rule: with Z zones, a partition's replicas span min(N, Z) zones, and no zone has more than
+/// ceil(N/Z) of them.
 struct ZoneRule {
     zones_min: usize,
     zone_max: usize,

@@ -1,7 +1,7 @@
-//! What a change of the ring would do: the new ring, and the data that move. Paper: §4.9, §6.2.
+//! Plans a ring change: computes the new ring and the resulting data movement. Paper: §4.9, §6.2.
 //!
-//! A plan begins from the *base* ring, whose members hold the data. This is also true if the plan replaces a
-//! ring that was proposed but does not serve yet. So going back to the base ring moves nothing.
+//! A plan always starts from the *base* ring, whose members hold the data, even if the plan supersedes a
+//! proposed ring that is not yet in effect. So reverting to the base ring moves no data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,86 +9,88 @@ use std::sync::Arc;
 use super::{Member, PARTITIONS_MAX, Placement, Ring, RingError, RingParts};
 use crate::types::{MemberId, PartitionId};
 
-/// What the ring shall be.
+/// The desired configuration of the ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredRing {
-    /// All members that it shall have, in any order.
+    /// All desired members, in any order.
     pub members: Vec<Member>,
-    /// New members that take the tokens of members that go, as they are: new by old.
+    /// Replacements, as a map from new member to departing member. The new member takes over the departing
+    /// member's tokens unchanged.
     pub replaces: BTreeMap<MemberId, MemberId>,
-    /// Q: as now, or twice that.
+    /// The partition count Q: the current count or twice that.
     pub partitions: u32,
 }
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The ring that it ends in.
+    /// The resulting ring.
     pub ring: Arc<Ring>,
-    /// What each member has before and after, ascending by id.
+    /// Each member's share before and after the change.
     pub shares: BTreeMap<MemberId, ShareChange>,
-    /// Replica-partitions that members get which they did not hold.
+    /// Number of partition replicas that must be copied to a member that did not hold them.
     pub moves: u32,
-    /// The fewest that any ring with these shares would move.
+    /// Lower bound on `moves` for any ring with the same shares.
     pub moves_min: u32,
-    /// Partitions that break the zone rule, before and after.
+    /// Number of partitions that violate the zone rule, before and after.
     pub zone_violations: (u32, u32),
 }
 
-/// One member, before and after.
+/// One member's share of the ring, as (before, after) pairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShareChange {
-    /// 0: not a member.
+    /// The member's weight, or 0 if it is not a member.
     pub weight: (u32, u32),
-    /// Partitions whose token it owns.
+    /// Number of partitions whose token the member owns.
     pub tokens: (u32, u32),
-    /// Partitions of which it is a primary.
+    /// Number of partitions for which the member is a primary.
     pub partitions: (u32, u32),
-    /// Of the latter, those that it did not hold.
+    /// Number of partitions for which the member becomes a primary and that it did not hold before.
     pub gets: u32,
 }
 
-/// Why a target is no ring.
+/// The reason why a desired ring is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The members make no ring.
+    /// The members do not form a valid ring.
     #[error("these members make no ring: {0}")]
     Ring(#[from] RingError),
-    /// Q is neither the present one nor twice that.
+    /// The requested partition count is neither the current count nor twice that.
     #[error("a ring of {now} partitions can be changed to one of {} and to no other number, not to {asked}", now * 2)]
     Partitions {
-        /// Q of the base ring.
+        /// The partition count of the base ring.
         now: u32,
-        /// What was asked for.
+        /// The requested partition count.
         asked: u32,
     },
-    /// Q and the members cannot change at once.
+    /// The partition count and the members cannot change in the same plan.
     #[error(
         "the number of partitions cannot change together with the members: commit one change after the other"
     )]
     TwoChanges,
-    /// A replacement names a member that is not there, or that stays.
+    /// In a replacement, the old member is not leaving the ring, or the new member is not joining it.
     #[error(
         "{new} cannot take the tokens of {old}: {old} must be a member now and not afterwards, and {new} the reverse"
     )]
     Replaces {
-        /// The member that is to take them.
+        /// The replacement member.
         new: MemberId,
         old: MemberId,
     },
-    /// Tokens pass only between equals.
+    /// A replacement must have the same zone and weight as the member that it replaces.
     #[error("{new} cannot take the tokens of {old}: both must be in one zone and have one weight")]
     Unequal {
-        /// The member that is to take them.
+        /// The replacement member.
         new: MemberId,
         old: MemberId,
     },
 }
 
 impl Ring {
-    /// The ring of twice as many partitions in which every key has the preference list that it has now, so that nothing moves.
+    /// Returns a ring with twice as many partitions in which every key keeps its preference list, so that no
+    /// data moves.
     ///
     /// # Errors
-    /// If there are too many partitions then.
+    /// If the partition count would exceed the maximum.
     pub fn doubled(&self, epoch: u64) -> Result<Self, RingError> {
         if self.partitions() >= PARTITIONS_MAX {
             return Err(RingError::Partitions(self.partitions() * 2));
@@ -101,7 +103,8 @@ impl Ring {
         })
     }
 
-    /// As it is, but for some members whose tokens others have: new by old.
+    /// Returns this ring with members replaced according to `old_by_new`. Each new member takes over the old
+    /// member's tokens.
     fn renamed(&self, epoch: u64, old_by_new: &BTreeMap<MemberId, MemberId>) -> Result<Self, RingError> {
         let new_by_old: BTreeMap<_, _> = old_by_new.iter().map(|(new, old)| (old, new)).collect();
         let named = |member: &Member| Member {
@@ -134,10 +137,10 @@ impl Ring {
     }
 }
 
-/// Works out the ring of `epoch` that `target` comes to, from the base ring.
+/// Computes the ring for `target` with the given `epoch`, and the data movement from the base ring.
 ///
 /// # Errors
-/// If the target is no ring.
+/// If `target` is not a valid ring or cannot be reached in one change.
 pub fn plan(base: &Placement, epoch: u64, target: &DesiredRing) -> Result<Plan, PlanError> {
     let before = base.ring();
     let same_members = sorted(&target.members) == before.members();
@@ -173,7 +176,7 @@ fn next(before: &Ring, epoch: u64, target: &DesiredRing) -> Result<Ring, PlanErr
             _ => return Err(PlanError::Replaces { new, old }),
         }
     }
-    // Replaced first, so that the claim finds the tokens where they shall be.
+    // Apply replacements first, so that token assignment starts with the new members owning their tokens.
     let renamed = before.renamed(before.epoch(), &target.replaces)?;
     let ring = if sorted(&target.members) == renamed.members() {
         renamed.at_epoch(epoch)?
@@ -195,7 +198,7 @@ fn summed_up(base: &Placement, next: &Placement) -> Plan {
         share.tokens.0 = base.tokens(index);
         share.partitions.0 = base.replica_partitions(index);
     }
-    // A partition of the base ring is this many of the next.
+    // Number of partitions in the next ring per partition of the base ring.
     let parts = next.ring().partitions() / base.ring().partitions().max(1);
     for (index, member) in next.ring().members().iter().enumerate() {
         let before = base.ring().index_of(&member.id);

@@ -1,36 +1,39 @@
-//! The nodes that hold a partition: the first N nodes of a clockwise walk that spreads them over zones.
+//! Preference lists: a partition's primaries are the first N nodes of a clockwise, zone-aware walk around the
+//! ring. Paper: §4.3, §4.6.
 //!
-//! With Z zones among the members, the walk from a partition picks in three passes:
-//! 1. the first node of each zone not met before, until min(N, Z) are picked;
-//! 2. again from the start, nodes not picked whose zone holds fewer than ceil(N/Z), until N are picked;
-//! 3. again from the start, any node not picked, until N are picked.
+//! With Z zones among the members, the walk selects nodes in three passes, each starting at the partition:
+//! 1. the first node of each zone, until min(N, Z) are selected;
+//! 2. unselected nodes whose zone has fewer than ceil(N/Z) selected nodes, until N are selected;
+//! 3. any unselected node, until N are selected.
 //!
-//! The list is in the order of picking. So replicas lie in min(N, Z) zones, and no zone has more than
-//! ceil(N/Z) of them, unless the other zones lack members. This holds for *every* ring in which each member
-//! owns a token, whatever the order of the tokens. The fallbacks are all other nodes in the order of the
-//! walk. Paper: §4.3, §4.6.
+//! The list is in selection order. Replicas therefore span min(N, Z) zones, and no zone has more than
+//! ceil(N/Z) of them unless the other zones have too few members. This holds for *every* ring in which each
+//! member owns a token, whatever the token order. The fallback nodes are all remaining nodes, in clockwise
+//! order.
 
 use std::collections::BTreeMap;
 
 use super::{Member, Ring};
 use crate::types::PartitionId;
 
-/// The nodes responsible for a partition, as indexes into the ring's members; every member is in it once.
+/// The nodes responsible for a partition, as indexes into the ring's members. Every member appears exactly
+/// once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreferenceList {
-    /// The N nodes that hold the partition, best first; the first is the partition's owner.
+    /// The N nodes that hold the partition, in preference order. The first is the partition's owner.
     pub primaries: Vec<usize>,
-    /// All others, in the order in which they would stand in.
+    /// All other nodes, in the order in which they are used as fallback nodes.
     pub fallbacks: Vec<usize>,
 }
 
 impl Ring {
-    /// The preference list of a partition with the ring's own factor. Cost: one walk around the ring.
+    /// Returns a partition's preference list for the ring's replication factor. Costs one walk around the
+    /// ring.
     pub fn preference_list(&self, partition: PartitionId) -> PreferenceList {
         self.preference_list_for(partition, self.factor())
     }
 
-    /// The preference list of a partition for `n` replicas; more than there are members count as all of them.
+    /// Returns a partition's preference list for `n` replicas. `n` is capped at the number of members.
     pub fn preference_list_for(&self, partition: PartitionId, n: u32) -> PreferenceList {
         let zones = zone_indexes(self.members());
         let spread = Spread::new(&zones, &vec![true; zones.len()], n as usize);
@@ -55,10 +58,10 @@ impl Ring {
     }
 }
 
-/// A token without an owner, met only while tokens are being claimed: walks step over it.
+/// The owner of an unassigned token. Occurs only during token assignment, and walks skip it.
 pub(super) const NOBODY: u16 = u16::MAX;
 
-/// The zone of each member, as a number.
+/// Returns the zone of each member as a numeric index.
 pub(super) fn zone_indexes(members: &[Member]) -> Vec<u16> {
     let mut numbers = BTreeMap::new();
     for member in members {
@@ -68,10 +71,10 @@ pub(super) fn zone_indexes(members: &[Member]) -> Vec<u16> {
     members.iter().map(|member| numbers[&member.zone]).collect()
 }
 
-/// How many nodes each pass picks, which depends on the numbers of members alone.
+/// The number of nodes that each of the three passes selects, which depends only on the zone sizes.
 ///
-/// Knowing them, one walk does the work of the three passes: a zone's first node precedes its others, and pass 3
-/// picks anything only if pass 2 has filled every zone.
+/// With these counts, a single walk can do all three passes: a zone's first node precedes its other nodes,
+/// and pass 3 selects a node only if pass 2 has filled every zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Spread {
     zones: Vec<u16>,
@@ -82,7 +85,7 @@ pub(super) struct Spread {
     rest_count: usize,
 }
 
-/// What a walk has picked, by pass.
+/// The nodes that a walk has selected, grouped by pass.
 #[derive(Debug, Default)]
 pub(super) struct Picks {
     firsts: Vec<u16>,
@@ -91,7 +94,8 @@ pub(super) struct Picks {
 }
 
 impl Spread {
-    /// For members in these zones, of which only the present ones own tokens.
+    /// Computes the counts for `n` replicas. `zones` gives each member's zone, and `present` is true for the
+    /// members that own a token.
     pub(super) fn new(zones: &[u16], present: &[bool], n: usize) -> Self {
         let mut sizes = BTreeMap::new();
         for (zone, _) in zones.iter().zip(present).filter(|(_, present)| **present) {
@@ -115,15 +119,15 @@ impl Spread {
         }
     }
 
-    /// How many nodes a walk picks.
+    /// Returns the number of nodes that a walk selects.
     pub(super) fn count(&self) -> usize {
         self.first_count + self.fill_count + self.rest_count
     }
 
-    /// Picks the primaries of the partition `start`; returns how many tokens it has looked at.
+    /// Selects the primaries of partition `start` into `picks`, and returns the number of tokens visited.
     ///
-    /// A later start never ends earlier: whether a stretch of tokens suffices depends on the set of its owners and
-    /// stays true of a longer one.
+    /// A walk that starts later never ends earlier: whether a range of tokens suffices depends only on the
+    /// set of its owners, so any range that contains it also suffices.
     pub(super) fn walk(&self, owners: &[u16], start: usize, picks: &mut Picks) -> usize {
         picks.clear();
         let count = self.count();
@@ -158,7 +162,7 @@ impl Spread {
 }
 
 impl Picks {
-    /// The primaries, best first.
+    /// Returns the primaries in preference order.
     pub(super) fn in_order(&self) -> impl Iterator<Item = u16> {
         self.firsts.iter().chain(&self.fills).chain(&self.rest).copied()
     }

@@ -1,18 +1,17 @@
-//! The encoding of the rings that follow a base ring, for gossip and for the disk, and of what a member
-//! remembers about itself.
+//! The encoding of the transition state, for gossip and storage. `heard` is local state and is only stored.
 //!
 //! ```text
-//! followers  number of rings that are kept and of proposals, ascending by version, then for each
+//! followers  total number of kept rings and proposals, then for each, ascending by version
 //!            (a kept ring is older than its base):
-//!              ring with its length, epoch (varint) and hash (8 bytes) of its base, number of the dead,
+//!              length-prefixed ring, epoch (varint) and hash (8 bytes) of its base, number of dead members,
 //!              their ids ascending
-//!            number of marks, ascending, then for each:
-//!              epoch (varint) and hash (8 bytes) of the ring, id of the member, generation (varint) and
-//!              id (8 bytes) of its life, step (1 byte: 1 known, 2 synced, 3 reading)
-//! heard      0: the volume remembers; else one more than the number of members heard from, then their ids,
+//!            number of marks, then for each, ascending:
+//!              epoch (varint) and hash (8 bytes) of the ring, member id, generation (varint) and
+//!              id (8 bytes) of the incarnation, step (1 byte: 1 known, 2 synced, 3 reading)
+//! heard      0 if the state is complete; else 1 + the number of members that have responded, then their ids,
 //!            ascending
 //! ```
-//! Numbers are varints unless said otherwise. An id is preceded by its length.
+//! Numbers are varints unless stated otherwise. A member id is prefixed with its length.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,20 +24,20 @@ use crate::ring::{MEMBERS_MAX, Ring};
 use crate::types::{ClusterId, Incarnation, MemberId, digest_u64};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
-/// A length, an epoch, a hash and a number.
+/// Minimum encoded size of a proposal: ring length, base epoch, base hash and number of dead members.
 const PROPOSAL_BYTES_MIN: usize = 11;
-/// Epoch, hash, an id of one letter, generation, life and step.
+/// Minimum encoded size of a mark: epoch, hash, a one-byte member ID, generation, incarnation ID and step.
 const MARK_BYTES_MIN: usize = 21;
-/// A length and a letter.
+/// Minimum encoded size of a member ID: a length and one byte.
 const ID_BYTES_MIN: usize = 2;
 
 impl NextRings {
-    /// True if no ring is to follow, and none is kept.
+    /// Returns true if there are no proposals and no kept rings.
     pub fn is_empty(&self) -> bool {
         self.proposals.is_empty() && self.kept.is_empty()
     }
 
-    /// Tells whether two members know the same; 0 if there is nothing to know.
+    /// Returns a hash for comparing two members' transition states, or 0 if the state is empty.
     pub fn hash(&self) -> u64 {
         if self.is_empty() {
             0
@@ -47,17 +46,17 @@ impl NextRings {
         }
     }
 
-    /// The one encoding: equal ones have equal bytes.
+    /// Returns the canonical encoding: equal values have equal bytes.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         self.encode_to(&mut out);
         out.into()
     }
 
-    /// Reads what [`encode`](Self::encode) wrote.
+    /// Decodes the output of [`encode`](Self::encode).
     ///
     /// # Errors
-    /// If the bytes are not such an encoding, or a ring is of another cluster.
+    /// If the bytes are not a valid encoding, or a ring belongs to another cluster.
     pub fn decode(bytes: Bytes, cluster: ClusterId) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let followers = Self::read(&mut reader, cluster)?;
@@ -123,7 +122,7 @@ impl NextRings {
 }
 
 impl Transition {
-    /// What this member must remember over a restart, without the base ring.
+    /// Appends the state that must survive a restart, excluding the base ring.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         self.followers.encode_to(out);
         match &self.heard {
@@ -137,7 +136,7 @@ impl Transition {
         }
     }
 
-    /// Reads what [`put`](Self::put) wrote.
+    /// Decodes the output of [`put`](Self::put).
     pub(crate) fn take(
         reader: &mut Reader,
         me: MemberId,

@@ -1,5 +1,5 @@
-//! The rings that a node uses at one moment, each with the primaries of its partitions computed in advance.
-//! Requests and background work look up nodes here.
+//! A snapshot of the rings that a node is using, each with the primaries of its partitions precomputed.
+//! Requests and background tasks use it to look up replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,40 +9,42 @@ use crate::membership::RingVersion;
 use crate::ring::{Placement, Ring};
 use crate::types::{KeyHash, MemberId, PartitionId};
 
-/// What a [`Transition`] says about where keys are. Cheap to make again: placements of rings that stay are taken over.
+/// The key placement derived from a [`Transition`]. Cheap to rebuild, because the placements of unchanged
+/// rings are reused.
 #[derive(Clone, Debug)]
 pub struct Layouts {
     base: Arc<Placement>,
-    /// Of the rings beside the base that writes go to, ascending by version: the last one is of the newest ring.
+    /// Placements of the proposed rings that receive writes, in ascending order of version.
     followers: Vec<Arc<Placement>>,
-    /// Of those that are to follow the base no more, or that are kept from before it: nothing is written to them, but their holders may
-    /// have what died with a member of the base.
+    /// Placements of superseded and kept rings. They receive no writes, but their replicas may have the data
+    /// of a dead member of the base ring.
     superseded: Vec<Arc<Placement>>,
-    /// Members that were declared dead in the base ring before it came to serve: also if they are back, the rings that are kept have what
-    /// their slots had.
+    /// Members that were declared dead in the base ring before it took effect. Even if they return, the data
+    /// of their slots is on the members of the kept rings.
     lost: BTreeSet<MemberId>,
     reading: Option<RingVersion>,
-    /// Members of the base and of all rings that anybody was told of or that are kept: the next one waits for them, also where it
-    /// superseded the only ring that lists them, and they may have hints to deliver before they can go.
+    /// Members of the base ring and of all proposed and kept rings. This includes members that only a
+    /// superseded ring lists: the transition waits for them too, and they may have hints to deliver before
+    /// they can leave.
     listed: BTreeSet<MemberId>,
     dead: BTreeSet<MemberId>,
-    /// The newest ring that this member has given a mark for, in any life that its volume remembers.
+    /// The newest ring for which this member has issued a mark, in any incarnation recorded on its volume.
     marked: Option<RingVersion>,
 }
 
-/// Why a message about data is not taken.
+/// The reason why a peer's data request is rejected (fenced).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Fenced {
     /// No ring lists the sender, or an administrator has declared it dead.
     #[error("the sender is not a member of this cluster's ring")]
     NotAMember,
-    /// The sender goes by a ring that was retired.
+    /// The sender uses a retired ring.
     #[error("the sender goes by a ring that was retired")]
     Retired,
 }
 
 impl Layouts {
-    /// As `transition` stands.
+    /// Builds the layouts for the current state of `transition`, reusing placements from `before`.
     pub fn of(transition: &Transition, before: Option<&Self>) -> Self {
         let known = |version: RingVersion| {
             let all = before.into_iter().flat_map(Self::shared);
@@ -79,85 +81,93 @@ impl Layouts {
         }
     }
 
-    /// The ring that serves until all read from the next.
+    /// Returns the base ring, which stays in effect until all members read from the next ring.
     pub fn base(&self) -> &Placement {
         &self.base
     }
 
-    /// The newest ring, if one is to follow the base.
+    /// Returns the newest proposed ring, if any.
     pub fn next(&self) -> Option<&Placement> {
         self.followers.last().map(AsRef::as_ref)
     }
 
-    /// The rings beside the base that are written to, the newest one last.
+    /// Returns the proposed rings that receive writes, newest last.
     pub fn followers(&self) -> impl DoubleEndedIterator<Item = &Placement> {
         self.followers.iter().map(AsRef::as_ref)
     }
 
-    /// The base, and the rings beside it that are written to.
+    /// Returns all rings that receive writes, starting with the base ring.
     pub fn written(&self) -> impl Iterator<Item = &Placement> {
         std::iter::once(self.base()).chain(self.followers())
     }
 
-    /// The rings that were to follow the base before the newest one was proposed, written to or not, and those that are kept.
+    /// Returns the kept rings and all superseded proposals, whether or not they still receive writes.
     pub(super) fn superseded(&self) -> impl Iterator<Item = &Placement> {
         let newest = self.followers.len().saturating_sub(1);
         let all = self.superseded.iter().chain(&self.followers[..newest]);
         all.map(AsRef::as_ref)
     }
 
-    /// The ring that reads go to; `None` as long as this node must not coordinate any, see [`Transition::read`].
+    /// Returns the ring to read from, or `None` while this node must not coordinate reads; see
+    /// [`Transition::read`].
     pub fn reading(&self) -> Option<&Placement> {
         let reading = self.reading?;
         self.written()
             .find(|placement| RingVersion::from(placement.ring().as_ref()) == reading)
     }
 
-    /// Whom an administrator has declared gone for good.
+    /// Returns the members that an administrator has declared permanently dead.
     pub fn dead(&self) -> &BTreeSet<MemberId> {
         &self.dead
     }
 
-    /// Whether a member has everything that its slots had, as far as is known.
+    /// Returns true if the member is presumed to have all data of its slots, that is, it is not and was not
+    /// declared dead.
     pub(super) fn is_complete(&self, member: &MemberId) -> bool {
         !self.dead.contains(member) && !self.lost.contains(member)
     }
 
-    /// Whether what these rings make a member pull is to be pulled from others than by those before, of the same version.
+    /// Returns true if the dead members differ from those in `before`, so that the pull sources must be
+    /// recomputed even for the same ring version.
     pub fn has_other_sources(&self, before: &Self) -> bool {
         self.dead != before.dead || self.lost != before.lost
     }
 
-    /// True while a ring is to follow the base.
+    /// Returns true while a successor of the base ring is proposed.
     pub fn in_transition(&self) -> bool {
         !self.followers.is_empty()
     }
 
-    /// Whom any of the rings lists, ascending.
+    /// Returns the members of all rings, in ascending order.
     pub fn members(&self) -> impl Iterator<Item = &MemberId> {
         self.listed.iter()
     }
 
-    /// Whether a member has to give up what it holds and restart empty, now that its rings are these and were
-    /// `before`: no ring gives it a part any more. What it holds may be removed by the others from now on.
-    /// `None` before: the node starts, and has left, or its joining was called off, while it was down.
+    /// Returns true if the change from `before` to these layouts has removed `member` from the cluster. The
+    /// member must then give up its data and restart empty, because the others may garbage-collect those keys
+    /// from now on.
+    ///
+    /// `before` is `None` at startup, when the member may have left, or its join may have been cancelled,
+    /// while it was down.
     pub fn has_left(&self, before: Option<&Self>, member: &MemberId, transition: &Transition) -> bool {
         let Some(before) = before else {
             return !self.lists(member);
         };
         let serves = |layouts: &Self| layouts.base().ring().index_of(member).is_some();
         let another_base = before.base().ring().version() != self.base().ring().version();
-        // A later ring may list it again: then it comes back with nothing of now.
+        // Even if a later ring lists the member again, it must rejoin without its current data.
         let left = another_base && serves(before) && !serves(self) && !transition.keeps(member);
         left || (before.lists(member) && !self.lists(member))
     }
 
-    /// Whether a member is listed by any of the rings, also by one that was superseded or is kept, and is not written to any more.
+    /// Returns true if any ring lists the member, including superseded and kept rings that no longer receive
+    /// writes.
     pub fn lists(&self, member: &MemberId) -> bool {
         self.listed.contains(member)
     }
 
-    /// Whether a member is a primary of a key by any of the rings: what arrives for it is its own.
+    /// Returns true if the member is a primary of the key in any ring that receives writes, so that it stores
+    /// the key as its own data.
     pub fn holds(&self, hash: KeyHash, member: &MemberId) -> bool {
         self.written().any(|placement| {
             let index = placement.ring().index_of(member);
@@ -165,13 +175,14 @@ impl Layouts {
         })
     }
 
-    /// The same of a partition of the base ring: all of its keys have one list in each ring.
+    /// Like [`holds`](Self::holds), for a partition of the base ring. All keys of such a partition share one
+    /// preference list in each ring.
     pub fn holds_partition(&self, partition: PartitionId, member: &MemberId) -> bool {
         self.holds(KeyHash(*self.base.ring().range(partition).start()), member)
     }
 
-    /// Whether others may have to [pull](super::RingSync) a partition of the base ring from a member: it holds it, or a ring that was
-    /// superseded or is kept has made it hold it.
+    /// Returns true if other members may need to [pull](super::RingSync) a partition of the base ring from
+    /// `member`: it is a primary of the partition now, or was in a superseded or kept ring.
     pub fn may_give_partition(&self, partition: PartitionId, member: &MemberId) -> bool {
         let hash = KeyHash(*self.base.ring().range(partition).start());
         let mut superseded = self.superseded.iter();
@@ -181,7 +192,8 @@ impl Layouts {
         self.holds(hash, member) || superseded.any(gives)
     }
 
-    /// The first `n` primaries of a key in every ring, [paired](slots).
+    /// Returns the first `n` primaries of a key in every ring that receives writes, [paired into
+    /// slots](slots).
     pub fn slots(&self, hash: KeyHash, n: u32) -> Vec<Slot> {
         let lists: Vec<Vec<MemberId>> = self
             .written()
@@ -190,9 +202,9 @@ impl Layouts {
         slots(&lists)
     }
 
-    /// The members that must have a hint before it may be deleted: the owner and whom it is paired with, as
-    /// long as it is a primary of the key; else all primaries. By every ring that is written to, and without
-    /// the dead.
+    /// Returns the members that must receive a hint before it may be deleted. If `owner` is still a primary
+    /// of the key, these are the members of its slot; otherwise they are all primaries. Covers every ring
+    /// that receives writes, and excludes dead members.
     pub fn hint_targets(&self, owner: &MemberId, hash: KeyHash) -> Vec<MemberId> {
         let mut slots = self.slots(hash, self.base.ring().factor());
         if let Some(own) = slots.iter().find(|slot| slot.members.contains(owner)) {
@@ -208,14 +220,15 @@ impl Layouts {
         self.alive(&all).collect()
     }
 
-    /// Whether a message about data is taken from a member that says that its base ring has epoch `base` and that it reads
-    /// from the ring of epoch `reads`.
+    /// Checks whether to accept a data request from `sender`, which reports the epoch of its base ring
+    /// (`base`) and of the ring that it reads from (`reads`).
     ///
-    /// One that has not heard yet that the base was retired is heard as long as it reads from what has become the base: it
-    /// writes to that too. One that knows of a later ring is heard, and this node is told of that ring by gossip.
+    /// A sender that has not yet learned that its base ring was retired is accepted if it reads from the new
+    /// base ring, because it then also writes to that ring. A sender with a later ring is accepted, and this
+    /// node learns that ring by gossip.
     ///
     /// # Errors
-    /// If the sender has no part in the cluster, or must catch up first.
+    /// If the sender is not a member of the cluster, or must catch up first.
     pub fn admits(&self, sender: &MemberId, base: u64, reads: u64) -> Result<(), Fenced> {
         let mine = self.base.ring().epoch();
         if self.dead.contains(sender) || (!self.lists(sender) && base <= mine) {
@@ -227,9 +240,11 @@ impl Layouts {
         }
     }
 
-    /// Whether a member whose newest ring is that one has to catch up before anything about data is taken from it. Others may
-    /// pull by now what is to be theirs: what is written after that has to be written to them, too, also by a member that has
-    /// forgotten that it was told.
+    /// Returns true if a sender whose newest ring is `newest` must catch up before its data requests are
+    /// accepted, because this member has issued a mark for a later ring.
+    ///
+    /// New replicas may already be pulling their partitions, so every later write must also reach them, even
+    /// if the sender has lost its record of that ring.
     pub fn is_behind(&self, newest: RingVersion) -> bool {
         self.marked.is_some_and(|marked| newest < marked)
     }
@@ -246,7 +261,7 @@ impl Layouts {
     }
 }
 
-/// The first `n` primaries of a key, best first.
+/// Returns the first `n` primaries of a key, in preference order.
 pub(super) fn primaries(placement: &Placement, hash: KeyHash, n: u32) -> impl Iterator<Item = &MemberId> {
     let members = placement.ring().members();
     let indexes = placement.primaries_of(hash).iter().take(n as usize);

@@ -1,38 +1,39 @@
-//! How one ring replaces another while clients go on writing and reading. Paper: §4.9, §6.2 (which move
-//! partitions without saying how a request finds them meanwhile). Differs: two rings are used side by side,
-//! as in Garage.
+//! Ring transitions: the protocol that replaces one ring with another while clients continue to read and
+//! write. Paper: §4.9, §6.2 (which move partitions without specifying how requests find them in the
+//! meantime). Unlike the paper, two rings are used side by side, as in Garage.
 //!
 //! ```text
-//!                   reads from   writes to     given when
-//!   (proposed)      base         base
-//!   known           base         base + new    all that was begun for the base ring alone has ended, and no
-//!                                                record is marked
-//!   synced          base         base + new    all are `known`; since then the member has pulled and
-//!                                                compared all that it newly holds
-//!   reading         new          base + new    all are `synced`
-//!   (retired)       new          new           all are `reading`: the new ring is the base of the next one
+//!   step        reads from   writes to    a member takes the step when
+//!   (proposed)  base         base
+//!   known       base         base + new   its operations that use only the base ring have ended, and none of
+//!                                           its records is marked for garbage collection
+//!   synced      base         base + new   all members are `known`, and it has since pulled and compared all
+//!                                           of its new partitions
+//!   reading     new          base + new   all members are `synced`
+//!   (retired)   new          new          all members are `reading`; the new ring becomes the base ring
 //! ```
 //!
-//! A member confirms each step by a [`StepMark`]. It gives a mark once, and writes it to disk before it tells
-//! others. Marks are never taken back and spread by gossip, so no step needs a leader. A mark is valid for
-//! one life of its member. A member that has lost its disk gives the mark again, once it is true again.
+//! A member confirms each step once, with a [`StepMark`], which it persists before gossiping it. Marks are
+//! never revoked and spread by gossip, so no step needs a leader. A mark is valid for one incarnation of its
+//! member. A member that has lost its disk issues the mark again once the condition holds again.
 //!
-//! **Change of mind.** A member that has not marked `reading` may propose another ring on the same base. Its
-//! missing mark is the lock: the base ring cannot have been retired, and the member never gives that mark
-//! afterwards. The larger ring wins. Writes still go to the ring that it supersedes until all members know
-//! the new one, because some member may read from the old one.
+//! **Superseding a proposal.** A member that has not marked `reading` may propose another ring on the same
+//! base. Its missing mark acts as a lock: the base ring cannot have been retired, and the member never issues
+//! that mark afterwards. The ring with the higher version wins. Writes still go to the superseded ring until
+//! all members know the new one, because some member may still read from the superseded ring.
 //!
-//! **Forgetting.** A member that lost its disk may have proposed a ring, or begun to read from one, and not
-//! know it. Until it has heard from all members in this life, it proposes nothing, does not mark `reading`
-//! and coordinates no reads. It does not wait for members that were declared dead; a proposal may be what
-//! declares them dead.
+//! **Lost state.** A member that lost its disk may have proposed a ring, or started to read from one, and
+//! have no record of it. Until all members have responded to its current incarnation, it does not propose,
+//! mark `reading` or coordinate reads. It does not wait for members that were declared dead, and its own
+//! proposal may declare them dead.
 //!
-//! **A ring that lists the dead.** A member may die when all others already read from a ring. Then it is
-//! declared dead in that ring, and the ring comes to serve all the same. The data of its slots are then on
-//! the members that hold them by the rings before. These rings are *kept* until a ring serves that lists no
-//! dead member: until then their members may not leave, take part in decisions, and are pulled from.
+//! **A ring that lists dead members.** A member may die when all others already read from the new ring. It is
+//! then declared dead in that ring, and the ring takes effect anyway. The data of its slots remains on the
+//! members that held it in earlier rings. Those rings are *kept* until a ring without dead members takes
+//! effect. Until then their members may not leave, still take part in decisions, and serve as sources for
+//! pulls.
 //!
-//! `tests/transition` tries random histories of all this, and shows what goes wrong without each rule.
+//! `tests/transition` runs randomized histories of this protocol, and shows what fails without each rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,43 +54,44 @@ pub use slots::{Slot, slots};
 pub use strays::Strays;
 pub use sync::{RingSync, SyncProgress};
 
-/// Rings that a newer one may supersede at a time: all of them are written to. One more may be proposed with each further member
-/// that is declared dead.
+/// Maximum number of superseded rings that may still receive writes. Each additional member that is declared
+/// dead allows one more proposal.
 pub const SUPERSEDED_MAX: usize = 2;
 
-/// A ring that is to follow another one.
+/// A ring proposed as the successor of a base ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingProposal {
     pub ring: Arc<Ring>,
-    /// The ring that it follows.
+    /// The ring that the proposal replaces.
     pub base: RingVersion,
-    /// Members, by an administrator's word gone for good: nobody waits for them, and what only they held is lost. They become more
-    /// where [that is said](Transition::declare_dead) of a ring that is read from already.
+    /// Members that an administrator has declared permanently dead. The transition does not wait for them,
+    /// and data that only they held is lost. The set can [grow](Transition::declare_dead) after members have
+    /// started to read from the ring.
     pub dead: BTreeSet<MemberId>,
 }
 
-/// How far a member is with a ring; see the module.
+/// A member's progress in the transition to a ring; see the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// Everything that it begins is written to this ring too, and nothing else is under way.
+    /// All of the member's new writes also go to this ring, and no older operation is in flight.
     Known,
-    /// It has everything that this ring makes it hold.
+    /// The member has all data that this ring assigns to it.
     Synced,
-    /// It reads from this ring.
+    /// The member reads from this ring.
     Reading,
 }
 
 impl Step {
-    /// All, in the order in which they are taken.
+    /// All steps, in protocol order.
     pub const ALL: [Self; 3] = [Self::Known, Self::Synced, Self::Reading];
 }
 
-/// A member's word that it has taken a step.
+/// A member's durable confirmation that it has completed a transition step.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StepMark {
     pub ring: RingVersion,
     pub member: MemberId,
-    /// In which of its lives.
+    /// The incarnation that completed the step.
     pub incarnation: Incarnation,
     pub step: Step,
 }
@@ -97,92 +99,96 @@ pub struct StepMark {
 /// Maximum number of proposals in one message. Unreachable: members stop proposing at [`SUPERSEDED_MAX`].
 pub const PROPOSALS_MAX: usize = 64;
 
-/// Rings before the base that are [kept](NextRings::kept) at most; the newest ones.
+/// Maximum number of [kept](NextRings::kept) rings. The oldest are dropped first.
 pub const KEPT_MAX: usize = 8;
 
-/// What members tell each other: the whole of a transition's state. Merging is idempotent and commutative.
+/// The complete transition state that members gossip. Merging is idempotent and commutative.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransitionState {
-    /// Serves as long as nobody has retired it.
+    /// The ring that is in effect until it is retired.
     pub base: Arc<Ring>,
-    /// What is to follow it.
+    /// The proposed successors of the base ring, and their step marks.
     pub followers: NextRings,
 }
 
-/// The rings that are to follow another one, and how far its members are with them.
+/// The proposed successors of a base ring, and the members' progress towards them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NextRings {
-    /// The rings, at most [`PROPOSALS_MAX`], ascending by version.
+    /// At most [`PROPOSALS_MAX`] proposals, in ascending order of version.
     pub proposals: Vec<RingProposal>,
-    /// Of those rings.
+    /// The step marks for the proposed rings.
     pub marks: BTreeSet<StepMark>,
-    /// Rings before the base, which came to serve though it lists members that were declared dead: each with the base that keeps it, and
-    /// with those dead. At most [`KEPT_MAX`], ascending by version.
+    /// Rings older than the base ring that are retained because the base ring took effect while listing dead
+    /// members. Each records that base ring and those dead members. At most [`KEPT_MAX`], in ascending order
+    /// of version.
     pub kept: Vec<RingProposal>,
 }
 
-/// What a node knows of itself, that a mark depends on.
+/// The local conditions that determine whether a node can confirm a transition step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalProgress {
-    /// The [newest ring](Transition::newest) when the oldest operation under way here began; the present one if there is none.
+    /// The [newest ring](Transition::newest) at the time when the oldest local operation in flight started.
+    /// If no operation is in flight, the current newest ring.
     pub oldest: Option<RingVersion>,
-    /// The newest ring of which everything that it makes this node hold is here, durably.
+    /// The newest ring for which this node durably has all its assigned data.
     pub synced: Option<RingVersion>,
-    /// The newest ring that was known here when no record was marked for [reaping](crate::reap) any more.
-    /// Rounds that began before have ended, and none begins while a ring is to follow.
+    /// The newest ring that this node knew at a time when no record was marked for [garbage
+    /// collection](crate::reap). Earlier collection rounds have ended, and none starts during a transition.
     pub unmarked: Option<RingVersion>,
 }
 
-/// Why no ring is proposed.
+/// The reason why a ring proposal was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeRefused {
-    /// Something was proposed or retired since the plan was made.
+    /// A ring was proposed or retired after the plan was made.
     #[error(
         "the newest ring has epoch {newest}, but the plan was made for {expected}; look at it again, then commit it anew"
     )]
     Stale {
-        /// What the administrator expects.
+        /// The epoch that the plan was based on.
         expected: u64,
         /// The newest ring's epoch.
         newest: u64,
     },
-    /// This member reads from the newest ring already: it may have retired what the proposal would build on.
+    /// This member already reads from a proposed ring, so the base ring of a new proposal may have been
+    /// retired.
     #[error(
         "this member has begun to read from ring {0}; ask again when it has retired the one before, or ask another member"
     )]
     Reading(u64),
-    /// This member began without a memory, or lost it, and has not yet heard from everybody.
+    /// This member started empty or lost its transition state, and not all members have responded to it yet.
     #[error(
         "this member remembers no earlier ring and has not heard from all members since it began; ask again in a moment, ask \
          another one, or declare dead who is gone for good"
     )]
     Forgetful,
-    /// Too many rings are written to.
+    /// Too many superseded rings still receive writes.
     #[error(
         "{SUPERSEDED_MAX} superseded rings are still written to, until all members know of the newest; ask again then, or declare dead \
          who is gone for good"
     )]
     TooMany,
-    /// Only who has a part in the present rings may propose the next.
+    /// Only a member of the current rings may propose the next ring.
     #[error("this node is no member of the ring; ask one that is")]
     NoMember,
 }
 
-/// One member's view of the base ring and of those that are to follow it.
+/// One member's view of the base ring and its proposed successors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
     me: MemberId,
     base: Arc<Ring>,
     followers: NextRings,
-    /// Of everybody the latest life that is known.
+    /// The latest known incarnation of each member.
     lives: BTreeMap<MemberId, Incarnation>,
-    /// Whom this life has heard from; `None`: the volume remembers.
+    /// After a loss of transition state: the members that have responded to this incarnation. `None` if the
+    /// state is complete.
     heard: Option<BTreeSet<MemberId>>,
 }
 
 impl Transition {
-    /// Begins with a ring that serves. `forgetful`: this life of the member found no memory of another ring, and may have had
-    /// one.
+    /// Creates the state for a base ring that is in effect. `forgetful` is true if this incarnation found no
+    /// stored ring state, although an earlier incarnation may have had some.
     pub fn new(me: MemberId, life: Incarnation, base: Arc<Ring>, forgetful: bool) -> Self {
         Self {
             lives: [(me.clone(), life)].into(),
@@ -193,7 +199,8 @@ impl Transition {
         }
     }
 
-    /// The same for another cluster, which begins with a copy of all its members' data.
+    /// Returns this state under a different cluster ID, for a new cluster that starts from copies of all
+    /// members' volumes.
     #[must_use]
     pub fn of_cluster(&self, cluster: ClusterId) -> Self {
         let ring = |ring: &Arc<Ring>| Arc::new(ring.of_cluster(cluster));
@@ -238,28 +245,29 @@ impl Transition {
         }
     }
 
-    /// The ring that serves until all read from the next.
+    /// Returns the base ring, which stays in effect until all members read from the next ring.
     pub fn base(&self) -> &Arc<Ring> {
         &self.base
     }
 
-    /// The ring that is to follow, if one is proposed.
+    /// Returns the newest proposal, if any.
     pub fn next(&self) -> Option<&RingProposal> {
         self.followers.proposals.last()
     }
 
-    /// The version of the newest ring: what an operation that begins now is [told apart](LocalProgress::oldest) by.
+    /// Returns the version of the newest ring, proposed or base. An operation that starts now is
+    /// [tracked](LocalProgress::oldest) under this version.
     pub fn newest(&self) -> RingVersion {
         self.next()
             .map_or_else(|| self.base_version(), RingProposal::version)
     }
 
-    /// The rings that are to follow the base, and all marks.
+    /// Returns the proposals, step marks and kept rings.
     pub fn followers(&self) -> &NextRings {
         &self.followers
     }
 
-    /// What others are told.
+    /// Returns the state to send to other members.
     pub fn told(&self) -> TransitionState {
         TransitionState {
             base: Arc::clone(&self.base),
@@ -267,11 +275,12 @@ impl Transition {
         }
     }
 
-    /// A member lives in this incarnation now. Marks of an earlier one count no more.
+    /// Records the current incarnation of a member. Marks of its earlier incarnations no longer count.
     pub fn lives(&mut self, member: &MemberId, incarnation: Incarnation) {
         let known = self.lives.entry(member.clone()).or_insert(incarnation);
-        // Of two lives of one generation that nobody has compared yet the present one may have the smaller id; a member knows
-        // which is its own, or it would give marks for the other.
+        // Of two incarnations of the same generation that no peer has confirmed yet, the current one may have
+        // the lower ID. A member must use its own incarnation regardless, or it would issue marks for the
+        // other one.
         *known = if *member == self.me {
             incarnation
         } else {
@@ -280,7 +289,7 @@ impl Transition {
         self.settle();
     }
 
-    /// Takes what another member told.
+    /// Merges the state received from another member.
     pub fn hear(&mut self, told: TransitionState) {
         let (mine, theirs) = (self.base_version(), RingVersion::from(told.base.as_ref()));
         if theirs < mine {
@@ -292,7 +301,8 @@ impl Transition {
         self.hear_followers(told.followers);
     }
 
-    /// Takes what another member told of rings that are to follow; those that follow another base ring are of no use here.
+    /// Merges the proposals, kept rings and marks received from another member. Those for a different base
+    /// ring are discarded.
     pub fn hear_followers(&mut self, followers: NextRings) {
         for proposal in followers.proposals.into_iter().take(PROPOSALS_MAX) {
             self.insert(proposal);
@@ -304,12 +314,14 @@ impl Transition {
         self.settle();
     }
 
-    /// The volume is not that of the last life: what it remembers may be less than what others were told.
+    /// Records that the volume may lack state that the previous incarnation has already gossiped. The state
+    /// counts as incomplete until all members have responded.
     pub fn forget(&mut self) {
         self.heard = Some(BTreeSet::new());
     }
 
-    /// A member has answered this life, after it had been told of it; to be called after [`hear`](Self::hear).
+    /// Records that `member` has responded to this incarnation after learning of it. Call this after
+    /// [`hear`](Self::hear).
     pub fn heard_from(&mut self, member: &MemberId) {
         if let Some(heard) = &mut self.heard {
             heard.insert(member.clone());
@@ -317,10 +329,11 @@ impl Transition {
         self.settle();
     }
 
-    /// Proposes that a ring of the next epoch follows the base, in place of what was proposed before.
+    /// Proposes `ring` as the successor of the base ring, superseding any earlier proposal. Its epoch must be
+    /// one higher than that of the newest ring.
     ///
     /// # Errors
-    /// If the plan is stale, or this member may not.
+    /// If the plan is stale or this member may not propose; see [`ProposeRefused`].
     pub fn propose(&mut self, ring: Arc<Ring>, dead: BTreeSet<MemberId>) -> Result<(), ProposeRefused> {
         let newest = self.newest();
         if ring.epoch() != newest.epoch + 1 {
@@ -347,9 +360,11 @@ impl Transition {
         Ok(())
     }
 
-    /// Takes an administrator's word that members are gone for good where this member may propose no other ring, since it reads
-    /// from one already: the newest ring follows without them. Nobody else could say so, if all that are left read. True if that
-    /// is news.
+    /// Adds members that an administrator has declared permanently dead to the newest proposal, so that the
+    /// transition completes without them. Returns true if the state changed.
+    ///
+    /// Applies only if this member already reads from a proposed ring and so cannot propose another. If all
+    /// remaining members are in that state, this is the only way to declare a member dead.
     pub fn declare_dead(&mut self, dead: &BTreeSet<MemberId>) -> bool {
         let news = self.names_more_dead(&self.with_dead(dead)) && !dead.contains(&self.me);
         let mut proposals = self.followers.proposals.iter();
@@ -368,15 +383,16 @@ impl Transition {
         known.chain(dead).cloned().collect()
     }
 
-    /// Whether the newest ring still waits for a member that is declared dead: were that refused, the rings
-    /// before it would be written to forever.
+    /// Returns true if `dead` contains all members already declared dead, plus one that the transition still
+    /// waits for. Rejecting such a proposal would leave the superseded rings receiving writes forever.
     fn names_more_dead(&self, dead: &BTreeSet<MemberId>) -> bool {
         let everybody = self.everybody();
         let more = dead.iter().any(|member| everybody.contains(member));
         more && self.next().is_none_or(|next| next.dead.is_subset(dead))
     }
 
-    /// The rings that a write goes to: the base and all that follow it.
+    /// Returns the rings that receive writes: the base ring, the newest proposal, and the superseded
+    /// proposals until all members know the newest.
     pub fn written(&self) -> impl Iterator<Item = &Arc<Ring>> {
         let next = self.newest();
         let superseded_by_all = self.all(next, Step::Known);
@@ -385,7 +401,8 @@ impl Transition {
         std::iter::once(&self.base).chain(rings.map(|proposal| &proposal.ring))
     }
 
-    /// The rings that were to follow the base and are written to no more: everybody knows the one that took their place.
+    /// Returns the superseded rings that no longer receive writes, because all members know the newest
+    /// proposal.
     pub(super) fn superseded(&self) -> impl Iterator<Item = &Arc<Ring>> {
         let next = self.newest();
         let superseded_by_all = self.all(next, Step::Known);
@@ -394,8 +411,9 @@ impl Transition {
         rings.map(|proposal| &proposal.ring)
     }
 
-    /// The ring that a read goes to. `None`: this member must not coordinate reads, for it may have forgotten that it reads
-    /// from another one; or it is declared dead, so that the others retire the base without its word.
+    /// Returns the ring to read from, or `None` if this member must not coordinate reads. That is the case
+    /// during a transition if the member lost its state and may already have switched rings, or if it was
+    /// declared dead, so that the others can retire the base ring without its mark.
     pub fn read(&self) -> Option<&Arc<Ring>> {
         let Some(next) = self.next() else {
             return Some(&self.base);
@@ -407,17 +425,19 @@ impl Transition {
         Some(if reading { &next.ring } else { &self.base })
     }
 
-    /// False until a member that lost its memory has heard from everybody: see the module.
+    /// Returns false if this member has lost its transition state and not all members have responded to it
+    /// since. See "Lost state" in the module documentation.
     pub fn remembers(&self) -> bool {
         self.heard.is_none()
     }
 
-    /// Whether a suspect store may be trusted that has got back what the base ring makes it hold. `pulled`: the newest ring of
-    /// which everything that it makes this member hold is here.
+    /// Returns true if a suspect store that has recovered all its partitions of the base ring may be trusted
+    /// again. `pulled` is the newest ring for which this member has all its assigned data.
     ///
-    /// The life before may have given marks for a ring that this one has not heard of, so that it serves already. While a ring is to
-    /// follow, this life must therefore have heard from everybody, and pulled; and as long as no ring lists the member, from
-    /// everybody all the same: there is nothing to get back only as far as it knows.
+    /// The previous incarnation may have issued marks for a ring that this incarnation does not know, and
+    /// that ring may already be in effect. So during a transition, all members must have responded to this
+    /// incarnation, and it must have pulled its data for the next ring. If no known ring lists this member,
+    /// all members must also have responded, because an unknown ring may assign data to it.
     pub fn may_be_trusted(&self, pulled: Option<RingVersion>) -> bool {
         match self.next() {
             Some(next) => self.remembers() && pulled >= Some(next.version()),
@@ -425,14 +445,15 @@ impl Transition {
         }
     }
 
-    /// True once pulling what the next ring makes this member hold may begin: whatever begins from now on is written to its new
-    /// holder.
+    /// Returns true once this member may start pulling its partitions of the next ring. From then on, every
+    /// new write also goes to the new replicas.
     pub fn may_sync(&self) -> bool {
         self.next()
             .is_some_and(|next| self.all(next.version(), Step::Known))
     }
 
-    /// Whom a member that lost its memory has not heard yet; nobody, if it remembers.
+    /// Returns the members that have not responded since this member lost its transition state. Empty if the
+    /// state is complete.
     pub fn unheard(&self) -> Vec<&MemberId> {
         let Some(heard) = &self.heard else {
             return Vec::new();
@@ -443,7 +464,8 @@ impl Transition {
             .collect()
     }
 
-    /// The mark to be given next: to be [given](Self::give) once it is on disk.
+    /// Returns this member's next step mark if its conditions are met. The caller persists the mark and then
+    /// calls [`give`](Self::give).
     pub fn due(&self, local: LocalProgress) -> Option<StepMark> {
         let next = self.next()?.version();
         let mark = |step| StepMark {
@@ -462,13 +484,14 @@ impl Transition {
         due(step).then(|| mark(step))
     }
 
-    /// A mark of this member is on disk.
+    /// Records a step mark of this member, which the caller has persisted.
     pub fn give(&mut self, mark: StepMark) {
         self.followers.marks.insert(mark);
         self.settle();
     }
 
-    /// The step that is waited for, and by whom it is not taken yet. `None` while nothing is proposed.
+    /// Returns the earliest incomplete step and the members that have not confirmed it, or `None` if no ring
+    /// is proposed.
     pub fn waits_for(&self) -> Option<(Step, Vec<&MemberId>)> {
         let next = self.next()?.version();
         Step::ALL.into_iter().find_map(|step| {
@@ -478,23 +501,25 @@ impl Transition {
         })
     }
 
-    /// All other members that are concerned by the rings, ascending: they have to hear of the newest one.
+    /// Returns all other members that take part in the transition and must learn of the newest ring.
     pub fn told_to(&self) -> BTreeSet<MemberId> {
         let others = self.everybody().into_iter().filter(|member| **member != self.me);
         others.cloned().collect()
     }
 
-    /// Rings before the base whose holders may have what died with members that the base lists; see the module.
+    /// Returns the earlier rings that are retained because their replicas may have the data of the base
+    /// ring's dead members. See the module documentation.
     pub(super) fn kept(&self) -> impl Iterator<Item = &RingProposal> {
         self.followers.kept.iter()
     }
 
-    /// Whether a member is not let go though the base ring lists it no more: what it holds may have died with its new holder.
+    /// Returns true if `member` may not leave although the base ring no longer lists it, because its
+    /// successor died and it may have the only copy of some data.
     pub fn keeps(&self, member: &MemberId) -> bool {
         self.kept_members().contains(member)
     }
 
-    /// The members that the base ring no longer lists, and that are [not let go](Self::keeps).
+    /// Returns the members that the base ring no longer lists but that [may not leave](Self::keeps) yet.
     pub fn kept_members(&self) -> BTreeSet<&MemberId> {
         let listed = self.kept().flat_map(|kept| kept.ring.members());
         let gone = listed.map(|member| &member.id);
@@ -502,28 +527,29 @@ impl Transition {
             .collect()
     }
 
-    /// Whether a member is listed by the base ring, by any that is to follow it, or by one that is kept.
+    /// Returns true if the base ring, a proposed ring or a kept ring lists the member.
     pub fn lists(&self, member: &MemberId) -> bool {
         self.members().any(|listed| listed == member)
     }
 
-    /// Whether this member takes a write before it serves by a ring. `base` and `newest`: the rings of the sender.
+    /// Returns true if this member, which is not yet serving in a ring, should accept a write. `base` and
+    /// `newest` are the epoch of the sender's base ring and the version of its newest ring.
     ///
-    /// If the sender knows no ring that may list this member, the write is late, and for a ring that the member has left.
-    /// Nobody would delete it here, and it could come back when the member joins again.
+    /// If the sender knows no ring that could list this member, the write is a delayed one for a ring that
+    /// the member has left. It would never be deleted here, and could reappear when the member rejoins.
     pub fn takes_early_write(&self, sender: &MemberId, base: u64, newest: RingVersion) -> bool {
         let may_join = self.lists(&self.me) || newest > self.newest();
         let epoch = self.base.epoch();
         may_join && (base > epoch || (base == epoch && self.base.index_of(sender).is_some()))
     }
 
-    /// Whose marks count: the members of all rings that anybody may use, but for the dead.
+    /// Returns the members whose marks are required: those of all rings that may be in use, except the dead.
     fn everybody(&self) -> BTreeSet<&MemberId> {
         let dead = |member: &&MemberId| self.next().is_some_and(|next| next.dead.contains(*member));
         self.members().filter(|member| !dead(member)).collect()
     }
 
-    /// The members of the base ring, of all that are to follow it, and of those that are kept, with repetitions.
+    /// Returns the members of the base ring, the proposed rings and the kept rings, with duplicates.
     pub(super) fn members(&self) -> impl Iterator<Item = &MemberId> {
         let others = self.followers.proposals.iter().chain(self.kept());
         let rings = std::iter::once(&self.base).chain(others.map(|proposal| &proposal.ring));
@@ -547,13 +573,15 @@ impl Transition {
         })
     }
 
-    /// The newest ring that this member has given a mark for, in any life that this volume remembers.
+    /// Returns the newest ring for which this member has issued a mark, in any incarnation recorded on this
+    /// volume.
     pub(super) fn marked(&self) -> Option<RingVersion> {
         let own = self.followers.marks.iter().filter(|mark| mark.member == self.me);
         own.map(|mark| mark.ring).max()
     }
 
-    /// In this life or an earlier one that this volume remembers: others may have retired the base ring on that word.
+    /// Returns true if this member has marked `reading` for `ring` in any incarnation recorded on this
+    /// volume. Other members may have retired the base ring because of that mark.
     fn has_ever_read(&self, ring: RingVersion) -> bool {
         let mut marks = self.followers.marks.iter();
         marks.any(|mark| mark.ring == ring && mark.member == self.me && mark.step == Step::Reading)
@@ -577,7 +605,7 @@ impl Transition {
         }
     }
 
-    /// A ring takes the base's place. Where it lists members that are known to be dead, what was written to until now is kept.
+    /// Makes `ring` the base ring. If it lists members that were declared dead, the previous rings are kept.
     fn serve(&mut self, ring: Arc<Ring>) {
         let version = RingVersion::from(ring.as_ref());
         let before = std::mem::replace(&mut self.base, ring);
@@ -620,7 +648,8 @@ impl Transition {
         kept.drain(..older);
     }
 
-    /// Retires the base ring if everybody reads from the next, and forgets what belongs to rings that are no more.
+    /// Retires the base ring if all members read from the next ring, and discards the state of obsolete
+    /// rings.
     fn settle(&mut self) {
         if let Some(next) = self.next().cloned()
             && next.base == self.base_version()

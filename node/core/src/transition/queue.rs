@@ -1,10 +1,11 @@
-//! The exchanges that are still to be run.
+//! A queue of pending anti-entropy exchanges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{MemberId, PartitionId};
 
-/// Of each partition, with whom; one exchange of a partition at a time.
+/// The members that each partition must still be exchanged with. At most one exchange per partition runs at a
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ExchangeQueue {
     left: BTreeMap<PartitionId, BTreeSet<MemberId>>,
@@ -19,7 +20,8 @@ impl ExchangeQueue {
         }
     }
 
-    /// The next one: of a random partition, with a random member that is `reachable`.
+    /// Returns the next exchange to start: a random idle partition and a random pending member that is
+    /// `reachable`.
     pub(super) fn next(
         &mut self,
         reachable: &dyn Fn(&MemberId) -> bool,
@@ -38,7 +40,7 @@ impl ExchangeQueue {
         Some(chosen)
     }
 
-    /// One is over. True if nothing is left to be run of its partition.
+    /// Records the end of an exchange. Returns true if the partition has no pending exchanges left.
     pub(super) fn ended(&mut self, partition: PartitionId, member: &MemberId, complete: bool) -> bool {
         self.running.remove(&partition);
         self.left.get_mut(&partition).is_some_and(|left| {
@@ -57,7 +59,7 @@ impl ExchangeQueue {
         self.left.contains_key(&partition)
     }
 
-    /// Partitions of which something is left, ascending.
+    /// Returns the partitions that are still in the queue, in ascending order.
     pub(super) fn open(&self) -> impl Iterator<Item = PartitionId> {
         self.left.keys().copied()
     }

@@ -1,19 +1,21 @@
-//! Which nodes of several rings together count as one replica of a write.
+//! Pairs the primaries of several rings into *slots*, each of which counts as one replica of a write.
 
 use crate::types::MemberId;
 
-/// One of the N replicas of a key, while several rings are written to: it has a write once all of its nodes have it, each
-/// for itself or through a fallback with a hint. With one ring, it is one node.
+/// One of the N logical replicas of a key. While several rings receive writes, a slot has a node from each
+/// ring, and it acknowledges a write once all of its nodes have the write, directly or as a hint on a
+/// fallback node. With one ring, a slot is a single node.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Slot {
-    /// Of each ring one, without repetitions; the base ring's first.
+    /// One node per ring, without duplicates, starting with the base ring's node.
     pub members: Vec<MemberId>,
 }
 
-/// Pairs the preference lists of a key in several rings, the base ring's first: common nodes with themselves, the others in
-/// order. So W slots are W nodes of every ring, whatever the others do.
+/// Pairs a key's preference lists in several rings into slots. The first list is the base ring's. A node that
+/// is in both lists is paired with itself, and the remaining nodes are paired in order. Any W slots therefore
+/// contain W nodes of every ring.
 ///
-/// Where a list is longer than the base ring's, each further node is a slot of its own.
+/// If a list is longer than the base ring's, each extra node gets its own slot.
 pub fn slots(lists: &[Vec<MemberId>]) -> Vec<Slot> {
     let mut lists = lists.iter();
     let base = lists.next().map_or(&[][..], Vec::as_slice);

@@ -1,12 +1,12 @@
-//! Records on a node that holds their partition by no ring. A change of the ring has freed them, or they came
-//! there in another way. The node sends them to their owners and then erases them. Paper: §4.9 (nodes that no
-//! longer need keys transfer them).
+//! Hands off and erases *strays*: records on a node that is not a primary of their partition in any ring,
+//! usually after a ring transition. Paper: §4.9 (nodes that no longer need keys transfer them).
 //!
-//! Each such partition is exchanged with every primary. It is erased once all primaries have all of it on
-//! their disks, in the present placement. The confirmation of an owner does not count if the owner is
-//! declared dead, or was when the base ring came to serve, even if it is back: new holders pull from nodes
-//! with strays, and not from the dead. A node that still has strays of a partition takes part in decisions
-//! about reaping there. So what it sends is never older than what was removed.
+//! The node runs an exchange of each such partition with every primary. It erases the partition once all
+//! primaries in the current placement durably have all of its records. A confirmation does not count if the
+//! primary is declared dead, or was when the base ring took effect, even if it has returned: new replicas
+//! pull from nodes with strays, not from dead members. A node that still has strays of a partition takes part
+//! in that partition's tombstone garbage collection, so it never sends a value whose tombstone has been
+//! collected.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,18 @@ use super::queue::ExchangeQueue;
 use crate::membership::RingVersion;
 use crate::types::{MemberId, PartitionId};
 
-/// Partitions with strays, and whom they are still to be exchanged with.
+/// The partitions with stray records, and the primaries that each must still be handed off to.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Strays {
     base: Option<RingVersion>,
     left: ExchangeQueue,
-    /// Exchanged with all, to be erased.
+    /// Partitions that have been handed off to all their primaries and are waiting to be erased.
     safe: BTreeSet<PartitionId>,
 }
 
 impl Strays {
-    /// Takes over the rings: `found` are the partitions, numbered as in the base ring, of which this node may have records. What
-    /// was exchanged under another base ring counts no more.
+    /// Resets the state for the given rings, discarding all earlier handoff progress. `found` lists the
+    /// partitions of the base ring for which this node may have records.
     pub fn place(&mut self, layouts: &Layouts, me: &MemberId, found: impl IntoIterator<Item = PartitionId>) {
         let base = layouts.base();
         let version = RingVersion::from(base.ring().as_ref());
@@ -39,13 +39,13 @@ impl Strays {
         self.base = Some(version);
     }
 
-    /// Whether a partition is one of them.
+    /// Returns true if the partition has strays that are not erased yet.
     pub fn has(&self, partition: PartitionId) -> bool {
         self.left.has(partition) || self.safe.contains(&partition)
     }
 
-    /// The exchange to begin now, with one of the partition's primaries that is `reachable`, and not declared
-    /// dead. The caller reports by [`ended`](Self::ended) what became of it.
+    /// Returns the next exchange to start: a partition and one of its primaries that is `reachable` and not
+    /// declared dead. The caller must report the outcome with [`ended`](Self::ended).
     pub fn next(
         &mut self,
         layouts: &Layouts,
@@ -57,7 +57,8 @@ impl Strays {
         self.left.next(&asked, random)
     }
 
-    /// An exchange that began under `base` is over. `complete`: the owner has everything, on its disk, and is not suspect.
+    /// Records the outcome of an exchange that started under the ring `base`. `complete` is true if `owner`
+    /// durably has all the records and is not suspect.
     pub fn ended(&mut self, base: RingVersion, partition: PartitionId, owner: &MemberId, complete: bool) {
         let counts = complete && self.base == Some(base);
         if self.left.ended(partition, owner, counts) {
@@ -66,7 +67,7 @@ impl Strays {
         }
     }
 
-    /// A partition that may be erased by these rings, if there is one.
+    /// Returns a partition that is safe to erase under `layouts`, if any.
     pub fn safe(&self, layouts: &Layouts) -> Option<PartitionId> {
         let same = self.base == Some(RingVersion::from(layouts.base().ring().as_ref()));
         let kept = |partition| owners(layouts, partition).all(|owner| layouts.is_complete(owner));
@@ -76,12 +77,13 @@ impl Strays {
             .find(|partition| same && kept(*partition))
     }
 
-    /// A partition is erased. Records that came meanwhile make it a stray again when it is next [placed](Self::place).
+    /// Records that a partition was erased. If records arrived in the meantime, the next call to
+    /// [`place`](Self::place) adds it again.
     pub fn erased(&mut self, partition: PartitionId) {
         self.safe.remove(&partition);
     }
 
-    /// How many partitions are left.
+    /// Returns the number of partitions that still have strays.
     pub fn count(&self) -> usize {
         self.left.open().count() + self.safe.len()
     }

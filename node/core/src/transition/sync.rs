@@ -1,15 +1,15 @@
-//! What a member has to pull before it has everything that it will hold by the next ring. Paper: §4.9, §6.2.
+//! Tracks the partitions that a member must pull for the next ring. Paper: §4.9, §6.2.
 //!
-//! A new holder of a partition pulls it from its *predecessor*, the member that it is [paired](super::slots)
-//! with. That is enough: an acknowledged write is at W slots, and the predecessor has everything that its
-//! slot had.
+//! A new replica of a partition pulls it from its *predecessor*, the member that it is [paired](super::slots)
+//! with. This is sufficient, because an acknowledged write is on W slots and the predecessor has all data of
+//! its slot.
 //!
-//! If an administrator has declared the predecessor dead, now or before the base ring came to serve, the new
-//! holder pulls from all others that are left. These are the old holders, and the holders by a superseded or
-//! kept ring, which may have received what has died since. Data that only dead members held are lost.
+//! If an administrator has declared the predecessor dead, now or before the base ring took effect, the new
+//! replica pulls from all remaining replicas. These are the primaries in the base ring and in superseded or
+//! kept rings, which may have received data from the dead member. Data that only dead members held is lost.
 //!
-//! Buckets may have fewer replicas than the ring. These are the first ones of the same preference list. So a
-//! member that moves up in the list is also a new holder: of the buckets with that few replicas.
+//! A bucket may have a lower replication factor than the ring, and then uses a prefix of the same preference
+//! list. So a member that moves up in the list also becomes a new replica for such buckets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,28 +20,29 @@ use crate::membership::RingVersion;
 use crate::ring::{PARTITIONS_MAX, Placement};
 use crate::types::{KeyHash, MemberId, PartitionId};
 
-/// What has been pulled for one ring, and what is left. Exchanges may only begin once [`may_sync`](super::Transition::may_sync)
-/// is true: what is written later reaches the new holder by itself.
+/// The progress of pulling a member's partitions for one proposed ring. Exchanges may start only once
+/// [`may_sync`](super::Transition::may_sync) is true, because only then do new writes reach the new replica
+/// directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingSync {
     ring: RingVersion,
-    /// Of each partition, numbered as in the base ring, the members that are still to be pulled from.
+    /// For each partition of the base ring, the members that it must still be pulled from.
     left: ExchangeQueue,
     partitions: usize,
 }
 
-/// How far a member has come.
+/// A member's progress in pulling its partitions for the next ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SyncProgress {
-    /// Partitions that the next ring makes it pull.
+    /// Total number of partitions to pull.
     pub partitions: usize,
-    /// Of these, partitions that are here.
+    /// Number of partitions pulled so far.
     pub done: usize,
 }
 
 impl SyncProgress {
-    /// Milliseconds until everything is here at the pace of the `elapsed_ms` since the first exchange began; `None` until a
-    /// twentieth is here.
+    /// Estimates the remaining time from `elapsed_ms`, the time since the first exchange started. Returns
+    /// `None` until 5% of the partitions are done.
     pub fn remaining_ms(self, elapsed_ms: u64) -> Option<u64> {
         let (done, left) = (self.done as u64, (self.partitions - self.done) as u64);
         if left == 0 {
@@ -52,7 +53,8 @@ impl SyncProgress {
 }
 
 impl RingSync {
-    /// What `me` has to pull for the newest ring; `None` while no ring is to follow.
+    /// Computes the partitions that `me` must pull for the newest ring. Returns `None` if no ring is
+    /// proposed.
     pub fn new(layouts: &Layouts, me: &MemberId) -> Option<Self> {
         let next = layouts.next()?;
         let base = layouts.base();
@@ -72,11 +74,11 @@ impl RingSync {
         self.ring
     }
 
-    /// The pull-only exchange to begin now: of a random partition that is not here, with a random one of those that it is to be
-    /// pulled from and that are a `source`: reachable, as far as is known.
+    /// Returns the next pull-only exchange to start: a random pending partition, and a random one of its
+    /// pending sources that satisfies `source` (not known to be unreachable).
     ///
-    /// The caller reports by [`ended`](Self::ended) what became of it; until then its partition is not given
-    /// out again.
+    /// The caller must report the outcome with [`ended`](Self::ended); until then the partition is not
+    /// returned again.
     pub fn next(
         &mut self,
         source: &dyn Fn(&MemberId) -> bool,
@@ -85,15 +87,16 @@ impl RingSync {
         self.left.next(source, random)
     }
 
-    /// An exchange is over. `complete` as in the [report](crate::entropy::ExchangeReport::complete), which it never is with a
-    /// suspect source; and what is here is on disk.
+    /// Records the outcome of an exchange. `complete` must be true only if the exchange was
+    /// [complete](crate::entropy::ExchangeReport::complete), which it never is with a suspect source, and the
+    /// local data is synced to disk.
     pub fn ended(&mut self, partition: PartitionId, source: &MemberId, complete: bool) {
         if self.left.ended(partition, source, complete) {
             self.left.forget(partition);
         }
     }
 
-    /// The partitions that are not here yet, ascending.
+    /// Returns the partitions that are not fully pulled yet, in ascending order.
     pub fn open(&self) -> impl Iterator<Item = PartitionId> {
         self.left.open()
     }
@@ -102,7 +105,7 @@ impl RingSync {
         self.left.open().next().is_none()
     }
 
-    /// How far it has come.
+    /// Returns the numbers of total and pulled partitions.
     pub fn progress(&self) -> SyncProgress {
         SyncProgress {
             partitions: self.partitions,

@@ -1,17 +1,18 @@
-//! The encoding of key states, on disk and between nodes alike.
+//! The binary encoding of key states, used both on disk and between nodes.
 //!
 //! ```text
 //!   frame   = format version (1 byte) ‖ CRC32C of version and body (4 bytes, big-endian) ‖ body
 //!   state   = frame of: seen ‖ number of siblings ‖ sibling*
 //!   seen    = number of actors ‖ (actor ‖ number of runs ‖ run*)*                  actors ascending
 //!   actor   = incarnation (8 bytes) ‖ epoch
-//!   run     = missing counters before it, less one except in the first ‖ counters in it, less one
-//!   sibling = place of its actor in seen ‖ counter ‖ stamp (8 bytes) ‖ flags ‖ [expiry] ‖ [op id] ‖ [value]
+//!   run     = gap before the run (minus 1, except for the first run) ‖ length of the run minus 1
+//!   sibling = index of its actor in seen ‖ counter ‖ stamp (8 bytes) ‖ flags ‖ [expiry] ‖ [op id] ‖ [value]
 //!   flags   = 1 tombstone (no value follows), 2 expiry, 4 op id
 //! ```
-//! Numbers without a width are varints. Equal states have equal bytes: decoders refuse every other encoding.
-//! The frame's checksum makes a damaged record an error. It is never served, and never mistaken for an absent
-//! one.
+//!
+//! Numbers without a width are varints. The encoding is canonical: equal states have equal bytes, and
+//! decoders reject every other encoding. The frame's checksum turns corruption into an error, so a corrupt
+//! record is never served and never mistaken for an absent record.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 /// The format that this release writes, on disk and on the wire.
 pub const STATE_FORMAT_VERSION: u8 = 1;
 
-/// Bytes of a frame before its body.
+/// The size of a frame's header.
 pub(super) const FRAME_BYTES: usize = 5;
 
 const RUN_BYTES_MIN: usize = 2;
@@ -39,7 +40,7 @@ const FLAG_EXPIRY: u8 = 2;
 const FLAG_OP_ID: u8 = 4;
 
 impl KeyState {
-    /// The record as it is stored and sent.
+    /// Encodes the record for storage or replication.
     pub fn encode(&self) -> Bytes {
         let values = self
             .siblings()
@@ -57,7 +58,7 @@ impl KeyState {
         out.into()
     }
 
-    /// Reads a record; its values share the memory of `bytes`.
+    /// Decodes a record. Its values share the memory of `bytes`.
     ///
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
@@ -70,7 +71,7 @@ impl KeyState {
     }
 }
 
-/// Appends a frame around what `body` writes.
+/// Appends a frame: the format version, a checksum, and the bytes that `body` writes.
 pub(crate) fn seal_frame(out: &mut Vec<u8>, format_version: u8, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[format_version, 0, 0, 0, 0]);
@@ -79,7 +80,7 @@ pub(crate) fn seal_frame(out: &mut Vec<u8>, format_version: u8, body: impl FnOnc
     out[start + 1..start + FRAME_BYTES].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// The body of a frame, if its format is known and its checksum right.
+/// Verifies a frame's format version and checksum, and returns its body.
 pub(crate) fn open_frame(bytes: Bytes, format_version: u8) -> Result<Bytes, DecodeError> {
     let mut reader = Reader::new(bytes);
     let found = reader.byte()?;
@@ -117,7 +118,7 @@ pub(crate) fn put_seen(out: &mut Vec<u8>, seen: &Seen) {
     for (actor, runs) in seen.runs() {
         put_actor(out, *actor);
         put_varint(out, runs.len() as u64);
-        // The lowest counter at which the next run may begin: at least one is missing between two runs.
+        // The lowest counter at which the next run may begin. Runs are separated by a gap of at least 1.
         let mut first_min = 1;
         for run in runs {
             put_varint(out, run.first - first_min);
@@ -164,7 +165,7 @@ fn read_runs(reader: &mut Reader) -> Result<Vec<CounterRange>, DecodeError> {
 
 fn put_siblings(out: &mut Vec<u8>, state: &KeyState) {
     put_varint(out, state.siblings().len() as u64);
-    // Both are in the order of actors, so one walk finds every sibling's place.
+    // `seen` and the siblings are both sorted by actor, so a single pass finds every sibling's actor index.
     let mut actors = state
         .seen()
         .runs()

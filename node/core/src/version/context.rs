@@ -1,5 +1,5 @@
-//! The context that a client gets and passes back. The client cannot read it; the node checks it. Paper:
-//! §4.1, §4.4.
+//! The causal context that a client receives and passes back with its next write. It is opaque to the client
+//! and validated by the node. Paper: §4.1, §4.4.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use super::seen::Seen;
 use crate::types::{ClusterId, KeyHash};
 use crate::wire::{DecodeError, Reader};
 
-/// Encoded contexts are refused beyond this many bytes.
+/// Maximum size of an encoded context that a node accepts.
 pub const CONTEXT_BYTES_MAX: usize = 64 << 10;
 
 const FORMAT_VERSION: u8 = 1;
@@ -26,26 +26,26 @@ const ABSENT: Dot = Dot {
     counter: 1,
 };
 
-/// What a client has seen of one key in one cluster.
+/// The versions of one key that a client has seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Context {
-    /// The writes that its next put or delete supersedes.
+    /// The writes that the client's next put or delete supersedes.
     pub seen: Seen,
 }
 
-/// Why bytes are not a context of this key. The request that carried them changes nothing.
+/// The reason why a context is invalid for this key. The request is rejected without any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// Not what a node has given out.
+    /// The bytes are not a valid encoded context.
     #[error("the context is damaged ({0}); pass it back exactly as a get or put of this key returned it")]
     Damaged(#[from] DecodeError),
-    /// From another cluster.
+    /// The context was issued by another cluster.
     #[error("the context comes from another cluster; get the key from this one first")]
     ForeignCluster,
-    /// From another key.
+    /// The context was issued for another key.
     #[error("the context belongs to another key; pass the one that a get or put of this key returned")]
     ForeignKey,
-    /// Longer than [`CONTEXT_BYTES_MAX`].
+    /// The context is longer than [`CONTEXT_BYTES_MAX`].
     #[error(
         "the context has {0} bytes, {max} at most are accepted; get the key anew for a shorter one",
         max = CONTEXT_BYTES_MAX
@@ -54,8 +54,8 @@ pub enum ContextError {
 }
 
 impl Context {
-    /// The context of a put's or delete's reply: what the request covered and the new write, never more. A client
-    /// must not be able to erase a sibling that it has not seen.
+    /// Returns the context for the reply to a put or delete: the request's context plus the new dot, and
+    /// nothing more. A client must not be able to overwrite a sibling that it has not seen.
     #[must_use]
     pub fn of_reply(request: &Seen, dot: Dot) -> Self {
         let mut seen = request.clone();
@@ -63,12 +63,13 @@ impl Context {
         Self { seen }
     }
 
-    /// The bytes for the client.
+    /// Encodes the context for the client, bound to `cluster` and `key`.
     ///
-    /// May exceed [`CONTEXT_BYTES_MAX`] after thousands of puts by several clients of which none ever reads: such a
-    /// context is refused when it comes back, with the advice to read.
+    /// The result can exceed [`CONTEXT_BYTES_MAX`] after thousands of puts by several clients that never
+    /// read. Such a context is rejected when it is passed back, with an error that advises reading the key.
     pub fn encode(&self, cluster: ClusterId, key: KeyHash) -> Bytes {
-        // A node of an older release stores the mark in the record, from where it must not reach readers.
+        // Nodes of older releases store the `ABSENT` marker in the record. It must not leak into a reader's
+        // context.
         if self.seen.contains(&ABSENT) {
             return Self::unmarked(&self.seen).encode(cluster, key);
         }
@@ -104,10 +105,10 @@ impl Context {
         out.into()
     }
 
-    /// Reads what a client passed for `key` in `cluster`.
+    /// Decodes a context that a client passed for `key` in `cluster`.
     ///
     /// # Errors
-    /// If a single bit differs from what was given out, or if it was given out for another key or cluster.
+    /// If the context is corrupt or too long, or was issued for another key or cluster.
     pub fn decode(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> Result<Self, ContextError> {
         let seen = Self::open(bytes, cluster, key)?;
         Ok(if seen.contains(&ABSENT) {

@@ -1,29 +1,30 @@
-//! The names of writers and of writes.
+//! Identifiers of writers (actors) and of writes (dots).
 
 use std::fmt;
 
-/// The largest counter of a dot. Decoders refuse larger ones, so that counting never overflows, whatever a client
-/// sends. A coordinator that reaches it continues as a new actor.
+/// The largest counter of a dot. Decoders reject larger counters, so client input can never cause an
+/// overflow. A coordinator that reaches the limit continues as a new actor.
 pub const COUNTER_MAX: u64 = (1 << 48) - 1;
 
-/// The source of dots: one epoch of one record on one node.
+/// The issuer of dots: one epoch of one record on one node.
 ///
-/// Never reused: the incarnation is random and new with every life of a node's data, the epoch is never given
-/// twice within an incarnation. Differs from the paper, whose clocks name nodes (§4.4): a node that lost its
-/// disk would count from 1 again and its new writes would look like old ones.
+/// An actor is never reused: incarnation ids are random, and an epoch is allocated only once per incarnation.
+/// The paper's vector clocks use node ids instead (§4.4). With those, a node that lost its disk would count
+/// from 1 again, and its new writes would look like old writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
-    /// [`Incarnation::id`](crate::types::Incarnation) of the node that coordinates.
+    /// [`Incarnation::id`](crate::types::Incarnation) of the coordinating node.
     pub incarnation: u64,
-    /// Given by a [`Minter`](crate::replica::Minter) when the node first coordinates the record.
+    /// Allocated by a [`Minter`](crate::replica::Minter) when the node first coordinates a write to the
+    /// record.
     pub epoch: u64,
 }
 
-/// One write of a record: the only value that ever bears this name.
+/// The unique id of one write to a record, and thus of one version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     pub actor: Actor,
-    /// The actor's how-manieth write of this record: 1..=[`COUNTER_MAX`].
+    /// The sequence number among the actor's writes to this record: 1..=[`COUNTER_MAX`].
     pub counter: u64,
 }
 

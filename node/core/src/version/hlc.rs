@@ -1,30 +1,32 @@
-//! Wall-clock stamps: a hybrid logical clock that follows a wall clock which was put right.
+//! Write timestamps from a hybrid logical clock (HLC) that recovers when the wall clock is corrected.
 
-/// A stamp that lies further ahead of a clock, in milliseconds, comes from another clock that is or was wrong.
+/// The tolerated clock skew, in milliseconds. A timestamp further in the future is assumed to come from a
+/// wrong clock.
 pub const STAMP_AHEAD_MS_MAX: u64 = 5_000;
 
 const LOGICAL_BITS: u32 = 16;
-/// The latest time that a stamp can hold. Unreachable: it lies after the year 10000.
+/// The latest time that a stamp can represent, which is after the year 10000.
 const MS_MAX: u64 = u64::MAX >> LOGICAL_BITS;
 
-/// A moment: milliseconds since 1970 in the upper 48 bits, a logical count in the lower 16.
+/// A timestamp: Unix milliseconds in the upper 48 bits, a logical counter in the lower 16 bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Stamp(pub u64);
 
-/// Gives one node's stamps, each larger than the one before, unless the wall clock is set back by more than
-/// [`STAMP_AHEAD_MS_MAX`]. Then the stamps go back with it: a clock that was wrong once spoils no later write.
+/// A node's hybrid logical clock. Timestamps increase strictly, unless the wall clock is set back by more
+/// than [`STAMP_AHEAD_MS_MAX`]. They then follow the wall clock backwards, so that a past clock error does
+/// not affect later writes.
 #[derive(Clone, Debug, Default)]
 pub struct Hlc {
     last: Stamp,
 }
 
 impl Stamp {
-    /// The first stamp of a millisecond; times beyond the year 10000 share the last one.
+    /// Returns the first timestamp of the millisecond `ms`. Saturates at a time after the year 10000.
     pub fn from_ms(ms: u64) -> Self {
         Self(ms.min(MS_MAX) << LOGICAL_BITS)
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the time in Unix milliseconds.
     pub fn ms(self) -> u64 {
         self.0 >> LOGICAL_BITS
     }
@@ -34,20 +36,20 @@ impl Stamp {
         Self(self.0.saturating_add(1))
     }
 
-    /// True if a clock that shows `wall_ms` may be right, and the one that gave this stamp as well: it lies at most
-    /// [`STAMP_AHEAD_MS_MAX`] ahead.
+    /// Returns true if the timestamp is at most [`STAMP_AHEAD_MS_MAX`] ahead of `wall_ms`, that is, within
+    /// the tolerated clock skew.
     pub fn is_plausible(self, wall_ms: u64) -> bool {
         self.ms() <= wall_ms.saturating_add(STAMP_AHEAD_MS_MAX)
     }
 }
 
 impl Hlc {
-    /// A clock that gives stamps after `last`, the largest one known from before.
+    /// Creates a clock that resumes after `last`, the largest previously known timestamp.
     pub fn new(last: Stamp) -> Self {
         Self { last }
     }
 
-    /// The next stamp at the wall-clock time `now_ms`.
+    /// Returns the next timestamp at the wall-clock time `now_ms`.
     pub fn tick(&mut self, now_ms: u64) -> Stamp {
         let (now, next) = (Stamp::from_ms(now_ms), self.last.next());
         self.last = if next.is_plausible(now_ms) {

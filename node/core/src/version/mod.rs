@@ -1,16 +1,18 @@
-//! Versions of a key: which write made each value, and which value supersedes which. Paper: §4.4.
+//! Causality tracking with dotted version vectors: which write created each value, and which values it
+//! supersedes. Paper: §4.4.
 //!
-//! Differs from the paper's vector clocks: each value carries a [`Dot`], the name of the one write that made
-//! it, and a record carries [`Seen`], the set of all writes that it knows. A value is superseded when some
-//! record's `Seen` covers its dot while the record no longer has the value. So writers that take turns leave
-//! as many siblings as there are unresolved values, never more, and merging needs no clock.
+//! Unlike with the paper's vector clocks, each value carries a [`Dot`], the unique id of the write that
+//! created it, and each record carries [`Seen`], the set of all writes known to the record. A value is
+//! superseded when a record's `Seen` covers its dot but the record no longer has the value. Interleaved
+//! writers therefore never create more siblings than there are unresolved values, and merging needs no wall
+//! clock.
 //!
 //! ```text
-//!   Actor = (incarnation, epoch)    who writes: one life of a node's data, one epoch of one record
+//!   Actor = (incarnation, epoch)    the writer: one incarnation of a node, one epoch of one record
 //!   Dot   = (actor, counter)        one write
-//!   Seen  = set of dots             known writes: live, or overwritten by a writer that knew them
-//!   KeyState = Seen + dot -> value  the record: what is stored, sent and merged
-//!   Context  = Seen, sealed         what a client passes back: what it has seen
+//!   Seen  = set of dots             the vector clock: known writes, both live and overwritten
+//!   KeyState = Seen + dot -> value  the record that is stored, replicated and merged
+//!   Context  = Seen, checksummed    the opaque causal context that a client passes back
 //! ```
 
 mod codec;

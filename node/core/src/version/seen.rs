@@ -1,18 +1,18 @@
-//! Sets of writes, encoded as compactly as version vectors.
+//! Sets of dots, stored as version vectors (vector clocks) that may have gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::dot::{Actor, COUNTER_MAX, Dot};
 
-/// A set of dots: what a record, a reader or a context knows of.
+/// A set of dots: the writes known to a record, a reader or a context.
 ///
-/// Kept per actor as runs of consecutive counters. A record that missed nothing has one run per actor, which begins
-/// at 1: a version vector (§4.4). Dots beyond a gap stand in runs of their own and join as the gap closes. Equal sets
-/// are equal values, however they came about.
+/// Stored per actor as runs of consecutive counters. A record that has missed no write has one run per actor,
+/// starting at 1, which is a plain version vector (§4.4). Dots after a gap form separate runs, which are
+/// coalesced when the gap closes. The representation is canonical, so equal sets compare equal.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Seen {
-    /// Per actor: not empty, ascending, with at least one missing counter between two runs.
+    /// Invariant: each actor's runs are non-empty, ascending, and separated by a gap of at least 1.
     actors: BTreeMap<Actor, Vec<CounterRange>>,
 }
 
@@ -29,9 +29,9 @@ pub struct CounterRange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SeenEntry<'a> {
     pub actor: Actor,
-    /// All of `1..=counter`; 0: the first one is missing.
+    /// The set contains all of `1..=counter`. 0 if counter 1 is missing.
     pub counter: u64,
-    /// Runs beyond a gap.
+    /// The runs after the first gap.
     pub beyond: &'a [CounterRange],
 }
 
@@ -40,20 +40,20 @@ impl Seen {
         Self::default()
     }
 
-    /// True if no dot is in the set.
+    /// Returns true if the set has no dots.
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()
     }
 
-    /// True if the dot is in the set.
+    /// Returns true if the set contains `dot`.
     pub fn contains(&self, dot: &Dot) -> bool {
         self.actors
             .get(&dot.actor)
             .is_some_and(|runs| runs_contain(runs, dot.counter))
     }
 
-    /// Adds a dot. False if it was there already, or if its counter is outside `1..=`[`COUNTER_MAX`]: no node gives
-    /// such a dot, and no set holds one.
+    /// Adds a dot. Returns false if the dot was already present, or if its counter is outside
+    /// `1..=`[`COUNTER_MAX`]. No node issues such a dot, and it is not added.
     pub fn insert(&mut self, dot: Dot) -> bool {
         if !(1..=COUNTER_MAX).contains(&dot.counter) {
             return false;
@@ -78,7 +78,7 @@ impl Seen {
         }
     }
 
-    /// Adds all dots of `other`. True if the set has grown.
+    /// Adds all dots of `other`. Returns true if the set grew.
     pub fn union(&mut self, other: &Self) -> bool {
         let mut grown = false;
         for (actor, theirs) in &other.actors {
@@ -95,7 +95,7 @@ impl Seen {
         grown
     }
 
-    /// The highest counter of an actor; 0: none.
+    /// Returns the highest counter of `actor`, or 0 if the set has no dot of that actor.
     pub fn counter_max(&self, actor: Actor) -> u64 {
         self.actors
             .get(&actor)
@@ -103,7 +103,7 @@ impl Seen {
             .map_or(0, |run| run.last)
     }
 
-    /// The dots that are not in `other`.
+    /// Returns the dots of this set that are not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let mut actors = BTreeMap::new();
@@ -117,7 +117,7 @@ impl Seen {
         Self { actors }
     }
 
-    /// The set without all dots of some actors.
+    /// Returns this set without the dots of the `dropped` actors.
     pub(crate) fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
         let kept = self.actors.iter().filter(|(actor, _)| !dropped.contains(actor));
         Self {
@@ -125,16 +125,17 @@ impl Seen {
         }
     }
 
-    /// The actors of the dots, ascending.
+    /// Returns the actors in ascending order.
     pub fn actors(&self) -> impl ExactSizeIterator<Item = Actor> {
         self.actors.keys().copied()
     }
 
-    /// True if every dot of `other` is in this set; true for equal sets. Paper: §4.4, "descendant".
+    /// Returns true if this set contains every dot of `other`, including when the sets are equal. Paper:
+    /// §4.4, "descendant".
     pub fn descends(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
             self.actors.get(actor).is_some_and(|ours| {
-                // The runs of a set are apart, so that a run is covered by one run of the other set or by none.
+                // Runs are never adjacent, so a covered run lies entirely within a single run.
                 theirs
                     .iter()
                     .all(|run| covering(ours, run.first).is_some_and(|found| found.last >= run.last))
@@ -142,17 +143,17 @@ impl Seen {
         })
     }
 
-    /// True if this set has every dot of `other`, and more.
+    /// Returns true if this set is a strict superset of `other`.
     pub fn dominates(&self, other: &Self) -> bool {
         self != other && self.descends(other)
     }
 
-    /// True if each of the two sets has a dot that the other one lacks.
+    /// Returns true if each of the two sets has a dot that the other set lacks.
     pub fn concurrent(&self, other: &Self) -> bool {
         !self.descends(other) && !other.descends(self)
     }
 
-    /// The set as a version vector with exceptions, by actor.
+    /// Returns the set as a version vector with exceptions, in actor order.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = SeenEntry<'_>> {
         self.actors.iter().map(|(actor, runs)| match runs.split_first() {
             Some((CounterRange { first: 1, last }, beyond)) => SeenEntry {
@@ -168,12 +169,12 @@ impl Seen {
         })
     }
 
-    /// All runs, by actor.
+    /// Returns each actor's runs, in actor order.
     pub(super) fn runs(&self) -> impl ExactSizeIterator<Item = (&Actor, &[CounterRange])> {
         self.actors.iter().map(|(actor, runs)| (actor, runs.as_slice()))
     }
 
-    /// Takes over what a decoder has found to be in order. The caller keeps the rules of the field.
+    /// Builds a set from validated runs. The caller must uphold the invariant of the `actors` field.
     pub(super) fn from_runs(actors: BTreeMap<Actor, Vec<CounterRange>>) -> Self {
         debug_assert!(actors.values().all(|runs| {
             runs.windows(2).all(|pair| pair[0].last + 1 < pair[1].first)
@@ -197,7 +198,7 @@ impl FromIterator<Dot> for Seen {
 }
 
 impl fmt::Debug for Seen {
-    /// `{0000000000000001.0: 1..=3, 5}`.
+    /// Formats the set as `{0000000000000001.0: 1..=3, 5}`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(&self.actors).finish()
     }
@@ -213,7 +214,7 @@ impl fmt::Debug for CounterRange {
     }
 }
 
-/// The run that holds `counter`.
+/// Returns the run that contains `counter`.
 fn covering(runs: &[CounterRange], counter: u64) -> Option<CounterRange> {
     let after = runs.partition_point(|run| run.first <= counter);
     after
@@ -226,7 +227,7 @@ fn runs_contain(runs: &[CounterRange], counter: u64) -> bool {
     covering(runs, counter).is_some()
 }
 
-/// What is left of `runs` where none of `holes` is; both ascending.
+/// Returns `runs` minus `holes`. Both must be in ascending order.
 fn runs_without(runs: &[CounterRange], holes: &[CounterRange]) -> Vec<CounterRange> {
     let mut left = Vec::new();
     for run in runs {
@@ -251,9 +252,9 @@ fn runs_without(runs: &[CounterRange], holes: &[CounterRange]) -> Vec<CounterRan
     left
 }
 
-/// Adds a run and joins what it touches. True if a counter was new.
+/// Inserts a run, coalescing it with overlapping and adjacent runs. Returns true if it added a new counter.
 fn add_run(runs: &mut Vec<CounterRange>, run: CounterRange) -> bool {
-    // Runs from `start` to before `end` overlap the new one or stand right beside it.
+    // The runs in `start..end` overlap the new run or are adjacent to it.
     let start = runs.partition_point(|other| other.last + 1 < run.first);
     let end = runs.partition_point(|other| other.first <= run.last + 1);
     let joined = match runs.get(start..end) {

@@ -1,4 +1,4 @@
-//! One value among a key's causally unrelated ones.
+//! A sibling: one of the concurrent versions of a key.
 
 use bytes::Bytes;
 
@@ -11,29 +11,30 @@ use crate::types::OpId;
 /// 0 means "none".
 pub const TOMBSTONE_EXPIRY_MS: u64 = 0;
 
-/// What a write wrote, beside the dot that names it.
+/// The content and metadata of one version of a key.
 ///
-/// The order of siblings means nothing to users; it breaks the tie between two different values under one dot, which
-/// only damage outside this code can make, the same way on every node.
+/// The ordering of siblings has no meaning for users. It only breaks the tie between two different values
+/// under one dot, identically on every node. Only corruption can cause such a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Sibling {
-    /// When the coordinator accepted the write, by its clock. Orders nothing in buckets that keep siblings.
+    /// The time at which the coordinator accepted the write, by its own clock. Not used for ordering in
+    /// buckets that keep siblings.
     pub stamp: Stamp,
-    /// Milliseconds since 1970 from which the value counts as deleted.
-    /// A backdated tombstone stores the time of its delete here.
+    /// The time from which the value counts as deleted, in Unix milliseconds. A backdated tombstone stores
+    /// the time of its delete here.
     pub expires_at_ms: Option<u64>,
-    /// What the client repeats when it retries.
+    /// The client's idempotency key.
     pub op_id: Option<OpId>,
-    /// The value, or that there is none.
+    /// The value or tombstone.
     pub content: Content,
 }
 
-/// A value, or the mark of a delete.
+/// A value or a tombstone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Content {
-    /// A delete: it supersedes like a value, and shows as nothing.
+    /// A deletion marker. It supersedes older versions like a value, but is not returned to readers.
     Tombstone,
-    /// Bytes that only clients understand.
+    /// Opaque bytes.
     Value(Bytes),
 }
 
@@ -69,14 +70,16 @@ impl Sibling {
         !self.is_tombstone() && self.expires_at_ms.is_some_and(|expiry_ms| expiry_ms <= wall_ms)
     }
 
-    /// True if a reader at `wall_ms` sees a value: neither a tombstone nor expired.
+    /// Returns true if the sibling is neither a tombstone nor expired at `wall_ms`.
     pub fn is_live(&self, wall_ms: u64) -> bool {
         self.value().is_some() && !self.is_expired(wall_ms)
     }
 
-    /// True if both are the same operation: a write and its retry, which two coordinators have given two dots.
+    /// Returns true if both siblings come from the same operation: a write and its retry, to which two
+    /// coordinators assigned different dots.
     ///
-    /// The content counts too. A client that uses one op id for two different values by mistake keeps both.
+    /// The content must match too, so a client that reuses an op id for a different value by mistake keeps
+    /// both values.
     pub fn same_operation(&self, other: &Self) -> bool {
         self.op_id.is_some() && self.op_id == other.op_id && self.content == other.content
     }

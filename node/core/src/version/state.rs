@@ -1,4 +1,4 @@
-//! The whole state of a key on one node, and the merge operation that changes it.
+//! The replicated state of a key, and its merge operation.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,28 +10,28 @@ use super::seen::Seen;
 use super::sibling::{Content, Sibling};
 use crate::types::digest_u64;
 
-/// All that a node knows about a key: the dots it has seen, and the values among them that nothing supersedes.
+/// The record of a key: its vector clock, and the versions that have not been superseded (the siblings).
 ///
-/// For each dot there are three steps, and a record only ever climbs: never seen, seen and live, seen and gone.
-/// [`merge`](Self::merge) takes the higher step of the two for every dot. So it is idempotent, commutative and
-/// associative, and copies that have heard of the same writes are equal, in whatever order the news came. Paper: §4.4.
+/// Each dot only moves forward through three states: unseen, live, superseded. [`merge`](Self::merge) takes
+/// the later state of every dot, so it is idempotent, commutative and associative. Replicas that have
+/// received the same writes are equal, regardless of delivery order. Paper: §4.4.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyState {
-    /// Holds the dot of every sibling.
+    /// Contains the dot of every sibling.
     seen: Seen,
     siblings: BTreeMap<Dot, Sibling>,
 }
 
 impl KeyState {
-    /// A state that knows of nothing.
+    /// Creates an empty state.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The state that one write alone makes: `sibling` under `dot`, superseding what `context` covers.
+    /// Creates the state of a single write: `sibling` under `dot`, superseding the versions in `context`.
     ///
     /// # Panics
-    /// If the dot's counter is not one that a node gives.
+    /// If the dot's counter is out of range.
     pub fn from_write(context: &Seen, dot: Dot, sibling: Sibling) -> Self {
         let mut seen = context.clone();
         seen.insert(dot);
@@ -45,20 +45,21 @@ impl KeyState {
         }
     }
 
-    /// Every write that is known: live, or superseded by somebody who knew it.
+    /// Returns the vector clock: the dots of all known writes, live or superseded.
     pub fn seen(&self) -> &Seen {
         &self.seen
     }
 
-    /// The causally unrelated values and tombstones, retries included.
+    /// Returns the concurrent values and tombstones, including duplicates from retries.
     pub fn siblings(&self) -> &BTreeMap<Dot, Sibling> {
         &self.siblings
     }
 
-    /// Adds what `other` knows. True if that changed anything.
+    /// Merges `other` into this state. Returns true if the state changed.
     ///
-    /// A sibling stays if both have it, or if one has it and the other has never seen its dot; what one of the two
-    /// has seen and no longer has is superseded. Never refused and never capped: every update is kept (§2.3, §4.4).
+    /// A sibling is kept if both states have it, or if one state has it and the other has never seen its dot.
+    /// A sibling that either state has seen but no longer has is superseded. A merge is never rejected or
+    /// capped, so every update is kept (§2.3, §4.4).
     pub fn merge(&mut self, other: &Self) -> bool {
         let before = self.siblings.len();
         self.siblings
@@ -73,7 +74,7 @@ impl KeyState {
                     }
                 }
                 Entry::Occupied(mut entry) => {
-                    // Two values under one dot are damage; all nodes settle on the same one.
+                    // Only corruption can put two values under one dot. All nodes pick the same value.
                     if theirs > entry.get() {
                         entry.insert(theirs.clone());
                         changed = true;
@@ -84,11 +85,11 @@ impl KeyState {
         self.seen.union(&other.seen) || changed
     }
 
-    /// The values a client gets at `wall_ms` (milliseconds since 1970), by dot. Tombstones and expired values are left
-    /// out, and so is a retry of a write that is here as well: of siblings that are the same operation, the one with
-    /// the smallest dot stands for all.
+    /// Returns the values that are visible at `wall_ms` (Unix milliseconds), in dot order. Omits tombstones,
+    /// expired values and duplicates from retries: among siblings of the same operation, only the sibling
+    /// with the smallest dot is returned.
     ///
-    /// Differs from the stored siblings on purpose: dropping a retry in a merge would not be associative (see
+    /// Duplicates are removed on read because removing them in a merge would not be associative (see
     /// `docs/adr/0004-op-ids-collapse-on-read.md`).
     pub fn live(&self, wall_ms: u64) -> Vec<(Dot, &Sibling)> {
         let mut live: Vec<(Dot, &Sibling)> = Vec::with_capacity(self.siblings.len());
@@ -101,11 +102,12 @@ impl KeyState {
         live
     }
 
-    /// The one value of a key whose last write wins: of all siblings, tombstones and expired values too, the one with
-    /// the largest stamp, and the largest dot among equal stamps. `None` if that one is a tombstone or has expired by
-    /// `wall_ms`: the key reads as not found. Row D48.
+    /// Returns the last-write-wins value: the sibling with the largest timestamp, with ties broken by the
+    /// largest dot. Tombstones and expired values take part. Returns `None` (not found) if the winner is a
+    /// tombstone or has expired by `wall_ms`.
     ///
-    /// Replicas with equal records name the same winner. Nothing is dropped for it: a merge knows only dots.
+    /// Replicas with equal records pick the same winner. The losing siblings stay in the record, because a
+    /// merge considers only dots.
     pub fn lww_winner(&self, wall_ms: u64) -> Option<(Dot, &Sibling)> {
         self.siblings
             .iter()
@@ -114,19 +116,20 @@ impl KeyState {
             .filter(|(_, sibling)| sibling.is_live(wall_ms))
     }
 
-    /// True if no sibling is a value at `wall_ms`: the key reads as not found. An expired value counts as a tombstone
-    /// (row D17); neither the encoding nor the digest changes with time, so that expiry causes no repairs.
+    /// Returns true if no sibling is live at `wall_ms`, so that the key reads as not found. An expired value
+    /// counts as a tombstone. Expiry changes neither the encoding nor the digest, so it triggers no repairs.
     pub fn is_deleted(&self, wall_ms: u64) -> bool {
         !self.siblings.values().any(|sibling| sibling.is_live(wall_ms))
     }
 
-    /// True if the record may be proposed for reaping: it holds nothing that a reader at `wall_ms` or later sees.
+    /// Returns true if the record is a candidate for tombstone garbage collection: no value is visible at
+    /// `wall_ms` or later.
     pub fn is_reapable(&self, wall_ms: u64) -> bool {
         self.is_deleted(wall_ms)
     }
 
-    /// True if a sibling is a tombstone. Beside a live value: the key was deleted concurrently. An expired value is
-    /// none: nobody deleted it.
+    /// Returns true if a sibling is a tombstone. A tombstone next to a live value indicates a concurrent
+    /// delete. Expired values do not count.
     pub fn has_tombstone(&self) -> bool {
         self.siblings.values().any(Sibling::is_tombstone)
     }
@@ -140,12 +143,13 @@ impl KeyState {
             .sum()
     }
 
-    /// What a reader of this state has seen: the context of a get, which covers every live sibling.
+    /// Returns the context for a get of this state, which covers every sibling.
     pub fn context_seen(&self) -> Seen {
         self.seen.clone()
     }
 
-    /// The same state with empty values: enough to tell which keys are live. Never to be stored.
+    /// Returns a copy with all values emptied, which is enough to determine whether the key is live. The copy
+    /// must never be stored.
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut hollow = self.clone();
@@ -157,12 +161,12 @@ impl KeyState {
         hollow
     }
 
-    /// What equal states, and in practice no others, have in common: how replicas are compared.
+    /// Returns a hash of the encoded state, used to compare replicas.
     pub fn digest(&self) -> u64 {
         digest_u64(&self.encode())
     }
 
-    /// Puts together what a decoder has found to be in order: `seen` holds every sibling's dot.
+    /// Builds a state from validated parts. `seen` must contain every sibling's dot.
     pub(super) fn from_parts(seen: Seen, siblings: BTreeMap<Dot, Sibling>) -> Self {
         debug_assert!(siblings.keys().all(|dot| seen.contains(dot)));
         Self { seen, siblings }

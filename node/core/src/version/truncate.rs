@@ -1,23 +1,23 @@
-//! Shortens clocks: which entries of nodes that no longer write may be forgotten. Paper: §4.4 (clock
-//! truncation).
+//! Vector clock truncation: selects the entries of retired actors that can be dropped. Paper: §4.4.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::dot::Actor;
 use super::state::KeyState;
 
-/// Proposes the record with at most `threshold` actors in what it has seen; `None` if it is short enough, or if
-/// nothing may be dropped. As many actors as are allowed to go, if they are too few. Row D51.
+/// Returns a copy of the record whose vector clock is truncated to `threshold` actors, or as close to it as
+/// the droppable actors allow. Returns `None` if the clock is short enough or no actor can be dropped.
 ///
-/// Dropped are actors that will write no more and have no sibling here: those whom `retired` names (their incarnation
-/// is over), and earlier epochs of an incarnation that has a later one in this record. Lower epochs go first, then
-/// smaller incarnations: clocks hold no times (the paper's oldest entry first would need one).
+/// An actor can be dropped if it has no sibling in the record and will never write again: either `retired`
+/// reports that its incarnation has ended, or the record contains a later epoch of the same incarnation.
+/// Lower epochs are dropped first, then smaller incarnations. The paper drops the oldest entry first, but
+/// these clocks have no timestamps.
 ///
-/// Only a proposal. A replica that has forgotten a dot takes its value for new when it comes back, so the
-/// record is replaced on all primaries at once, by the two phases of reaping, and never in a merge: there, a
-/// copy that still knows the dots would bring them back, and the replicas would never agree. Should an
-/// overwritten value survive somewhere in spite of that, it shows as a sibling too many; no acknowledged
-/// write is lost. Equal records give equal proposals.
+/// The result is only a proposal, and equal records yield equal proposals. A replica that has dropped a dot
+/// treats that dot's value as new if it arrives again. The record is therefore replaced on all primaries at
+/// once, by the two-phase protocol of tombstone garbage collection. Truncating in a merge would never
+/// converge, because an untruncated replica would restore the dots. If an overwritten value still survives
+/// somewhere, it reappears as an extra sibling; no acknowledged write is lost.
 pub fn truncated(state: &KeyState, threshold: usize, retired: &dyn Fn(Actor) -> bool) -> Option<KeyState> {
     let excess = state.seen().actors().count().checked_sub(threshold)?;
     let live: BTreeSet<Actor> = state.siblings().keys().map(|dot| dot.actor).collect();
@@ -69,7 +69,7 @@ mod tests {
         }
     }
 
-    /// One write by each of the given number of nodes, each knowing the one before.
+    /// Returns the state after `nodes` nodes have each written once, each superseding the previous write.
     fn chain(nodes: u64) -> KeyState {
         let mut state = KeyState::new();
         for node in 1..=nodes {
@@ -86,7 +86,7 @@ mod tests {
         state.seen().actors().map(|actor| actor.incarnation).collect()
     }
 
-    /// D51: threshold 10 and 12 retired coordinators besides the one whose value is live.
+    /// The threshold is 10, with 12 retired actors plus the actor of the live value.
     #[test]
     fn as_many_retired_actors_are_dropped_as_exceed_the_threshold() {
         let state = chain(13);
@@ -120,8 +120,8 @@ mod tests {
         assert_eq!(left, [dot(1, 9, 1).actor, dot(2, 0, 1).actor]);
     }
 
-    /// Why it is no part of a merge: one that knows the dots brings them back. And why it is safe: the ancestor that
-    /// comes back is a sibling too many, and the live value stays.
+    /// Truncation cannot be part of a merge, because an untruncated replica restores the dots. It is still
+    /// safe: a returning ancestor is only an extra sibling, and the live value is kept.
     #[test]
     fn what_was_forgotten_comes_back_beside_the_live_value() {
         let state = chain(3);

@@ -1,13 +1,13 @@
 //! Divides a node's memory for watched values among topics. A topic is a watched key or prefix.
 //!
 //! New topics may fill five sixths of the budget. The last sixth is a reserve into which established topics
-//! can grow, so admitting new topics never ends an established topic.
+//! can grow, so admitting new topics never evicts an established topic.
 
-/// The memory for all topics of a node, in bytes.
+/// The memory budget for all topics of a node, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct TopicQuota(usize);
 
-/// The memory of one topic.
+/// The memory usage of one topic.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TopicSize {
     bytes: usize,
@@ -24,8 +24,8 @@ impl TopicQuota {
         self.0
     }
 
-    /// Returns the total memory up to which a topic of `topic_bytes` is admitted. Large topics stop earlier,
-    /// which leaves memory for small topics.
+    /// Returns the total memory usage up to which a topic of `topic_bytes` is admitted. The limit is lower
+    /// for large topics, which leaves memory for small topics.
     pub fn admission_limit(self, topic_bytes: usize) -> usize {
         let is_large = topic_bytes > self.0 / 96;
         self.0 - self.reserve() * if is_large { 2 } else { 1 }
@@ -60,8 +60,8 @@ impl TopicSize {
         }
     }
 
-    /// Returns false if the topic must end after it has grown: a loading topic is beyond its admission
-    /// limit, or an established topic has alone outgrown the reserve.
+    /// Returns false if the topic must be closed after it has grown: a loading topic exceeds its admission
+    /// limit, or an established topic has outgrown the whole reserve on its own.
     pub fn fits(self, total: usize, quota: TopicQuota) -> bool {
         if self.is_established() {
             self.excess() <= quota.reserve()
@@ -76,11 +76,11 @@ impl TopicSize {
     }
 }
 
-/// Returns the index of the topic to end when the budget is exceeded: the newest topic that uses more than an
-/// equal share of the reserve. `topics` is ordered from the oldest to the newest.
+/// Returns the index of the topic to evict when the budget is exceeded: the newest topic that uses more than
+/// an equal share of the reserve. `topics` is ordered from the oldest to the newest.
 ///
 /// Returns `None` if established topics have not used up the reserve. The excess then belongs to a loading
-/// topic, which ends itself.
+/// topic, which closes itself.
 pub fn eviction_victim(topics: &[TopicSize], quota: TopicQuota) -> Option<usize> {
     let excesses = topics.iter().map(|topic| topic.excess());
     let grown = excesses.clone().filter(|excess| *excess > 0).count();

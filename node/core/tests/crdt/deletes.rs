@@ -1,4 +1,4 @@
-//! A delete of a data type removes exactly what the deleter had seen.
+//! Tests that deleting a CRDT value removes exactly the updates that the deleting client had seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -286,11 +286,11 @@ struct Knowledge {
     deleted: BTreeSet<usize>,
 }
 
-/// Stands for the increments that precede a history.
+/// Placeholder step number for the increments made before the history starts.
 const EARLIER: usize = usize::MAX;
 const EARLIER_PER_NODE: u64 = FOLD_WINDOW + 5;
 
-/// Replicas whose next writes all fold increments.
+/// Replicas with more than `FOLD_WINDOW` increments each, so that every further write folds old increments.
 static BUSY_REPLICAS: LazyLock<Vec<(KeyState, Option<EpochEntry>)>> = LazyLock::new(|| {
     let mut nodes = cluster::<NODES>(DataType::Map);
     for node in &mut nodes {

@@ -1,10 +1,11 @@
-//! Updates that keep the expiry of a value.
+//! Tests of CRDT updates that preserve the value's expiry time.
 
 use dynamo_core::{crdt::TypedUpdate, reading};
 
 use crate::replicas::{COUNTER, Replica, cluster, heal, increment, update};
 
-/// Increments at `wall_ms`, keeping the expiry or giving a new value the expiry `initial`.
+/// Increments the counter at `wall_ms`. An existing value keeps its expiry, and a new value expires at
+/// `initial`.
 fn keep(node: &mut Replica, wall_ms: u64, initial: Option<u64>) {
     let request = TypedUpdate {
         expires_at_ms: initial,

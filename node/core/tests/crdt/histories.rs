@@ -1,5 +1,5 @@
-//! Test C: random operations on three replicas with splits, retries and losses, against an oracle that knows for each
-//! copy which writes it has heard of and what they come to.
+//! Randomized CRDT histories on three replicas, with network partitions, retries and data loss. An oracle
+//! tracks the writes that each replica has received and computes the expected value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ enum Step {
         what: What,
         reaches: u8,
     },
-    /// The client repeats an earlier operation, perhaps elsewhere.
+    /// The client retries an earlier operation, possibly on another node.
     Retry {
         which: usize,
         node: usize,
@@ -42,15 +42,15 @@ enum Step {
         from: usize,
         to: usize,
     },
-    /// Nothing passes between the nodes in the mask and the others.
+    /// Partitions the network between the nodes in the `side` bit mask and the rest.
     Split {
         side: u8,
     },
-    /// An unclean stop: a new incarnation.
+    /// An unclean stop, which starts a new incarnation.
     Crash {
         node: usize,
     },
-    /// After another node has heard of all that it holds.
+    /// Wipes the node's disk, after replicating its state to another node.
     LoseDisk {
         node: usize,
     },
@@ -60,7 +60,7 @@ enum Step {
     LoseEntry {
         node: usize,
     },
-    /// Keeps a copy of the record, or puts the last copy in its place.
+    /// Takes a snapshot of the node's record. `PutBack` rolls the record back to the latest snapshot.
     Copy {
         node: usize,
     },
@@ -77,16 +77,16 @@ enum What {
     RemoveAll,
 }
 
-/// A write as the oracle knows it.
+/// The oracle's record of a write.
 #[derive(Debug, Clone)]
 struct Event {
     operation: usize,
     what: What,
-    /// The writes that its client had seen.
+    /// The writes that the client had seen when it made this write.
     known: BTreeSet<Dot>,
 }
 
-/// What a client asked for, to be repeated.
+/// A client request, kept so that it can be retried.
 #[derive(Debug, Clone)]
 struct Asked {
     what: What,
@@ -103,12 +103,12 @@ struct Client {
 #[derive(Debug)]
 struct World {
     nodes: [Replica; NODES],
-    /// What each copy has heard of.
+    /// The writes that each replica has received.
     logs: [BTreeSet<Dot>; NODES],
     clients: [Client; CLIENTS],
     events: BTreeMap<Dot, Event>,
     asked: Vec<Asked>,
-    /// Per node, an older record and what it has heard of.
+    /// Per node, a snapshot of the record and the writes that the snapshot includes.
     copies: [Option<(KeyState, BTreeSet<Dot>)>; NODES],
     side: u8,
     lives: u64,
@@ -182,7 +182,7 @@ impl World {
         (0..NODES).for_each(|node| self.check(node));
     }
 
-    /// Performs an operation at a node; the delta reaches some of the others.
+    /// Performs an operation on `node` and delivers the delta to the nodes in the `reaches` bit mask.
     fn write(&mut self, operation: usize, node: usize, reaches: u8) -> (Dot, Seen) {
         let asked = self.asked[operation].clone();
         let request = TypedUpdate {
@@ -265,8 +265,8 @@ impl World {
         assert!(self.nodes[node].state().siblings().len() <= NODES + self.lives as usize);
     }
 
-    /// What the writes of a log come to: each operation's increments once, and every element with an add that no
-    /// removal in the log knew.
+    /// Computes the expected value for the writes in `log`. Each operation's increment counts once, and an
+    /// element is present if it has an add that no removal in the log had seen.
     fn expected(&self, log: &BTreeSet<Dot>) -> Option<ValueView> {
         if log.is_empty() {
             return None;
@@ -307,7 +307,7 @@ impl World {
         Some(ValueView::Map(fields))
     }
 
-    /// The splits heal, everybody hears everything.
+    /// Heals the network partition, synchronizes all replicas and asserts that they converge.
     fn heal(&mut self) {
         self.side = 0;
         for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 1)] {
@@ -324,7 +324,7 @@ impl World {
     }
 }
 
-/// A client that sends none does not retry.
+/// Returns true if the operation carries an op id. Operations without one are never retried.
 fn has_op_id(operation: usize) -> bool {
     !operation.is_multiple_of(3)
 }
@@ -382,8 +382,8 @@ fn config(cases: u32) -> Config {
 proptest! {
     #![proptest_config(config(3_000))]
 
-    /// Rows D53, D54: at every moment each copy shows what the writes that it has heard of come to, every increment
-    /// once; and all copies end up equal.
+    /// After every step, each replica's value matches the writes it has received, with every increment
+    /// counted once. All replicas eventually converge.
     #[test]
     fn c_random_histories_count_every_acknowledged_operation_once(
         steps in prop::collection::vec(step(), 1..50),
@@ -396,8 +396,8 @@ proptest! {
     }
 }
 
-/// So many increments that op ids are forgotten all the time, while deltas are lost and clients retry elsewhere what
-/// they asked for a little earlier.
+/// Runs enough increments that op ids are constantly evicted, while deltas are lost and clients retry recent
+/// operations on other nodes.
 #[test]
 fn c_long_histories_count_every_increment_once() {
     let mut random = 0x1234_5678_9abc_def1_u64;

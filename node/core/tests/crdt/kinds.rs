@@ -1,5 +1,5 @@
-//! Records with values of several kinds, as a bucket leaves them whose policy was changed: nothing that is stored becomes
-//! unreadable, and nothing is lost that its writer's client had not seen.
+//! Tests of records that mix value kinds (plain bytes and CRDTs) after a bucket policy change. Every stored
+//! value stays readable, and a write never discards a value that its client had not seen.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ fn value(text: &str) -> Content {
     Content::Value(bytes(text))
 }
 
-/// Applies an operation of any type, whatever the record holds.
+/// Applies an operation of `data_type`, regardless of the kinds already in the record.
 fn apply(node: &mut Replica, data_type: DataType, operation: TypedOperation, context: Option<&Seen>) {
     node.data_type = data_type;
     node.write(operation, context);
@@ -96,7 +96,7 @@ fn every_value_is_read_as_what_it_was_written_as_under_every_policy() {
                 "{conflict:?}"
             );
             assert!(plain(&node.state(), conflict).is_empty());
-            // With what the get returned, a delete deletes it, and a put takes its place.
+            // With the context from the get, a put replaces the value and a delete removes it.
             let seen = context(&node.state(), conflict);
             put(&mut node, value("bread"), &seen);
             assert_eq!(
@@ -110,7 +110,7 @@ fn every_value_is_read_as_what_it_was_written_as_under_every_policy() {
     }
 }
 
-/// Nobody can write a value of a data type as bytes, nor lose bytes that look like one.
+/// Plain bytes that look like an encoded CRDT value are neither interpreted as one nor lost.
 #[test]
 fn plain_bytes_stay_plain_whatever_they_look_like() {
     let mut counter = Replica::new(COUNTER, 1);
@@ -148,12 +148,13 @@ fn an_operation_leaves_other_kinds_unless_its_client_has_seen_them() {
         )
     };
     assert_eq!(read(&nodes[1]), both);
-    // A removal says nothing about the milk, though its context covers it.
+    // A set removal leaves the plain value "milk" alone, although its context covers that value.
     let seen = context(&nodes[1].state(), Conflict::Set);
     nodes[1].write(remove("butter"), Some(&seen));
     heal(&mut nodes);
     assert_eq!(read(&nodes[0]), both);
-    // Who adds what he has seen brings the key to the bucket's kind; milk that he has not seen stays.
+    // An add replaces the plain values that its context covers, converting the key to the bucket's kind. The
+    // concurrent plain value "more milk" survives.
     let seen = context(&nodes[0].state(), Conflict::Set);
     put(&mut nodes[1], value("more milk"), &Seen::new());
     nodes[0].write(add("milk"), Some(&seen));
@@ -162,7 +163,7 @@ fn an_operation_leaves_other_kinds_unless_its_client_has_seen_them() {
     assert_eq!((read(&nodes[0]), read(&nodes[1])), (after.clone(), after));
 }
 
-/// Two administrators have given the bucket two types on two sides of a split.
+/// Models two administrators who set different types for the bucket on either side of a network partition.
 #[test]
 fn values_of_two_types_are_both_kept_and_shown_one_after_the_other() {
     let mut nodes = cluster::<2>(SET);
@@ -184,7 +185,7 @@ fn values_of_two_types_are_both_kept_and_shown_one_after_the_other() {
     );
 }
 
-/// One step of a history; texts are named by the step's place.
+/// One step of a history. Written values are named after the step's index.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Put {
@@ -213,7 +214,7 @@ enum Step {
     },
 }
 
-/// What a client got last.
+/// The result of a client's most recent get.
 #[derive(Debug, Clone, Default)]
 struct Got {
     context: Seen,
@@ -256,7 +257,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever kinds of writes meet in a record: a text is gone only if somebody replaced or deleted it who had read it.
+    /// For any mix of write kinds, a value disappears only if a client that had read it replaced or deleted
+    /// it.
     #[test]
     fn nothing_is_lost_unseen(steps in steps()) {
         let mut nodes = cluster::<3>(SET);

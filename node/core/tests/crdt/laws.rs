@@ -1,4 +1,4 @@
-//! Laws of the values themselves, and their bytes.
+//! Property tests of the CRDT merge laws and of encoding round trips.
 
 use dynamo_core::crdt::{
     DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value, resolve,
@@ -20,12 +20,12 @@ const TYPES: [DataType; 5] = [
 #[derive(Debug, Clone)]
 struct Written {
     node: usize,
-    /// Picks the operation, or a delete.
+    /// Selects the operation, or a delete.
     choice: u8,
-    /// The context is what this node shows, which may not be the one that writes.
+    /// The node whose state supplies the context. It may differ from the writing node.
     context_of: usize,
     op_id: Option<u64>,
-    /// Which other nodes hear of it.
+    /// Bit mask of the other nodes that receive the write.
     reaches: u8,
 }
 
@@ -63,7 +63,7 @@ fn operation(data_type: DataType, choice: u8) -> TypedOperation {
     }
 }
 
-/// The values of four nodes after some writes that reached some of them.
+/// Returns the values of four nodes after applying `writes`, each replicated to only some of the nodes.
 fn values(data_type: DataType, writes: &[Written]) -> Vec<Value> {
     let mut nodes: Vec<Replica> = (0..4).map(|node| Replica::new(data_type, node)).collect();
     for (stamp, written) in writes.iter().enumerate() {

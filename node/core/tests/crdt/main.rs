@@ -1,6 +1,6 @@
-//! Data types: what they promise (row D53, test C), and the laws behind it.
+//! Tests of the CRDT data types: their guarantees and the underlying merge laws.
 
-// Clippy knows test functions, not their helpers in a crate of tests.
+// Clippy's test exemptions do not cover helper functions in an integration test crate.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod deletes;

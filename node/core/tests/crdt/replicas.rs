@@ -1,4 +1,4 @@
-//! Nodes that hold one record, without networks in between.
+//! In-memory replicas of a single record, with no network.
 
 use bytes::Bytes;
 use dynamo_core::crdt::{
@@ -15,14 +15,14 @@ pub(crate) const SET: DataType = DataType::Leaf(LeafType::Set);
 pub(crate) const FLAG: DataType = DataType::Leaf(LeafType::Flag);
 pub(crate) const REGISTER: DataType = DataType::Leaf(LeafType::Register);
 
-/// What a reader of a typed key gets.
+/// The result of reading a CRDT key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Read {
     pub(crate) view: ValueView,
     pub(crate) context: Seen,
 }
 
-/// What a bucket of that type shows of a record that holds nothing else.
+/// Reads `state` as a bucket of `data_type` would. Panics if the record also has plain values.
 pub(crate) fn read(data_type: DataType, state: &KeyState, wall_ms: u64) -> Option<Read> {
     let shown = reading::show(data_type.into(), state, wall_ms)?;
     assert!(shown.plain.is_empty());
@@ -32,7 +32,7 @@ pub(crate) fn read(data_type: DataType, state: &KeyState, wall_ms: u64) -> Optio
     })
 }
 
-/// One node's copy.
+/// One node's replica of the record.
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) data_type: DataType,
@@ -51,7 +51,7 @@ impl Replica {
         }
     }
 
-    /// Coordinates and stores.
+    /// Coordinates `update` and stores the resulting state.
     pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<CoordinatedWrite, TypedRefused> {
         let done = crdt::coordinate(
             self.data_type,
@@ -66,7 +66,7 @@ impl Replica {
         Ok(done)
     }
 
-    /// A write that must succeed; with a context or without.
+    /// Applies `operation` with an optional context. Panics if the write is rejected.
     pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> CoordinatedWrite {
         self.update(TypedUpdate {
             context: context.cloned(),
@@ -116,12 +116,12 @@ pub(crate) fn minter(incarnation: u64) -> Minter {
     Minter::new(incarnation, 0)
 }
 
-/// So many nodes.
+/// Creates `NODES` empty replicas.
 pub(crate) fn cluster<const NODES: usize>(data_type: DataType) -> [Replica; NODES] {
     std::array::from_fn(|index| Replica::new(data_type, 1 + index as u64))
 }
 
-/// Everybody hears everything.
+/// Merges the states of all replicas into every replica.
 pub(crate) fn heal(nodes: &mut [Replica]) {
     let mut all = KeyState::new();
     for node in nodes.iter() {
@@ -165,7 +165,7 @@ pub(crate) fn remove(element: &str) -> TypedOperation {
     TypedOperation::Leaf(LeafOperation::Remove(vec![bytes(element)]))
 }
 
-/// A change to one field of a map.
+/// Returns an operation that updates one field of a map.
 pub(crate) fn in_field(name: &str, operation: LeafOperation) -> TypedOperation {
     TypedOperation::Map(vec![FieldOperation::Update {
         name: bytes(name),

@@ -1,4 +1,4 @@
-//! What each data type promises, one promise at a time.
+//! Example-based tests of the CRDT guarantees, one test per guarantee.
 
 use bytes::Bytes;
 use dynamo_core::crdt::{
@@ -14,7 +14,7 @@ use super::replicas::{
 };
 use dynamo_core::crdt::DataType;
 
-/// Test C: potato(2) || potato(1) = 3 with counters.
+/// Concurrent increments of a counter field by 2 and by 1 merge to 3.
 #[test]
 fn c_concurrent_increments_of_a_field_add_up() {
     let mut nodes = cluster::<2>(DataType::Map);
@@ -37,7 +37,7 @@ fn c_concurrent_increments_of_a_field_add_up() {
     assert_eq!(nodes[1].view(), potatoes);
 }
 
-/// Test C: {potato, onion} with sets.
+/// Concurrent adds to a set merge to their union.
 #[test]
 fn c_concurrent_adds_are_united() {
     let mut nodes = cluster::<2>(SET);
@@ -72,7 +72,7 @@ fn a_removal_removes_what_its_context_saw_also_where_that_comes_later() {
     nodes[0].write(add("x"), None);
     nodes[0].write(add("y"), None);
     let seen = nodes[0].read().context;
-    // The second node has heard of nothing yet.
+    // The second node has not received any write yet.
     nodes[1].write(remove("x"), Some(&seen));
     nodes[2].write(add("z"), None);
     let late = nodes[0].state();
@@ -85,8 +85,8 @@ fn a_removal_removes_what_its_context_saw_also_where_that_comes_later() {
     assert_eq!(nodes[0].view(), set_of(&["w", "y", "z"]));
 }
 
-/// A client that added blindly has not seen what others had added: its reply's context does not cover the new sibling,
-/// which holds that too.
+/// A client that adds without a context has not seen earlier adds. The new sibling includes those adds, so
+/// the reply's context must not cover it.
 #[test]
 fn a_blind_write_gives_no_right_to_remove_what_was_there() {
     let mut nodes = cluster::<1>(SET);
@@ -156,13 +156,13 @@ fn of_concurrent_assignments_the_last_one_shows_and_both_are_replaced_by_the_nex
     nodes[1].update(assign("early", 5)).unwrap();
     heal(&mut nodes);
     assert_eq!(nodes[1].view(), ValueView::Register(Some(bytes("late"))));
-    // One who knows both replaces them, whatever the clocks say.
+    // A write that has seen both values replaces them, regardless of timestamps.
     nodes[1].update(assign("next", 1)).unwrap();
     heal(&mut nodes);
     assert_eq!(nodes[0].view(), ValueView::Register(Some(bytes("next"))));
 }
 
-/// D53: a retry counts once, here, elsewhere, and where the two attempts meet.
+/// A retry counts once, whether it reaches the same node or another node whose state is merged later.
 #[test]
 fn a_retried_increment_counts_once() {
     let attempt = || TypedUpdate {
@@ -175,7 +175,7 @@ fn a_retried_increment_counts_once() {
     assert!(again.replayed && again.dot == first.dot);
     assert_eq!(nodes[0].view(), ValueView::Counter(5));
 
-    // The second node has not heard of it.
+    // The second node has not received the first attempt.
     assert!(!nodes[1].update(attempt()).unwrap().replayed);
     nodes[1].write(increment(100), None);
     nodes[0].write(increment(1_000), None);
@@ -183,22 +183,22 @@ fn a_retried_increment_counts_once() {
     assert_eq!(nodes[2].view(), ValueView::Counter(1_105));
     assert_eq!(nodes[2].update(attempt()).unwrap().dot, first.dot);
 
-    // Taking it out for good, while another copy still has both.
+    // The next write drops the duplicate permanently, while another replica still has both attempts.
     nodes[0].write(increment(10_000), None);
     heal(&mut nodes);
     assert_eq!(nodes[1].view(), ValueView::Counter(11_105));
     assert!(nodes[1].update(attempt()).unwrap().replayed);
 }
 
-/// A context that knows more of this node's own writes than the node does: its dots are not given again, or the removal
-/// that claims them would take what was added later.
+/// A context can cover dots of this node that the node has lost. The node must not reissue those dots, or a
+/// removal with that context would also remove later adds.
 #[test]
 fn a_dot_that_a_removal_claims_is_never_given() {
     let mut node = Replica::new(SET, 1);
     let older = (node.write(add("y"), None).state, node.entry);
     node.write(add("x"), None);
     let seen = node.read().context;
-    // The volume is an older one, and nothing shows it but the context.
+    // Roll the disk back. Only the client's context reveals the rollback.
     (node.record, node.entry) = (Some(older.0), older.1);
     node.write(remove("x"), Some(&seen));
     node.write(add("x"), None);
@@ -206,7 +206,8 @@ fn a_dot_that_a_removal_claims_is_never_given() {
     assert_eq!(node.view(), set_of(&["x", "y"]));
 }
 
-/// The window is bounded, so the value is; nothing is lost or counted twice as op ids are forgotten.
+/// The op id window is bounded, which bounds the value's size. Evicting op ids neither loses nor duplicates
+/// increments.
 #[test]
 fn forgetting_op_ids_forgets_no_increment() {
     let mut nodes = cluster::<2>(COUNTER);
@@ -230,7 +231,7 @@ fn forgetting_op_ids_forgets_no_increment() {
     assert!(largest < 40 * OP_IDS_MAX, "{largest} bytes");
 }
 
-/// Nodes come and go: what they leave behind is bounded, and counts.
+/// The state left behind by past incarnations is bounded, and their increments still count.
 #[test]
 fn many_actors_share_the_op_ids_that_are_remembered() {
     let mut node = Replica::new(COUNTER, 1);
@@ -252,7 +253,7 @@ fn many_actors_share_the_op_ids_that_are_remembered() {
     assert!(bytes < 45_000, "{bytes} bytes");
 }
 
-/// Amnesia: a store that lost the record, or that is older than its own memory, never takes its total back.
+/// A node that lost the record, or whose record was rolled back, never reduces its own total.
 #[test]
 fn a_lost_record_takes_no_increment_with_it() {
     let mut nodes = cluster::<2>(COUNTER);
@@ -260,17 +261,17 @@ fn a_lost_record_takes_no_increment_with_it() {
     let old = nodes[0].state();
     nodes[0].write(increment(10), None);
     nodes[1].merge(&nodes[0].state());
-    // The record is gone, the entry is not.
+    // The record is lost, but its epoch entry survives.
     nodes[0].record = None;
     nodes[0].write(increment(100), None);
     heal(&mut nodes);
     assert_eq!(nodes[1].view(), ValueView::Counter(111));
-    // The record is an older one.
+    // The record is rolled back.
     nodes[0].record = Some(old);
     nodes[0].write(increment(1_000), None);
     heal(&mut nodes);
     assert_eq!(nodes[0].view(), ValueView::Counter(1_111));
-    // Everything is gone.
+    // The whole store is lost.
     nodes[0] = Replica::new(COUNTER, 99);
     nodes[0].write(increment(10_000), None);
     heal(&mut nodes);
@@ -340,7 +341,7 @@ fn a_deleted_key_begins_anew_and_an_update_beats_a_delete_that_did_not_know_it()
     assert_eq!(nodes[0].view(), ValueView::Counter(3));
 }
 
-/// D17: an expired value counts for nothing, also for the next write.
+/// An expired value is ignored by reads and by the next write.
 #[test]
 fn an_expired_value_is_not_built_upon() {
     let mut node = Replica::new(COUNTER, 1);

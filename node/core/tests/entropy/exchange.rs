@@ -1,4 +1,4 @@
-//! Exchanges in which nothing fails. D38, test A.
+//! Tests of anti-entropy exchanges without failures.
 
 use bytes::Bytes;
 use dynamo_core::entropy::exchange::{HASHES_PER_MESSAGE, KEYS_PER_MESSAGE};
@@ -8,14 +8,14 @@ use dynamo_core::version::{Content, KeyState};
 
 use super::support::{Random, Replica, Session, Traffic, equal_pair, exchange, exchange_while, keys};
 
-/// How a key came to differ: as many each.
+/// The number of diverged keys, by type of divergence.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Diverged {
-    /// `a` has missed it.
+    /// Keys for which `a` is stale.
     a_behind: u64,
-    /// `b` has missed it.
+    /// Keys for which `b` is stale.
     b_behind: u64,
-    /// Both have something that the other lacks.
+    /// Keys for which each side has a write that the other lacks.
     concurrent: u64,
 }
 
@@ -55,7 +55,7 @@ fn merged(states: [Option<&KeyState>; 2]) -> KeyState {
     all
 }
 
-/// Test A: one message, and a few bytes.
+/// Comparing equal trees takes one small message.
 #[test]
 fn test_a_an_exchange_of_equal_trees_is_one_message() {
     for count in [0, 1, 20_000] {
@@ -68,15 +68,15 @@ fn test_a_an_exchange_of_equal_trees_is_one_message() {
     }
 }
 
-/// D38: both directions. Every key that differs travels once, twice only where both sides have something new, and what
-/// comes out is the merge of both.
+/// An exchange repairs both sides to the merge of their states. Each differing key is transferred once, or
+/// twice if both sides have new writes.
 #[test]
 fn d38_replicas_that_differ_become_equal_in_one_exchange() {
     let all = keys(3000);
     for seed in 0..30 {
         let mut random = Random::new(seed);
         let (mut a, mut b) = equal_pair(&all);
-        // From one key to all of them.
+        // The number of differing keys ranges from one to all.
         let count = [1, 10, 300, 3000][seed as usize % 4];
         let begin = random.below(all.len() + 1 - count);
         let differing = &all[begin..begin + count];
@@ -110,7 +110,7 @@ fn d38_replicas_that_differ_become_equal_in_one_exchange() {
     }
 }
 
-/// Test A in small: one of three replicas has missed updates, whichever of them begins.
+/// When one replica has missed updates, only those keys are transferred, whichever side starts the exchange.
 #[test]
 fn test_a_keys_shipped_are_the_keys_that_diverged() {
     let all = keys(20_000);
@@ -140,22 +140,22 @@ fn test_a_keys_shipped_are_the_keys_that_diverged() {
     }
 }
 
-/// A few keys cost a walk to their leaves and no more.
+/// A small difference costs only the descent to the affected leaves.
 #[test]
 fn one_key_is_found_among_many_by_a_few_messages() {
     let all = keys(20_000);
     let (mut a, mut b) = equal_pair(&all);
     b.put(&all[77], "newer");
     let traffic = exchange(&mut a, &mut b, Mode::Both);
-    // Root, three levels, one list of keys, one record.
+    // One message for the root, three for the levels, one for the key list and one for the record.
     assert_eq!(traffic.messages, 6);
     assert_eq!(traffic.report.hashes_compared, 1 + 3 * 16);
     assert_eq!((traffic.report.keys_pulled, traffic.report.keys_pushed), (1, 0));
     assert!(traffic.bytes <= 8 << 10, "{} bytes", traffic.bytes);
 }
 
-/// Leaves with more keys than fit into one message, on both sides or on one alone; every effect's size is checked
-/// while it is performed.
+/// The leaves have more keys than fit in one message, on one side or both. `Session::perform` checks the size
+/// of every effect.
 #[test]
 fn long_lists_are_read_page_by_page() {
     let all = keys(30_000);
@@ -190,7 +190,7 @@ fn long_lists_are_read_page_by_page() {
     assert!(traffic.report.hashes_compared > 4096 && HASHES_PER_MESSAGE == 256);
 }
 
-/// A store that may hold what others have reaped shows it to nobody.
+/// A suspect store may hold records that its peers have garbage-collected, so it must not push any.
 #[test]
 fn pull_only_never_pushes() {
     let all = keys(500);
@@ -212,8 +212,8 @@ fn pull_only_never_pushes() {
     }
 }
 
-/// D38: both replicas take writes, and reap, while they are compared. What the peer had at the beginning is here at
-/// the end, and what was reaped stays away.
+/// Both replicas accept writes and garbage-collect records during the exchange. All of the peer's initial
+/// data still arrives, and collected records do not reappear.
 #[test]
 fn an_exchange_over_a_moving_target_is_complete() {
     let all = keys(2000);
@@ -231,7 +231,7 @@ fn an_exchange_over_a_moving_target_is_complete() {
                     1 => b.put(key, "meanwhile at b"),
                     2 => b.write(key, Content::Value(Bytes::from_static(b"beside")), None, true),
                     _ => {
-                        // The last two hundred are reaped, by both at once, and written by nobody else.
+                        // Keys 1600..1800 are garbage-collected on both replicas at once.
                         let key = &all[1600 + random.below(200)];
                         a.set(key, None);
                         b.set(key, None);
@@ -239,7 +239,7 @@ fn an_exchange_over_a_moving_target_is_complete() {
                     }
                 }
             }
-            // What is written after it was reaped is another record.
+            // A key written after garbage collection is a new record.
             reaped.retain(|key| !a.records.contains_key(key) && !b.records.contains_key(key));
         });
         assert!(traffic.report.complete, "seed {seed}");
@@ -266,7 +266,7 @@ fn an_exchange_over_a_moving_target_is_complete() {
     }
 }
 
-/// The peer has reaped, and this replica as well, between the list of keys and the transfer.
+/// Both replicas garbage-collect the keys between the key listing and the transfer.
 #[test]
 fn a_key_that_is_gone_meanwhile_is_no_error() {
     let all = keys(40);
@@ -280,7 +280,7 @@ fn a_key_that_is_gone_meanwhile_is_no_error() {
     let mut messages = 0;
     let traffic = exchange_while(&mut a, &mut b, Mode::Both, |a, b| {
         messages += 1;
-        // Each list has at most 40 leaves in it: hashes take five effects, lists two.
+        // The differing keys span at most 40 leaves, so the hashes take five effects and the key lists two.
         if messages == 8 {
             for key in &all {
                 a.set(key, None);
@@ -297,7 +297,7 @@ fn a_key_that_is_gone_meanwhile_is_no_error() {
     );
 }
 
-/// The peer is further with a reaping than this replica: it must not get the record back.
+/// The peer is ahead in garbage-collecting a record and must not receive the record again.
 #[test]
 fn a_key_that_the_peer_has_reaped_is_not_sent_back_to_it() {
     let all = keys(30);
@@ -323,7 +323,7 @@ fn a_key_that_the_peer_has_reaped_is_not_sent_back_to_it() {
     assert!(b.records.is_empty());
 }
 
-/// Records that both have marked for reaping are in no tree and in no list.
+/// Records that both replicas have marked for garbage collection are excluded from trees and key lists.
 #[test]
 fn what_is_marked_for_reaping_is_not_exchanged() {
     let all = keys(50);
@@ -332,7 +332,7 @@ fn what_is_marked_for_reaping_is_not_exchanged() {
         a.mark(key);
         b.mark(key);
     }
-    // One of the replicas has gone on to the second phase.
+    // One replica has proceeded to the second phase and removed the records.
     for key in &all[..10] {
         b.set(key, None);
     }
@@ -343,7 +343,8 @@ fn what_is_marked_for_reaping_is_not_exchanged() {
     assert_eq!(b.records.len(), 40, "what was reaped was not brought back");
 }
 
-/// What a replica decides to send is what the other one lacks, for all pairs of a random history.
+/// For all pairs of states in a random history, `has_news_for` is true exactly if a merge would change the
+/// receiver.
 #[test]
 fn has_news_for_is_what_a_merge_would_change() {
     let key = &keys(1)[0];

@@ -1,4 +1,5 @@
-//! Exchanges with peers that fail, are not ready, are suspect or answer nonsense. D38.
+//! Tests of anti-entropy exchanges with peers that fail, are not ready, are suspect or send invalid
+//! responses.
 
 use dynamo_core::entropy::exchange::KEYS_PER_MESSAGE;
 use dynamo_core::entropy::{
@@ -8,7 +9,8 @@ use dynamo_core::listing::Position;
 
 use super::support::{PARTITION, Random, Replica, Session, equal_pair, exchange, keys};
 
-/// A third each: only here, only there, differing on both sides; on top of `common` equal ones.
+/// Returns two replicas that agree on the first `common` keys. Of the remaining keys, a third is only on the
+/// first replica, a third is only on the second, and a third is concurrent.
 fn differing_pair(all: &[Position], common: usize) -> (Replica, Replica) {
     let (mut a, mut b) = equal_pair(&all[..common]);
     for (number, key) in all[common..].iter().enumerate() {
@@ -24,7 +26,7 @@ fn differing_pair(all: &[Position], common: usize) -> (Replica, Replica) {
     (a, b)
 }
 
-/// Test A: a peer whose tree is being rebuilt says so, and nothing is repaired that is not broken.
+/// A peer that is rebuilding its Merkle tree reports that it is not ready, and no spurious repairs occur.
 #[test]
 fn test_a_a_tree_that_is_rebuilt_causes_no_false_repairs() {
     let all = keys(600);
@@ -44,7 +46,7 @@ fn test_a_a_tree_that_is_rebuilt_causes_no_false_repairs() {
         if ready {
             break;
         }
-        // Writes that reach both go on.
+        // Writes continue and reach both replicas.
         let key = &all[round * 7 % all.len()];
         a.put(key, "meanwhile");
         let state = a.records[key].clone();
@@ -58,7 +60,8 @@ fn test_a_a_tree_that_is_rebuilt_causes_no_false_repairs() {
     );
 }
 
-/// Nothing is pulled from a suspect peer, which may lack anything and hold what was reaped; it is helped all the same.
+/// A suspect peer may lack any write and may hold garbage-collected records, so nothing is pulled from it.
+/// Records are still pushed to it.
 #[test]
 fn a_suspect_peer_is_no_source() {
     let all = keys(900);
@@ -99,14 +102,14 @@ fn two_suspect_stores_have_nothing_to_say_to_each_other() {
     );
     assert_eq!((a.records, b.records), (mine, theirs));
 
-    // Equal ones are no better: both may have lost the same.
+    // Equal trees prove nothing either, because both stores may have lost the same writes.
     let (mut a, mut b) = equal_pair(&all);
     b.suspect = true;
     assert!(!exchange(&mut a, &mut b, Mode::PullOnly).report.complete);
     assert!(!exchange(&mut a, &mut b, Mode::Both).report.complete);
 }
 
-/// A peer that loses its disk in the middle has every key "no longer": that must not pass for a complete pull.
+/// A peer that loses its disk mid-exchange reports every key as gone. That must not count as a complete pull.
 #[test]
 fn a_peer_that_becomes_suspect_meanwhile_makes_no_exchange_complete() {
     let all = keys(900);
@@ -126,7 +129,8 @@ fn a_peer_that_becomes_suspect_meanwhile_makes_no_exchange_complete() {
                 b.suspect = true;
             }
             let event = match effect {
-                // Asked while it was trusted, answered by the emptied store.
+                // The request was sent while the peer was trusted, but the response comes from the wiped
+                // store.
                 ExchangeEffect::Pull { positions } if b.suspect => ExchangeEvent::Pulled {
                     results: vec![PullResult::Gone; positions.len()],
                     suspect: true,
@@ -156,7 +160,8 @@ fn a_peer_that_becomes_suspect_meanwhile_makes_no_exchange_complete() {
     }
 }
 
-/// Whatever fails, and when: the exchange says that it is unfinished, and the next one does the rest.
+/// A failure at any step makes the exchange report itself as unfinished, and the next exchange repairs the
+/// rest.
 #[test]
 fn a_failure_at_any_moment_leaves_an_exchange_unfinished() {
     let all = keys(700);
@@ -187,7 +192,7 @@ fn a_failure_at_any_moment_leaves_an_exchange_unfinished() {
     }
 }
 
-/// One key that cannot be pulled or pushed does not hold up the others, and is not forgotten in the report.
+/// A key that cannot be pulled or pushed does not block other keys, and the report includes the failure.
 #[test]
 fn a_key_that_fails_is_reported_and_the_others_go_on() {
     let all = keys(300);
@@ -220,7 +225,7 @@ fn a_key_that_fails_is_reported_and_the_others_go_on() {
     }
 }
 
-/// A caller that sends a few records at a time, by its budget, gets the rest again.
+/// If the caller's budget allows only part of a transfer, the exchange requests the remaining records again.
 #[test]
 fn transfers_may_be_answered_in_part() {
     let all = keys(800);
@@ -244,7 +249,7 @@ fn transfers_may_be_answered_in_part() {
     assert_eq!(a.records, b.records);
 }
 
-/// Ways to break an answer.
+/// Mutations that make a response invalid.
 const LIES: [fn(&mut ExchangeEvent, &Position) -> bool; 8] = [
     |event, _| match event {
         ExchangeEvent::PeerHashes { hashes, .. } => hashes.pop().is_some(),
@@ -316,7 +321,7 @@ fn page(event: &mut ExchangeEvent) -> Option<&mut KeyPage> {
 #[test]
 fn an_answer_that_breaks_the_rules_ends_the_exchange() {
     let all = keys(400);
-    // Its leaf is equal on both sides, so that nobody asks for it.
+    // This key's leaf is equal on both sides, so the exchange never requests it.
     let elsewhere = &all[0];
     for (number, lie) in LIES.iter().enumerate() {
         let (mut a, mut b) = differing_pair(&all, 1);
@@ -334,7 +339,7 @@ fn an_answer_that_breaks_the_rules_ends_the_exchange() {
     }
 }
 
-/// A list of more keys than one message may hold, and an answer to another question.
+/// Covers a key list that exceeds the message limit, and a response that does not match the request.
 #[test]
 fn answers_out_of_bounds_or_out_of_turn_end_the_exchange() {
     let all = keys(40_000);

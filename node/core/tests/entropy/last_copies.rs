@@ -1,4 +1,5 @@
-//! Where too few copies are whole: what ends the wait of the others, and that nothing is lost that any copy has.
+//! Tests of recovery when too few replicas are intact: the conditions that unblock it, and that data held by
+//! any replica survives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +23,14 @@ fn placed(me: usize, mut recovery: Recovery) -> Recovery {
     recovery
 }
 
-/// Three replicas, and the recovery of those that are suspect.
+/// Three replicas, with the recovery state of each suspect one.
 struct Three {
     replicas: Vec<Replica>,
     recoveries: Vec<Option<Recovery>>,
 }
 
 impl Three {
-    /// Each member runs exchanges until it finds nothing more to do now, in that order.
+    /// Lets each member in `order` run exchanges until none is due.
     fn go_on(&mut self, order: &[usize]) {
         for me in order {
             let Some(mut recovery) = self.recoveries[*me].take() else {
@@ -64,7 +65,7 @@ impl Three {
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
-/// Two stores were emptied, and have taken writes since that nobody else has.
+/// Two stores were wiped and have since accepted writes that no other replica has.
 #[test]
 fn an_accepted_loss_keeps_all_that_any_copy_has_in_whatever_order_members_hear_it() {
     let all = keys(60);
@@ -96,7 +97,7 @@ fn an_accepted_loss_keeps_all_that_any_copy_has_in_whatever_order_members_hear_i
                 "they wait for each other, and say so"
             );
         }
-        // The word reaches one after the other.
+        // The members learn of the accepted data loss one after another.
         for me in order {
             if let Some(recovery) = &mut three.recoveries[me] {
                 assert!(recovery.accept(PARTITION));
@@ -131,7 +132,8 @@ fn an_accepted_loss_keeps_all_that_any_copy_has_in_whatever_order_members_hear_i
     }
 }
 
-/// Nobody waits for who does not answer, or cannot be read.
+/// Once the loss is accepted, recovery does not wait for a member that is unreachable or whose store is
+/// unreadable.
 #[test]
 fn an_accepted_loss_ends_though_a_member_is_gone_or_its_copy_cannot_be_read() {
     let failed = dynamo_core::entropy::ExchangeReport::default();
@@ -155,7 +157,7 @@ fn an_accepted_loss_ends_though_a_member_is_gone_or_its_copy_cannot_be_read() {
     }
 }
 
-/// One that was there and is silent now may have what nobody else does.
+/// A member that responded earlier and is now unreachable may hold the only copy of some data.
 #[test]
 fn an_accepted_loss_waits_for_a_member_that_may_only_be_starting_again() {
     let answered = dynamo_core::entropy::ExchangeReport {
@@ -179,7 +181,7 @@ fn an_accepted_loss_waits_for_a_member_that_may_only_be_starting_again() {
     }
 }
 
-/// All volumes were put back, each from another moment: no hand is needed.
+/// All volumes were rolled back, each to a different time. Recovery needs no administrator.
 #[test]
 fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
     let all = keys(60);
@@ -193,7 +195,7 @@ fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
                 .iter()
                 .for_each(|key| replica.put(key, "only here"));
         }
-        // The newest is never found to be old.
+        // The rollback of the newest store is never detected.
         for me in 0..2 {
             let mut recovery = placed(me, Recovery::of_older(5, false, 0, EARLIEST_MS));
             three.replicas[me].suspect = true;
@@ -232,7 +234,7 @@ fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
     }
 }
 
-/// The third copy never comes back: once that is said, the other two have all that is left.
+/// The third replica never returns. Once its member is declared dead, the other two hold all surviving data.
 #[test]
 fn older_copies_that_are_merged_do_not_wait_for_a_dead_member() {
     let merged = dynamo_core::entropy::ExchangeReport {
@@ -250,7 +252,7 @@ fn older_copies_that_are_merged_do_not_wait_for_a_dead_member() {
     assert!(recovery.is_whole());
 }
 
-/// Where one of the others was emptied, a write may be on no copy that is left.
+/// If one store was rolled back and another was wiped, a write may be missing from every remaining replica.
 #[test]
 fn an_older_copy_beside_an_emptied_one_waits_for_a_person() {
     let mut three = Three {

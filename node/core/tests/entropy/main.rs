@@ -1,6 +1,6 @@
-//! Anti-entropy from outside: trees, exchanges, their schedule (D38, D39, test A), and suspect stores.
+//! Black-box tests of anti-entropy: Merkle trees, exchanges, scheduling and the recovery of suspect stores.
 
-// Clippy knows test functions, not their helpers in a crate of tests.
+// Clippy's test exemptions do not cover helper functions in an integration test crate.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod exchange;

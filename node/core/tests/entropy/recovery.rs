@@ -1,4 +1,4 @@
-//! Suspect stores: what they must not do before they are whole, and when they are.
+//! Tests of suspect stores: the restrictions during recovery, and the conditions for completing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,14 +35,14 @@ fn others(n: u32) -> BTreeSet<MemberId> {
     (1..n).map(|number| member(&format!("m{number}"))).collect()
 }
 
-/// One partition of `n` replicas.
+/// Starts the recovery of one partition with `n` replicas.
 fn recovery(n: u32, lowest_w: u32) -> Recovery {
     let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
     recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), lowest_w);
     recovery
 }
 
-/// Takes and completes exchanges until the partition is whole; how many it took.
+/// Completes exchanges until the partition is recovered, and returns the number of exchanges.
 fn heal(recovery: &mut Recovery, random: u64) -> u32 {
     let mut count = 0;
     while !recovery.answers_reads(PARTITION) {
@@ -53,7 +53,7 @@ fn heal(recovery: &mut Recovery, random: u64) -> u32 {
     count
 }
 
-/// By hand: N, W, sources.
+/// Checks a precomputed table of (N, W, required sources).
 #[test]
 fn a_partition_is_whole_after_min_n_minus_1_n_minus_w_plus_1_sources() {
     let table = [
@@ -84,8 +84,8 @@ fn a_partition_is_whole_after_min_n_minus_1_n_minus_w_plus_1_sources() {
     }
 }
 
-/// Why so many: among them is one of any W that acknowledged a write, this node's lost disk included; unless it alone
-/// acknowledged it.
+/// The required sources intersect every set of W replicas that acknowledged a write, even a set that includes
+/// this node's lost disk. The exception is a write that only this node acknowledged.
 #[test]
 fn the_sources_meet_every_acknowledged_write() {
     for n in 1..=5u32 {
@@ -97,7 +97,7 @@ fn the_sources_meet_every_acknowledged_write() {
             for pulled in pulled {
                 assert!(sets().all(|acked| acked & pulled != 0), "N = {n}, W = {w}");
             }
-            // One source less may miss a write.
+            // With one source fewer, a write could be missed.
             let fewer = (0..1u32 << n).filter(|set| set & 1 == 0 && set.count_ones() + 1 == needed);
             for fewer in fewer {
                 assert!(
@@ -109,7 +109,8 @@ fn the_sources_meet_every_acknowledged_write() {
     }
 }
 
-/// A request that counted the lost disk's answer may be under way until then.
+/// Until the longest request deadline has passed, a request that counted the lost disk's acknowledgement may
+/// still be in flight.
 #[test]
 fn nothing_counts_that_began_before_the_longest_deadline_is_over() {
     let mut recovery = recovery(3, 2);
@@ -131,7 +132,7 @@ fn a_suspect_or_unreachable_member_is_no_source() {
             .next(EARLIEST_MS, &|member| *member == good, random)
             .unwrap();
         assert_eq!(source, good);
-        // Whoever was thought to be good and turned out suspect makes no exchange complete.
+        // An exchange is incomplete if the source turns out to be suspect.
         assert!(!recovery.ended(partition, &suspect, EARLIEST_MS, &SUSPECT));
         assert!(!recovery.ended(partition, &good, EARLIEST_MS, &SUSPECT));
     }
@@ -206,8 +207,9 @@ fn partitions_become_whole_one_by_one() {
     );
 }
 
-/// Two stores that need each other wait for ever: that is said, and not of one that only waits for who is
-/// down. By the reports that exchanges give, whichever of the two sources is asked first.
+/// Two suspect stores that need each other wait forever, and the partition is reported as stuck. Waiting for
+/// an unreachable source does not count as stuck. Uses real exchange reports, with the two sources in either
+/// order.
 #[test]
 fn a_partition_is_stuck_when_too_few_of_its_sources_are_whole() {
     for suspect_first in [false, true] {
@@ -238,7 +240,7 @@ fn a_partition_is_stuck_when_too_few_of_its_sources_are_whole() {
     }
 }
 
-/// A store that no ring lists has nothing to get back, but as soon as one does.
+/// A store has nothing to recover while no ring lists it, but must recover as soon as a ring does.
 #[test]
 fn a_ring_that_lists_it_only_later_is_recovered_too() {
     let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
@@ -260,7 +262,7 @@ fn a_ring_that_changes_keeps_what_still_counts() {
         recovery.ended(one, &member(source), EARLIEST_MS, &COMPLETE);
     }
     recovery.ended(two, &member("a"), EARLIEST_MS, &COMPLETE);
-    // `a` gives its place to `c`; a third partition comes.
+    // `c` replaces `a`, and a third partition is added.
     recovery.set_partitions([one, two, three].map(|id| (id, set(&["b", "c"]))).into(), 2);
     assert!(recovery.answers_reads(one), "whole once, whole for good");
     assert!(recovery.ended(two, &member("b"), EARLIEST_MS, &COMPLETE));
@@ -305,7 +307,7 @@ fn it_takes_its_partitions_from_the_ring() {
     assert!(recovery.is_whole());
 }
 
-/// A ring of twice as many partitions numbers them anew: the fifth is another range of keys.
+/// Doubling the partition count renumbers the partitions, so the same id refers to a different key range.
 #[test]
 fn what_was_pulled_counts_only_for_the_partitions_that_it_was_of() {
     let members = ["a", "b", "c"].map(|name| Member {
@@ -343,7 +345,8 @@ fn what_was_pulled_counts_only_for_the_partitions_that_it_was_of() {
     }
 }
 
-/// A restart in the middle loses nothing of it, and waits for the requests of its own past again.
+/// A restart preserves recovery progress, and waits again for requests that were in flight before the
+/// restart.
 #[test]
 fn a_recovery_survives_a_restart() {
     let partitions = || (0..3).map(|id| (PartitionId(id), others(3))).collect();
@@ -354,7 +357,7 @@ fn a_recovery_survives_a_restart() {
         recovery.ended(zero, &source, EARLIEST_MS, &COMPLETE);
     }
     recovery.ended(one, &member("m1"), EARLIEST_MS, &COMPLETE);
-    // Under way when the process ends.
+    // This exchange is in progress when the process stops.
     recovery.next(EARLIEST_MS, &|_| true, 0).unwrap();
 
     let bytes = recovery.encode();
@@ -388,11 +391,12 @@ fn damaged_bytes_are_no_recovery() {
     }
 }
 
-/// With real exchanges: the write that the lost disk and one other acknowledged is back when reads are answered.
+/// With real exchanges: a write acknowledged by the lost disk and one other replica is recovered before reads
+/// resume.
 #[test]
 fn an_emptied_replica_gets_back_what_it_acknowledged() {
     let all = keys(400);
-    // A write of each kind: {A, B} and {A, C} with W = 2; A loses its disk.
+    // With W = 2, some writes were acknowledged by {A, B} and the others by {A, C}. A then loses its disk.
     let (mut b, mut c) = equal_pair(&all[..200]);
     for (number, key) in all[200..].iter().enumerate() {
         let holder = if number % 2 == 0 { &mut b } else { &mut c };
@@ -416,7 +420,8 @@ fn an_emptied_replica_gets_back_what_it_acknowledged() {
     }
 }
 
-/// What only they held is lost; of what others hold too, nothing may be missed, so no fewer of the others are asked.
+/// Data held only by dead members is lost. Recovery must not miss data that live members hold, so dead
+/// members do not count towards the required sources.
 #[test]
 fn nobody_waits_for_the_dead() {
     let zone = Zone::new("").unwrap();
@@ -432,13 +437,15 @@ fn nobody_waits_for_the_dead() {
         recovery.place(&Placement::new(Arc::new(ring)), &member("b"), w, &dead, START_MS);
         recovery.progress().exchanges_left / 8
     };
-    // Each of N = 5; another one of any W: N - W + 1, or all that are left.
+    // With N = 5, intersecting any W replicas takes N - W + 1 sources, or all the remaining ones if there are
+    // fewer.
     assert_eq!((left(3, &[]), left(3, &["a"]), left(3, &["a", "c"])), (3, 3, 2));
     assert_eq!((left(5, &[]), left(5, &["a"]), left(2, &["a"])), (1, 1, 3));
     assert_eq!(left(3, &["a", "c", "d", "e"]), 0);
 }
 
-/// Also one whose store has no other primaries, and after a restart.
+/// A store stays suspect until its restore is reported finished, even with no other primaries and across a
+/// restart.
 #[test]
 fn a_store_that_a_restore_fills_waits_for_its_word() {
     for n in [1, 3] {

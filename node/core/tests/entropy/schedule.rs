@@ -1,4 +1,4 @@
-//! Who exchanges what with whom, and when. D39.
+//! Tests of the anti-entropy schedule: which partitions are exchanged with which peers, and when.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,12 +24,12 @@ fn placement(members: usize, n: u32) -> Placement {
     Placement::new(Arc::new(ring))
 }
 
-/// Runs what is due from one moment to another, each exchange for a random while, and notes when each began.
+/// A simulation that runs due exchanges, each for a random duration, and records their start times.
 struct Run {
     schedule: Schedule,
     random: Random,
     began: Pairs,
-    /// By the moment that they end.
+    /// Exchanges in progress, ordered by end time.
     running: BTreeSet<(u64, u64, MemberId, PartitionId)>,
     down: BTreeSet<MemberId>,
 }
@@ -71,7 +71,7 @@ impl Run {
     }
 }
 
-/// D39: each pair at least once per interval × (N - 1), whatever the random numbers.
+/// Each (peer, partition) pair is exchanged at least once per interval × (N - 1), for any random seed.
 #[test]
 fn d39_each_pair_is_exchanged_once_per_interval_times_n_minus_1() {
     for n in 1..=5u32 {
@@ -111,7 +111,8 @@ fn d39_each_pair_is_exchanged_once_per_interval_times_n_minus_1() {
     }
 }
 
-/// Paper §4.7 has it in the background, at random: nodes that start together do not do everything together.
+/// Anti-entropy runs in the background (§4.7) in random order, so nodes that start together do not act in
+/// lockstep.
 #[test]
 fn d39_exchanges_are_spread_and_in_random_order() {
     let placement = placement(6, 3);
@@ -154,7 +155,7 @@ fn d39_an_unreachable_peer_holds_nobody_up_and_comes_first_when_it_is_back() {
     assert!(of_down > 0);
     assert_eq!(run.schedule.overdue(4 * period_ms), of_down);
     run.down.clear();
-    // One exchange of a partition at a time, each of two seconds at most.
+    // Exchanges of one partition run one at a time and take at most two seconds each.
     run.until(4 * period_ms, 4 * period_ms + 10_000);
     assert_eq!(run.schedule.overdue(4 * period_ms + 10_000), 0);
 }
@@ -178,7 +179,7 @@ fn pausing_stops_exchanges_and_resuming_makes_up_for_them() {
     assert_eq!(run.schedule.overdue(5 * period_ms + 10_000), 0);
 }
 
-/// An exchange that ended unfinished counts for nothing and is tried again soon, but not at once.
+/// An unfinished exchange does not count, and is retried after a short delay.
 #[test]
 fn an_unfinished_exchange_is_tried_again_soon() {
     let (me, peer, partition) = (member("m0"), member("m1"), PartitionId(3));
@@ -208,7 +209,8 @@ fn an_unfinished_exchange_is_tried_again_soon() {
     }
 }
 
-/// A suspect peer is asked no oftener than a whole one, and when its data were last compared stays known.
+/// A suspect peer is contacted no more often than a healthy one, and the time of its last comparison is
+/// retained.
 #[test]
 fn a_suspect_peer_is_asked_seldom_and_counts_as_compared_before() {
     let (peer, other) = (member("m1"), member("m2"));
@@ -256,13 +258,13 @@ fn a_new_ring_keeps_the_times_of_the_pairs_that_stay() {
     let peers: BTreeSet<_> = schedule.pairs().map(|(peer, ..)| peer.clone()).collect();
     assert_eq!(peers, BTreeSet::from([stays.clone(), comes.clone()]));
 
-    // A pair that is dropped while its exchange is under way frees its partition.
+    // The partition is released even if the pair is dropped while its exchange is in progress.
     let due = schedule.next(9 * INTERVAL_MS, &|peer| *peer == comes).unwrap();
     schedule.set_pairs(&pairs([&stays, &goes]), 3, 9 * INTERVAL_MS, 3);
     assert_eq!(schedule.next(9 * INTERVAL_MS, &|_| true), None);
     schedule.ended(&due, 9 * INTERVAL_MS, true, 9 * INTERVAL_MS, 3);
     assert_eq!(schedule.next(9 * INTERVAL_MS, &|_| true).unwrap().peer, stays);
-    // This node is no primary any more.
+    // This node is no longer a primary.
     schedule.place(&placement(3, 3), &member("gone"), 9 * INTERVAL_MS, 3);
     assert_eq!(schedule.pairs().count(), 0);
 }
@@ -285,7 +287,7 @@ fn an_administrator_may_hurry_a_partition() {
     );
 }
 
-/// Two exchanges that found a difference in one partition would compare the same keys.
+/// Two concurrent exchanges that found a difference in the same partition would compare the same keys.
 #[test]
 fn one_exchange_at_a_time_may_send_keys_of_a_partition() {
     let mut schedule = Schedule::new(INTERVAL_MS);

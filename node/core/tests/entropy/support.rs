@@ -1,4 +1,5 @@
-//! Replicas of one partition in memory, and two of them in an exchange whose messages are counted and checked.
+//! In-memory replicas of one partition, and a driver that runs exchanges between them while counting and
+//! checking the messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +16,13 @@ use dynamo_core::replica::{self, EpochEntry, Minter, Update};
 use dynamo_core::types::{Incarnation, MemberId, PartitionId};
 use dynamo_core::version::{Content, KeyState, Seen, Stamp};
 
-/// Q: 4096 leaves for each partition.
+/// The partition count. With Q = 8, each partition's tree has 4096 leaves.
 pub(crate) const Q: u32 = 8;
 pub(crate) const PARTITION: PartitionId = PartitionId(5);
-/// What a message costs beyond what it carries.
+/// Overhead per message, in addition to the payload.
 const MESSAGE_BYTES: usize = 64;
 
-/// A random sequence that a seed replays.
+/// A deterministic, seeded random number generator.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -49,7 +50,7 @@ pub(crate) fn member(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// The first keys of the partition.
+/// Returns the first `count` keys that hash to `PARTITION`.
 pub(crate) fn keys(count: usize) -> Vec<Position> {
     let shape = TreeShape::for_partitions(Q);
     let all = (0u64..).map(|number| Position::new("bucket", &number.to_be_bytes()).unwrap());
@@ -58,12 +59,12 @@ pub(crate) fn keys(count: usize) -> Vec<Position> {
         .collect()
 }
 
-/// One replica of the partition, its tree kept as a node's writer keeps it.
+/// One replica of the partition. It maintains its Merkle tree the same way as a node's writer.
 pub(crate) struct Replica {
     pub(crate) records: BTreeMap<Position, KeyState>,
     pub(crate) trees: Trees,
     pub(crate) suspect: bool,
-    /// Prepared for reaping: out of the tree and of every list.
+    /// Keys marked for garbage collection, which are excluded from the tree and from key lists.
     pub(crate) marked: BTreeSet<Position>,
     entries: BTreeMap<Position, EpochEntry>,
     minter: Minter,
@@ -115,12 +116,12 @@ impl Replica {
         self.set(key, Some(done.state));
     }
 
-    /// Supersedes what is there.
+    /// Writes a value that supersedes the key's current versions.
     pub(crate) fn put(&mut self, key: &Position, value: &str) {
         self.write(key, Content::Value(Bytes::from(value.to_owned())), None, false);
     }
 
-    /// True if it changed anything.
+    /// Merges `state` into the key's record. Returns true if the record changed.
     pub(crate) fn merge(&mut self, key: &Position, state: &KeyState) -> bool {
         let merged = replica::merge(self.records.get(key).cloned(), state);
         if merged.changed {
@@ -150,12 +151,12 @@ impl Replica {
         }
     }
 
-    /// Records that others may see.
+    /// Returns the records that are visible to peers.
     pub(crate) fn shown(&self) -> impl Iterator<Item = (&Position, &KeyState)> {
         self.records.iter().filter(|(key, _)| !self.marked.contains(*key))
     }
 
-    /// The next page of a fold, as the writer reads it.
+    /// Folds the next `count` records into the tree being rebuilt, as a node's writer does.
     pub(crate) fn fold_page(&mut self, count: usize) {
         let Some((partition, after)) = self.trees.next_rebuild() else {
             return;
@@ -172,7 +173,7 @@ impl Replica {
         self.trees.fold(partition, hashes, looked);
     }
 
-    /// The tree made from the records alone.
+    /// Builds a tree from scratch from the records.
     pub(crate) fn fold(&self) -> Tree {
         let mut tree = Tree::new(TreeShape::for_partitions(Q));
         for (key, _) in self.shown() {
@@ -214,7 +215,7 @@ impl Replica {
     }
 }
 
-/// An exchange and what its messages took.
+/// The report of an exchange, with its message and byte counts.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Traffic {
     pub(crate) report: ExchangeReport,
@@ -222,7 +223,7 @@ pub(crate) struct Traffic {
     pub(crate) bytes: usize,
 }
 
-/// Performs the effects of `a`'s exchange with `b`.
+/// A driver that performs the effects of `a`'s exchange with `b`.
 pub(crate) struct Session {
     machine: Exchange,
     mode: Mode,
@@ -249,7 +250,7 @@ impl Session {
         effect
     }
 
-    /// The answer to an effect; not to `Done`.
+    /// Performs `effect`, which must not be `Done`, and returns the resulting event.
     pub(crate) fn perform(
         &mut self,
         effect: ExchangeEffect,
@@ -332,7 +333,7 @@ impl Session {
     }
 }
 
-/// A whole exchange; `between` happens before each answer is given.
+/// Runs an exchange to completion, calling `between` before each effect is performed.
 pub(crate) fn exchange_while(
     a: &mut Replica,
     b: &mut Replica,
@@ -354,7 +355,7 @@ pub(crate) fn exchange(a: &mut Replica, b: &mut Replica, mode: Mode) -> Traffic 
     exchange_while(a, b, mode, |_, _| {})
 }
 
-/// Two replicas with the same `count` records.
+/// Returns two replicas with identical records for `keys`.
 pub(crate) fn equal_pair(keys: &[Position]) -> (Replica, Replica) {
     let (mut a, mut b) = (Replica::new(1), Replica::new(2));
     for key in keys {

@@ -1,4 +1,4 @@
-//! Trees of records. D38, and D17: expiry.
+//! Tests of the Merkle trees over records, including their interaction with expiry.
 
 use bytes::Bytes;
 use dynamo_core::entropy::{Mode, Tree, TreeShape, TreeState, Trees, record_hash};
@@ -9,7 +9,7 @@ use dynamo_core::version::Content;
 
 use super::support::{PARTITION, Q, Random, Replica, equal_pair, exchange, keys, member};
 
-/// By hand: Q, leaves, level of the leaves.
+/// Expected tree shapes, as (Q, leaf count, leaf level).
 const SHAPES: [(u32, u32, u32); 6] = [
     (8, 4096, 3),
     (256, 4096, 3),
@@ -45,7 +45,7 @@ fn d38_a_tree_s_shape_follows_from_q_alone() {
     }
 }
 
-/// Nodes agree on where a key is: ring, leaf and the range of the store that is read for the leaf.
+/// The ring, the tree leaf and the store range scanned for that leaf all agree on a key's location.
 #[test]
 fn a_leaf_is_one_range_of_its_partition() {
     let zone = Zone::new("").unwrap();
@@ -102,8 +102,8 @@ fn a_node_is_the_sum_of_its_children() {
     }
 }
 
-/// For ever, as nodes of different releases compare them. Computed elsewhere, by Python's xxhash:
-/// `xxh3_64_intdigest(state, seed=xxh3_64_intdigest(position))`.
+/// These hashes must never change, because nodes of different releases compare them. The expected values come
+/// from Python's xxhash: `xxh3_64_intdigest(state, seed=xxh3_64_intdigest(position))`.
 #[test]
 fn a_record_s_hash_covers_its_place_and_its_state() {
     assert_eq!(record_hash(b"ab", b"cd"), 0xf35b_d447_d624_e60a);
@@ -113,7 +113,8 @@ fn a_record_s_hash_covers_its_place_and_its_state() {
     assert_ne!(record_hash(b"ab", b"cd"), record_hash(b"ab", b"ce"));
 }
 
-/// One random change: put, delete, blind put, reaping in its two phases, or a merge from elsewhere.
+/// Applies one random change: a put, a delete, a blind put, either garbage collection phase, or a merge from
+/// `other`.
 fn change(replica: &mut Replica, other: &mut Replica, key: &Position, random: &mut Random) {
     match random.below(7) {
         0 | 1 => replica.put(key, &format!("{}", random.next())),
@@ -129,7 +130,7 @@ fn change(replica: &mut Replica, other: &mut Replica, key: &Position, random: &m
     }
 }
 
-/// D38: kept in place, at every moment the tree that the records alone would make.
+/// An incrementally updated tree always equals a tree built from scratch.
 #[test]
 fn d38_a_kept_tree_is_the_fold_of_the_data() {
     let keys = keys(60);
@@ -153,7 +154,7 @@ fn d38_a_kept_tree_is_the_fold_of_the_data() {
     }
 }
 
-/// Test A: a lost tree is rebuilt while writes go on, and is known to nobody before it is right.
+/// A lost tree is rebuilt while writes continue, and is not exposed until it is complete.
 #[test]
 fn test_a_a_lost_tree_is_rebuilt_while_records_change() {
     let keys = keys(80);
@@ -242,14 +243,14 @@ fn trees_are_kept_for_the_partitions_that_are_held() {
     assert_eq!(trees.counts(), (0, 0));
 }
 
-/// D17: the hash depends on when a value expires, not on whether it has; so two replicas on either side of the moment
-/// have nothing to repair.
+/// The hash depends on a value's expiry time, not on whether the value has expired. Replicas whose clocks are
+/// on either side of that time therefore have nothing to repair.
 #[test]
 fn d17_expiry_changes_no_hash_and_repairs_nothing() {
     let key = &keys(1)[0];
     let value = || Content::Value(Bytes::from_static(b"soon gone"));
     let (mut a, mut b) = (Replica::new(1), Replica::new(2));
-    // Long expired for any clock, and never for any clock.
+    // One value is expired on any clock, and the other never expires.
     for expires_at_ms in [Some(1), Some(u64::MAX >> 1)] {
         a.write(key, value(), expires_at_ms, false);
         let state = a.records[key].clone();
@@ -260,7 +261,7 @@ fn d17_expiry_changes_no_hash_and_repairs_nothing() {
         assert!(traffic.report.complete);
         assert_eq!((traffic.report.keys_pulled, traffic.report.keys_pushed), (0, 0));
     }
-    // The moment itself is part of the state, else a replica could keep a wrong one for ever.
+    // The hash covers the expiry time. Otherwise a replica could keep a wrong expiry forever.
     let root = a.tree().root();
     a.write(key, value(), Some(2), false);
     assert_ne!(a.tree().root(), root);

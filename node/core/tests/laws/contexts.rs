@@ -1,4 +1,4 @@
-//! What a client passes back is checked, and covers no more than it has seen. Row D2.
+//! Tests that client contexts are validated and cover only versions that the client has seen.
 
 use bytes::Bytes;
 use dynamo_core::types::{ClusterId, KeyHash};
@@ -36,7 +36,7 @@ proptest! {
         prop_assert_eq!(Context::decode(&marked, CLUSTER, KEY), Ok(context));
     }
 
-    /// D2: any bit flip, truncation or addition.
+    /// Covers every bit flip, every truncation and an appended byte.
     #[test]
     fn a_context_that_was_touched_is_refused(seen in seen(), extra: u8) {
         let bytes = Context { seen }.encode(CLUSTER, KEY);
@@ -53,7 +53,7 @@ proptest! {
         prop_assert_eq!(longer, Err(ContextError::Damaged(DecodeError::Checksum)));
     }
 
-    /// A record on disk, likewise: what is damaged is an error, and neither served nor taken for absent.
+    /// A corrupt stored record is a decode error. It is neither served nor treated as absent.
     #[test]
     fn a_record_that_was_touched_is_refused(state in any_state(), bit: prop::sample::Index, cut: prop::sample::Index) {
         let bytes = state.encode();
@@ -64,8 +64,8 @@ proptest! {
         prop_assert!(KeyState::decode(bytes.slice(..cut)).is_err());
     }
 
-    /// The reply of a put covers what its request covered and the new write: never a sibling that the client has not
-    /// seen, whatever the coordinator knows.
+    /// The context in a put's reply covers the request's context plus the new dot. It never covers a sibling
+    /// that the client has not seen, even if the coordinator has that sibling.
     #[test]
     fn a_reply_s_context_covers_nothing_unseen(request in seen(), dot in dot(), other in dot()) {
         let reply = Context::of_reply(&request, dot);
@@ -97,7 +97,7 @@ fn contexts_have_a_limit() {
     );
 }
 
-/// Thousands of puts on the replies of earlier ones make no longer a context than the first.
+/// The context does not grow over thousands of puts that each use the previous reply's context.
 #[test]
 fn a_chain_of_puts_keeps_its_context_short() {
     let actor = dynamo_core::version::Actor {

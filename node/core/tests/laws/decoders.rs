@@ -1,7 +1,7 @@
-//! Decoders survive what nobody should have sent: random and mutated inputs.
+//! Fuzz tests of the decoders, with random and mutated inputs.
 //!
-//! They may refuse or accept, but never panic; and what they accept they write back as it was, so that there is one
-//! spelling of everything.
+//! A decoder may accept or reject an input but must not panic. Accepted input must re-encode to the same
+//! bytes, so every encoding is canonical.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -34,7 +34,7 @@ impl XorShift {
         ((self.next() >> 32) as usize) % bound.max(1)
     }
 
-    /// Small numbers mostly, and now and then the largest.
+    /// Returns mostly small numbers, and occasionally very large ones.
     fn number(&mut self) -> u64 {
         match self.below(8) {
             0 => self.next(),
@@ -96,7 +96,7 @@ const DATA_TYPES: [DataType; 5] = [
     DataType::Map,
 ];
 
-/// A value of any type after a few operations by two nodes.
+/// Returns an encoded CRDT value of a random type, after a few operations by two nodes.
 fn typed(random: &mut XorShift) -> Bytes {
     let data_type = DATA_TYPES[random.below(5)];
     let mut state = KeyState::new();
@@ -163,7 +163,7 @@ fn policy(random: &mut XorShift, name: &str) -> BucketPolicy {
     }
 }
 
-/// Bytes that are, or once were, an encoding of something.
+/// Returns a valid encoding, a mutated encoding or random bytes.
 fn input(random: &mut XorShift) -> Vec<u8> {
     let valid = match random.below(9) {
         0 => Context { seen: seen(random) }.encode(CLUSTER, KEY),
@@ -186,7 +186,7 @@ fn input(random: &mut XorShift) -> Vec<u8> {
         1 => bytes = (0..random.below(80)).map(|_| random.next() as u8).collect(),
         _ => (0..=random.below(3)).for_each(|_| mutate(random, &mut bytes)),
     }
-    // Most mutated bodies get a checksum that matches, or none would reach the fields.
+    // Fix up the checksum of most inputs. Otherwise no mutated input would reach the field parsers.
     if random.below(8) != 0 && bytes.len() >= 5 {
         if random.below(16) != 0 {
             bytes[0] = 1;
@@ -215,7 +215,7 @@ fn mutate(random: &mut XorShift, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Which decoders accept the input.
+/// Runs every decoder on `input` and returns which of them accepted it.
 fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 6] {
     let state = KeyState::decode(input.clone());
     if let Ok(state) = &state {
@@ -255,7 +255,8 @@ fn decode_all(input: &Bytes, random: &mut XorShift) -> [bool; 6] {
     ]
 }
 
-/// What is accepted as a value can also be read, merged and written upon.
+/// Returns true if `input` decodes as a CRDT value, and asserts that such a value can be re-encoded, viewed
+/// and merged.
 fn typed_is_ok(input: &Bytes) -> bool {
     let Ok(value) = Value::decode(input.clone()) else {
         return false;
@@ -268,7 +269,8 @@ fn typed_is_ok(input: &Bytes) -> bool {
     true
 }
 
-/// Reads random fields until one is refused; what was read is what would have been written.
+/// Reads fields of random types until one is rejected, and checks that each field re-encodes to the same
+/// bytes.
 fn read_fields(input: &Bytes, random: &mut XorShift) {
     let mut reader = Reader::new(input.clone());
     loop {
@@ -314,20 +316,20 @@ fn decoders_survive_random_and_mutated_inputs() {
             *sum += u32::from(accepts);
         }
     }
-    // The inputs are worth something only if many of each kind go through.
+    // The test is only meaningful if each decoder accepts many inputs.
     assert!(
         accepted.iter().all(|count| u64::from(*count) > inputs / 400),
         "{accepted:?}"
     );
 }
 
-/// A frame whose checksum matches, around any body.
+/// Wraps `body` in a frame with a valid checksum.
 fn framed(body: &[u8]) -> Bytes {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&[1]), body);
     [&[1], checksum.to_be_bytes().as_slice(), body].concat().into()
 }
 
-/// Other spellings of a state, and things that are none, each one byte or two away from a good one.
+/// Covers non-canonical and invalid encodings of a state, each one or two bytes away from a valid encoding.
 #[test]
 fn what_no_encoder_writes_is_refused() {
     let x = [0, 0, 0, 0, 0, 0, 0, 1, 5].as_slice();
@@ -381,7 +383,7 @@ fn what_no_encoder_writes_is_refused() {
     assert_eq!(check(&[&[1], x, &[1, 1], &largest, &[0]]), invalid("counter"));
 }
 
-/// A length that claims more than there is makes an error, not an allocation.
+/// A length that exceeds the remaining input causes an error, not an allocation.
 #[test]
 fn hostile_lengths_are_refused() {
     for claimed in [1 << 20, 1 << 32, 1 << 47, u64::MAX >> 1, u64::MAX] {

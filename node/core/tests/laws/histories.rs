@@ -1,6 +1,5 @@
-//! Random histories of three replicas and three clients, with losses of disks, records and messages, against an
-//! oracle that keeps true causality: every write with the explicit set of writes that its client had seen.
-//! Rows D45, D46, D50.
+//! Randomized histories of three replicas and three clients, with lost disks, records and messages. An oracle
+//! tracks true causality by storing, for each write, the explicit set of writes that its client had seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,40 +16,40 @@ const CLIENTS: usize = 3;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A client puts or deletes at a node; the delta reaches some of the others (a bit each).
+    /// A client puts or deletes on `node`. The delta is delivered to the nodes in the `reaches` bit mask.
     Write {
         client: usize,
         node: usize,
         delete: bool,
         reaches: u8,
     },
-    /// As it forgot its context.
+    /// A put without a context.
     BlindPut {
         client: usize,
         node: usize,
         reaches: u8,
     },
-    /// The client repeats its last write, perhaps elsewhere.
+    /// The client retries its last write, possibly on another node.
     Retry {
         client: usize,
         node: usize,
         reaches: u8,
     },
-    /// A client reads and merges some nodes.
+    /// A client reads the nodes in the `nodes` bit mask and merges the results.
     Get {
         client: usize,
         nodes: u8,
     },
-    /// One node sends another its whole record.
+    /// One node sends its full record to another.
     Sync {
         from: usize,
         to: usize,
     },
-    /// The node's disk is new: record, entry and incarnation.
+    /// Replaces the node's disk: the record and the epoch entry are lost, and a new incarnation starts.
     LoseDisk {
         node: usize,
     },
-    /// Only the record or only the entry is gone.
+    /// Loses only the record. `LoseEntry` loses only the epoch entry.
     LoseRecord {
         node: usize,
     },
@@ -59,23 +58,23 @@ enum Step {
     },
 }
 
-/// One node's share in the record, beside what the oracle says about it.
+/// One node's state for the record, plus the oracle's log for that node.
 struct Node {
     minter: Minter,
     record: Option<KeyState>,
     entry: Option<EpochEntry>,
-    /// All writes whose news has reached the record.
+    /// All writes that have been merged into the record.
     log: BTreeSet<Dot>,
 }
 
 #[derive(Default)]
 struct Client {
     context: Seen,
-    /// Its last write: where it came from, in case it is repeated.
+    /// The client's last write and its dot, kept for retries.
     last: Option<(Update, Dot)>,
 }
 
-/// All writes that ever were: what the client had seen, and the operation's number.
+/// Every write ever made, with the writes that its client had seen and its operation number.
 #[derive(Default)]
 struct Oracle {
     writes: BTreeMap<Dot, (BTreeSet<Dot>, u8)>,
@@ -268,7 +267,7 @@ impl History {
             }
         }
         self.oracle.check(&log, &state);
-        // Each live operation is shown once, however many dots its retries have.
+        // Each live operation appears once, even if its retries created several dots.
         let shown: Vec<u8> = state
             .live(0)
             .iter()
@@ -314,7 +313,8 @@ proptest! {
             history.step(step);
             history.check();
         }
-        // Whatever was delivered in whatever order: after all have told all, copies are equal byte for byte.
+        // Regardless of earlier delivery order, replicas are byte-for-byte equal after a full
+        // synchronization.
         for (from, to) in [(0, 1), (1, 2), (2, 0), (2, 1)] {
             history.step(&Step::Sync { from, to });
         }

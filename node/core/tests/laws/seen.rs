@@ -1,4 +1,4 @@
-//! Sets of dots against plain sets.
+//! Property tests that compare `Seen` with a plain set of dots.
 
 use std::collections::BTreeSet;
 

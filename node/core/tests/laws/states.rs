@@ -1,4 +1,4 @@
-//! Laws of the one replica operation. Paper: §4.4; rows D44, D46.
+//! Property tests of merge, the single operation that replicas apply (paper §4.4).
 
 use bytes::Bytes;
 use dynamo_core::replica::{self, Minter, Update};
@@ -12,7 +12,7 @@ fn dots(state: &KeyState) -> Vec<Dot> {
     state.siblings().keys().copied().collect()
 }
 
-/// A put at a node that has coordinated nothing before.
+/// Coordinates a put on a node that has not coordinated any write before.
 fn put(stored: &KeyState, context: Seen, content: Content) -> replica::CoordinatedWrite {
     let mut minter = Minter::new(
         Incarnation {
@@ -51,8 +51,8 @@ proptest! {
         prop_assert_eq!(merged(&a, &KeyState::new()), a);
     }
 
-    /// The same in a cluster that works, where a dot names one write. A merge reports a change exactly if there is
-    /// one, and what has been merged once never changes anything again.
+    /// Uses states from a healthy cluster, where each dot identifies one write. A merge reports a change
+    /// exactly if there is one, and merging the same state again is a no-op.
     #[test]
     fn merge_only_climbs(a in state(), b in state(), c in state()) {
         let mut both = a.clone();
@@ -67,8 +67,8 @@ proptest! {
         }
     }
 
-    /// A put drops what its context covers and nothing else, at the coordinator and wherever its delta goes; sending
-    /// the delta or the whole record comes to the same.
+    /// A put supersedes exactly the siblings that its context covers, on the coordinator and on every replica
+    /// that receives its delta. Sending the delta is equivalent to sending the full record.
     #[test]
     fn a_put_supersedes_exactly_what_its_context_covers(
         here in state(), there in state(), context in seen(), content in content(),
@@ -91,8 +91,8 @@ proptest! {
         prop_assert_eq!(done.state.seen(), &known);
     }
 
-    /// What a reader gets: every value that has not expired, except that a retry shows once; and its context covers
-    /// all of them. Neither bytes nor digest know the time (D17).
+    /// A read returns every unexpired value, with retries deduplicated, and a context that covers them all.
+    /// Neither the encoding nor the digest depends on the current time.
     #[test]
     fn a_reader_gets_every_value_once_and_a_context_for_all(state in any_state(), wall_ms in any::<u64>()) {
         let live = state.live(wall_ms);
@@ -111,8 +111,8 @@ proptest! {
         prop_assert_eq!(dots(&done.state), [done.dot]);
     }
 
-    /// D48: replicas that have heard of the same writes, in whatever order, name the same winner; nothing that any of
-    /// them keeps is later than it.
+    /// Replicas that have received the same writes, in any order, pick the same last-write-wins winner. No
+    /// sibling is newer than the winner.
     #[test]
     fn the_last_write_is_the_same_on_all_replicas(a in any_state(), b in any_state(), wall_ms in any::<u64>()) {
         let (left, right) = (merged(&a, &b), merged(&b, &a));

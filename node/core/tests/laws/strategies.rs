@@ -1,4 +1,4 @@
-//! Random values from a small universe, so that coincidences are common.
+//! Proptest strategies that draw from a small domain, so that collisions are common.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
-/// Settings of a property with so many cases in all.
+/// Returns a proptest configuration with a fixed seed. A full run uses `cases` cases, a regular run a quarter
+/// of them.
 pub(crate) fn config(cases: u32) -> Config {
     let seed = std::env::var("DYNAMO_TEST_SEED")
         .ok()
@@ -36,7 +37,7 @@ pub(crate) fn seen() -> impl Strategy<Value = Seen> {
     dots().prop_map(Seen::from_iter)
 }
 
-/// Sets as wide as the format allows.
+/// Generates dot sets with numbers across the full range of the format.
 pub(crate) fn wide_seen() -> impl Strategy<Value = Seen> {
     let counter = prop_oneof![1..=9u64, 1..=1_000_000u64, (1 << 48) - 9..=(1u64 << 48) - 1];
     let wide = (any::<u64>(), any::<u64>()).prop_map(|(incarnation, epoch)| Actor { incarnation, epoch });
@@ -68,7 +69,7 @@ pub(crate) fn sibling() -> impl Strategy<Value = Sibling> {
     )
 }
 
-/// The one write that bears a dot: equal dots have equal values.
+/// Returns the sibling for `dot`. Equal dots always give equal siblings.
 pub(crate) fn written(dot: Dot) -> Sibling {
     let content = match dot.counter % 4 {
         0 => Content::Tombstone,
@@ -83,11 +84,12 @@ pub(crate) fn written(dot: Dot) -> Sibling {
     }
 }
 
-/// A state that has seen `dead` and holds `siblings`; with no siblings, only sets of other than one dot can be built.
+/// Builds a state that has seen `dead` and holds `siblings`. Without siblings, a `dead` set of exactly one
+/// dot cannot be built.
 pub(crate) fn state_of(dead: &Seen, siblings: &BTreeMap<Dot, Sibling>) -> KeyState {
     let mut state = KeyState::new();
     for (dot, sibling) in siblings {
-        // Merged apart from `dead`, which a sibling's own dot must not be in.
+        // Merged separately, because a write's context must not contain its own dot.
         state.merge(&KeyState::from_write(&Seen::new(), *dot, sibling.clone()));
     }
     let dead: Vec<Dot> = all_dots(dead)
@@ -103,7 +105,7 @@ pub(crate) fn state_of(dead: &Seen, siblings: &BTreeMap<Dot, Sibling>) -> KeySta
             ));
         }
         None => {
-            // Each of two writes supersedes the other: contexts can be forged.
+            // Two writes supersede each other, which forged contexts make possible.
             if let [first, .., last] = dead.as_slice() {
                 for (own, other) in [(*first, *last), (*last, *first)] {
                     let rest = dead.iter().copied().filter(|dot| *dot != own).chain([other]);
@@ -115,7 +117,7 @@ pub(crate) fn state_of(dead: &Seen, siblings: &BTreeMap<Dot, Sibling>) -> KeySta
     state
 }
 
-/// States in which a dot always names the same write, as in a running cluster.
+/// Generates states in which each dot always identifies the same write, as in a healthy cluster.
 pub(crate) fn state() -> impl Strategy<Value = KeyState> {
     (dots(), dots()).prop_map(|(dead, live)| {
         let live = live.into_iter().take(5).map(|dot| (dot, written(dot))).collect();
@@ -123,7 +125,8 @@ pub(crate) fn state() -> impl Strategy<Value = KeyState> {
     })
 }
 
-/// States in which a dot may name anything, as after damage; numbers as wide as the format allows.
+/// Generates states in which a dot may have any value, as after corruption, with numbers across the full
+/// range of the format.
 pub(crate) fn any_state() -> impl Strategy<Value = KeyState> {
     let dead =
         prop_oneof![seen(), wide_seen()].prop_filter("few enough dots", |seen| seen.entries().len() < 20);
@@ -131,7 +134,7 @@ pub(crate) fn any_state() -> impl Strategy<Value = KeyState> {
         .prop_map(|(dead, siblings)| state_of(&dead, &siblings))
 }
 
-/// Every dot of a small set; of a large one, the ends of its runs.
+/// Returns the dots of `seen`. For a long run of counters, returns only its first and last dot.
 pub(crate) fn all_dots(seen: &Seen) -> Vec<Dot> {
     let mut dots = Vec::new();
     for entry in seen.entries() {

@@ -143,8 +143,8 @@ fn policies_created_concurrently_beyond_the_limit_are_kept_in_a_way_that_older_r
     assert!(loaded.policy("b999").is_none(), "the outdated record is ignored");
 }
 
-/// Each name is changed at one node only, so its last change is the expected outcome. Changes, gossip, delayed
-/// messages and the steps of purges at all nodes interleave at random.
+/// Each bucket is changed on one node only, so its last change is the expected outcome. Changes, gossip,
+/// delayed messages and purge steps on all nodes interleave at random.
 #[test]
 fn random_changes_and_purges_converge_on_the_last_change_and_versions_never_decrease() {
     const NODES: usize = 4;

@@ -1,4 +1,5 @@
-//! Many nodes in one loop: a round is a second, messages may be lost, and a seed replays every run.
+//! Single-threaded simulation of gossip among many nodes. A round is one second, messages may be lost, and
+//! each run is reproducible from its seed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,15 +9,15 @@ use dynamo_core::ring::Ring;
 
 use super::support::{CLUSTER, Random, entry, id, ring, view};
 
-/// In all, and in every run of the tests.
+/// The number of random seeds in a full run (`DYNAMO_TEST_WHOLE`) and in a regular run.
 const SEEDS: (u64, u64) = (200, 50);
 
 struct Cluster {
     views: Vec<View>,
     detectors: Vec<Detector>,
-    /// Nodes that are up.
+    /// Whether each node is running.
     up: Vec<bool>,
-    /// Which nodes the configured seed addresses lead to.
+    /// The nodes that the configured seed addresses resolve to.
     seeds: Vec<usize>,
     loss_percent: usize,
     round: u64,
@@ -38,7 +39,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes that know each other and share a ring.
+    /// Creates a cluster whose nodes already know each other and share a ring.
     fn settled(count: usize, loss_percent: usize, seed: u64) -> Self {
         let all = || (0..count).map(entry).collect();
         let views = (0..count).map(|number| {
@@ -53,7 +54,7 @@ impl Cluster {
         Self::new(views.collect(), vec![0, 1], loss_percent, seed)
     }
 
-    /// Every node that is up speaks with one other.
+    /// Lets every running node gossip with one peer.
     fn one_round(&mut self) {
         self.round += 1;
         let mut order: Vec<usize> = (0..self.views.len()).filter(|node| self.up[*node]).collect();
@@ -97,7 +98,7 @@ impl Cluster {
         if !self.lost() {
             assert_eq!(self.views[to].merge(back).refused, []);
         }
-        // Probes are what brings a silent peer back.
+        // Probes make an unreachable peer reachable again.
         for member in self.detectors[from].probes_due(now_ms) {
             let node = (0..self.views.len()).find(|node| id(*node) == member).unwrap();
             if self.up[node] && !self.lost() {
@@ -110,14 +111,14 @@ impl Cluster {
         self.random.below(100) < self.loss_percent
     }
 
-    /// The rings of the nodes that are up, as (epoch, hash).
+    /// Returns the distinct ring versions of the running nodes, as (epoch, hash).
     fn rings(&self) -> BTreeSet<Option<(u64, u64)>> {
         let up = self.views.iter().zip(&self.up).filter(|(_, up)| **up);
         up.map(|(view, _)| view.ring().map(|ring| ring.version()))
             .collect()
     }
 
-    /// Rounds until `done`; the test fails after 200.
+    /// Runs until `done` is true and returns the number of rounds. Panics after 200 rounds.
     fn rounds_until(&mut self, done: impl Fn(&Self) -> bool) -> u64 {
         let begin = self.round;
         while !done(self) {
@@ -128,7 +129,7 @@ impl Cluster {
     }
 }
 
-/// Median, 99th percentile and maximum over all seeds.
+/// Calls `run` for every seed, prints the median, p99 and maximum round counts, and returns the p99.
 fn over_seeds(what: &str, run: impl Fn(u64) -> u64) -> u64 {
     let mut rounds: Vec<u64> = (0..dynamo_history::explored(SEEDS.0, SEEDS.1)).map(run).collect();
     rounds.sort_unstable();
@@ -149,7 +150,7 @@ fn d57_a_new_ring_reaches_32_nodes_in_less_than_15_rounds() {
             let new = ring(32, 2);
             assert!(cluster.views[seed as usize % 32].adopt(Arc::new(new.clone())));
             let rounds = cluster.rounds_until(|cluster| cluster.rings().len() == 1);
-            // D9: every node has the same epoch and hash.
+            // Every node has the same ring epoch and hash.
             assert_eq!(cluster.rings(), BTreeSet::from([Some(new.version())]));
             rounds
         };
@@ -179,7 +180,7 @@ fn d56_any_node_may_be_gone() {
         cluster.rounds_until(|cluster| {
             cluster.rings().contains(&Some(ring(32, 2).version())) && cluster.round > 0
         });
-        // Who minted the ring goes, and both seeds with it.
+        // The node that created the ring stops, and so do both seeds.
         for gone in [minter, 0, 1] {
             cluster.up[gone] = false;
         }
@@ -220,7 +221,7 @@ fn d9_concurrent_rings_end_as_one() {
 fn m_seeds_lead_two_isolated_groups_together() {
     for (count, bound) in [(2, 10), (16, 15)] {
         let run = |seed| {
-            // Each half knows itself alone; the configuration names one node of either.
+            // Each half knows only its own nodes. The seed list has one node from each half.
             let mut cluster = Cluster::new((0..count).map(view).collect(), vec![0, count / 2], 0, seed);
             for half in [0..count / 2, count / 2..count] {
                 for node in half.clone() {
@@ -244,7 +245,7 @@ fn m_seeds_lead_two_isolated_groups_together() {
 fn m_a_cold_start_with_other_addresses_converges() {
     let run = |seed| {
         let mut cluster = Cluster::settled(9, 10, seed);
-        // Everyone restarts from its persisted view, with another address.
+        // Every node restarts from its persisted view, with a new address.
         for node in 0..9 {
             let mut view = View::decode(cluster.views[node].encode()).unwrap();
             view.update_self(|me| {
@@ -270,7 +271,7 @@ fn m_a_cold_start_with_other_addresses_converges() {
 fn k11_crashes_change_no_ring() {
     let mut cluster = Cluster::settled(6, 10, 5);
     cluster.up[3] = false;
-    // An hour.
+    // Simulate one hour.
     for _ in 0..3600 {
         cluster.one_round();
     }

@@ -1,4 +1,4 @@
-//! Who answers, with time written out.
+//! Tests of the failure detector, with explicit timestamps.
 
 use dynamo_core::membership::detector::{PACE_MS, PROBE_INTERVAL_MS, REASON_BYTES_MAX};
 use dynamo_core::membership::{Detector, Gossip, GossipPartner, Silence};
@@ -6,7 +6,7 @@ use dynamo_core::types::MemberId;
 
 use super::support::{exchange, id, view};
 
-/// Requests wait for 400 ms at most.
+/// Returns a detector with a maximum request timeout of 400 ms.
 fn detector() -> Detector {
     Detector::new(400)
 }
@@ -38,7 +38,7 @@ fn d62_who_is_doubted_is_probed_at_once_when_it_shows_life() {
     detector.failed(&id(1), Silence::Refused, (10, 20), "connection refused".into());
     assert_eq!(due(&mut detector, 20), []);
     detector.sign_of_life(&id(1), 21);
-    // That it asks does not mean that it answers.
+    // An incoming request does not prove that the peer responds to ours.
     assert!(!detector.reachable(&id(1)));
     assert_eq!(due(&mut detector, 21), [id(1)]);
     assert_eq!(due(&mut detector, 22), []);
@@ -47,7 +47,7 @@ fn d62_who_is_doubted_is_probed_at_once_when_it_shows_life() {
 
 #[test]
 fn d62_a_failure_counts_only_if_nothing_was_heard_since_its_request_began() {
-    // (heard at, request began, failed at) and whether the peer is reachable afterwards.
+    // Columns: time of the last response, request start, request failure, and expected reachability.
     for (heard_ms, started_ms, failed_ms, reachable) in [
         (50, 10, 100, true),
         (50, 49, 100, true),
@@ -68,7 +68,7 @@ fn d62_a_failure_counts_only_if_nothing_was_heard_since_its_request_began() {
             "heard {heard_ms}, began {started_ms}"
         );
     }
-    // An early answer that is reported late does not take back what was heard later.
+    // An earlier response that is reported late does not override a later one.
     let mut detector = detector();
     detector.succeeded(&id(1), 0, 50);
     detector.succeeded(&id(1), 0, 40);
@@ -82,7 +82,7 @@ fn d62_unreachable_peers_are_probed_once_a_second() {
     detector.failed(&id(1), Silence::Refused, (0, 100), "connection refused".into());
     detector.failed(&id(2), Silence::Refused, (0, 600), "connection refused".into());
     let mut probes = Vec::new();
-    // Asked every 50 ms for five seconds.
+    // Poll every 50 ms for five seconds.
     for now_ms in (100..5100).step_by(50) {
         probes.extend(
             due(&mut detector, now_ms)
@@ -100,7 +100,7 @@ fn d62_unreachable_peers_are_probed_once_a_second() {
     assert_eq!(of(1), [1100, 2100, 3100, 4100]);
     assert_eq!(of(2), [1600, 2600, 3600, 4600]);
     assert_eq!(PROBE_INTERVAL_MS, 1000);
-    // Failing probes do not shift the rhythm; an answer ends it.
+    // Failed probes do not shift the probe schedule. A response stops the probing.
     detector.failed(&id(1), Silence::Refused, (5100, 5200), "still".into());
     assert_eq!(due(&mut detector, 5100), [id(1)]);
     assert_eq!(detector.last_error(&id(1)), Some("still"));
@@ -121,7 +121,8 @@ fn reasons_are_bounded_and_leavers_forgotten() {
 
 #[test]
 fn f_what_one_node_sees_is_nobody_elses_business() {
-    // A cannot reach B; C can. They gossip, and still each has its own opinion, and the views say nothing of it.
+    // A cannot reach B, but C can. Reachability is not gossiped, so each node keeps its own assessment and
+    // the views are unaffected.
     let (mut a, mut c) = (view(0), view(2));
     let (mut at_a, mut at_c) = (detector(), detector());
     at_a.failed(&id(1), Silence::Refused, (0, 10), "connection refused".into());
@@ -189,7 +190,7 @@ fn gossip_of_a_node_that_knows_nobody() {
     );
 }
 
-/// A peer whose requests time out: (sent, noticed).
+/// Records requests to peer 1 that timed out, given as (start time, failure time).
 fn silent(detector: &mut Detector, requests: &[(u64, u64)]) {
     for times in requests {
         detector.failed(&id(1), Silence::TimedOut, *times, "timed out".into());
@@ -201,10 +202,10 @@ fn f_three_time_outs_one_after_the_other_make_a_silent_peer_unreachable() {
     for (requests, reachable) in [
         (&[(0, 400), (400, 800)][..], true),
         (&[(0, 400), (400, 800), (800, 1200)], false),
-        // Sent side by side they are one.
+        // Overlapping timeouts count as one.
         (&[(0, 400), (1, 401), (2, 402), (3, 403)], true),
         (&[(0, 400), (1, 401), (400, 800), (700, 1100), (900, 1300)], false),
-        // Whoever waits for a moment only learns nothing.
+        // A timeout after a very short wait does not count.
         (&[(0, 199), (200, 399), (400, 599), (600, 799)], true),
         (&[(0, 200), (200, 400), (400, 600)], false),
     ] {
@@ -222,7 +223,7 @@ fn f_a_slow_peer_is_probed_at_once_and_stays_reachable_as_long_as_it_answers() {
         silent(&mut detector, &[(start, start + 400), (start + 400, start + 800)]);
         assert_eq!(due(&mut detector, start + 800), [id(1)], "round {round}");
         detector.succeeded(&id(1), start + 800, start + 1300);
-        // Sent before the answer was heard: it says nothing any more.
+        // This request was sent before the last response arrived, so its timeout is ignored.
         silent(&mut detector, &[(start + 1000, start + 1400)]);
         assert!(detector.reachable(&id(1)), "round {round}");
         assert_eq!(due(&mut detector, start + 1450), [], "it answers: no probe");
@@ -258,12 +259,12 @@ fn d71_the_time_a_request_waits_follows_the_peers_round_trips() {
     assert_eq!(detector.timeout_ms(&id(1)), 200, "half of the longest, at least");
     let steady = detector.timeout_ms(&id(2));
     assert!((250..260).contains(&steady), "{steady}");
-    // An unsteady one gets more.
+    // A peer with variable latency gets a longer timeout.
     for number in 0..50 {
         detector.round_trip(&id(2), 220_000 + number % 2 * 60_000, number);
     }
     assert!(detector.timeout_ms(&id(2)) > 300);
-    // Twice as long after each time-out, never longer than the longest.
+    // The timeout doubles after each expiry, up to the maximum.
     let mut timeouts = Vec::new();
     for number in 1..=3 {
         silent(&mut detector, &[(number * 1000, number * 1000 + 400)]);
@@ -283,7 +284,7 @@ fn a_peer_s_pace_follows_its_last_reads_and_is_forgotten_after_a_while() {
     }
     let pace = detector.pace(&id(1), 5000 + PACE_MS).unwrap();
     assert!((450..=550).contains(&pace.mean_us), "{pace:?}");
-    // Some 100 us from the mean are usual, and four times as much is not.
+    // The usual deviation from the mean is about 100 us, and four times that counts as late.
     assert!((800..=1000).contains(&pace.late_us), "{pace:?}");
     assert_eq!(detector.pace(&id(1), 5001 + PACE_MS), None, "it may have changed");
     detector.late(&id(1));

@@ -1,4 +1,4 @@
-//! The persisted form of a view.
+//! Tests of the on-disk encoding of a membership view.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ fn with_checksum(mut body: Vec<u8>) -> Bytes {
 fn golden_view_of_format_version_1() {
     let golden = unhex(FORMAT_1);
     let view = View::decode(golden.clone()).unwrap();
-    // It is written in the form of today and read back the same.
+    // The view re-encodes in the current format and round-trips.
     let renewed = view.encode();
     assert_eq!(renewed[0], 3);
     assert_eq!(View::decode(renewed).unwrap(), view);
@@ -92,7 +92,8 @@ fn golden_view_of_format_version_2() {
         bytes: Bytes::new(),
     };
     assert_eq!(policies, [("cart", &cart), ("z", &empty)]);
-    // What is known of a-0's life before is not lost: it contradicts a volume of then.
+    // The entry for a-0's previous incarnation is preserved, and exposes a volume rolled back to that
+    // incarnation.
     let claim = Claim {
         member: MemberId::new("a-0").unwrap(),
         lives: vec![LifeEntry {
@@ -111,9 +112,9 @@ fn golden_view_of_format_version_2() {
         .iter()
         .map(|entry| entry.synced)
         .collect();
-    // The present life is none that it accounts for either.
+    // The claim does not account for the current incarnation either.
     assert_eq!(told, [70_000, 5]);
-    // Otherwise as in version 1.
+    // The remaining fields match version 1.
     let old = View::decode(unhex(FORMAT_1)).unwrap();
     assert_eq!(view.ring(), old.ring());
     assert!(view.log().eq(old.log()));
@@ -141,7 +142,7 @@ fn golden_view_of_format_version_3() {
     assert_eq!(transition.followers().marks, [mark].into());
     let unheard: Vec<_> = transition.unheard().into_iter().map(MemberId::as_str).collect();
     assert_eq!(unheard, ["c2"], "the dead are not waited for, a-0 was heard");
-    // Otherwise as in version 2.
+    // The remaining fields match version 2.
     let old = View::decode(unhex(FORMAT_2)).unwrap();
     assert_eq!(view.ring(), old.ring());
     assert!(view.log().eq(old.log()) && view.policies().eq(old.policies()));
@@ -161,7 +162,7 @@ fn views_survive_a_restart() {
     after.update_self(|me| me.starts += 1);
     assert_eq!(after.me().starts, 2);
     assert!(after.me().version > before.me().version);
-    // The others hear of it.
+    // Peers receive the update.
     let mut other = view(1);
     exchange(&mut other, &mut after);
     assert_eq!(other.get(&entry(0).member).unwrap().starts, 2);

@@ -1,4 +1,5 @@
-//! What travels besides members and the ring: the log of rings (D59), policies, and how far storage is synced (Z3).
+//! Tests of gossiped state other than members and the ring: the ring log, bucket policies, and the synced
+//! storage positions used for rollback detection.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use dynamo_core::types::Incarnation;
 
 use super::support::{CLUSTER, Random, delta, entry, exchange, id, ring, view};
 
-/// Messages without contents.
+/// Returns true if `second` neither sends nor requests anything in response to `first`'s digest.
 fn silent(first: &View, second: &View) -> bool {
     let answer = second.answer(&first.digest());
     answer.delta == delta(Vec::new()) && answer.wanted == dynamo_core::membership::DeltaRequest::default()
@@ -42,9 +43,9 @@ fn d59_a_member_that_was_away_gets_the_rings_that_it_missed() {
         }
         assert_eq!(epochs(&away), [1, 2, 3, 4, 5, 6]);
         assert!(away.log().eq(stayed.log()));
-        // D58: now they are equal, and nothing but digests is sent.
+        // The views are now equal, so only digests are exchanged.
         assert!(silent(&stayed, &away) && silent(&away, &stayed));
-        // It survives a restart.
+        // The log survives a restart.
         assert!(View::decode(away.encode()).unwrap().log().eq(stayed.log()));
     }
 }
@@ -62,7 +63,7 @@ fn d59_logs_are_the_same_everywhere_after_concurrent_and_missed_rings() {
                 let epoch = views[one].ring().unwrap().epoch() + 1;
                 views[one].adopt(Arc::new(ring(1 + random.below(6), epoch)));
             } else if one != other {
-                // Half of the answers, or of what follows them, is lost.
+                // Each response and each follow-up delta is lost with probability 1/2.
                 let answer = views[other].answer(&views[one].digest());
                 let back = views[one].delta_for(&answer.wanted);
                 if random.below(2) == 0 {
@@ -171,9 +172,9 @@ fn policies_reach_everybody_and_the_larger_wins() {
     exchange(&mut first, &mut second);
     let expected = [("cart", &policy(1, b"b")), ("log", &policy(2, b""))];
     assert!(first.policies().eq(expected) && second.policies().eq(expected));
-    // D58: equal again, and nothing but digests is sent.
+    // The views are equal again, so only digests are exchanged.
     assert!(silent(&first, &second) && silent(&second, &first));
-    // What has changed is named, once.
+    // A merge reports each changed policy once.
     let mut third = view(2);
     let changes = third.merge(first.answer(&third.digest()).delta);
     assert_eq!(changes.policies, ["cart", "log"]);
@@ -183,7 +184,7 @@ fn policies_reach_everybody_and_the_larger_wins() {
     );
     assert_eq!(third.policy("log"), Some(&policy(2, b"")));
     assert_eq!(View::decode(third.encode()).unwrap(), third);
-    // A node that knows nothing of policies is sent none.
+    // A node without policy support receives no policies.
     let digest = ViewDigest {
         policies: None,
         ..view(3).digest()
@@ -192,8 +193,8 @@ fn policies_reach_everybody_and_the_larger_wins() {
     assert!(answer.delta.policies.is_empty() && !answer.wanted.policies);
 }
 
-/// The first release reads a view with this setting, and finds that it is no bucket's policy. There is room for it beside
-/// as many buckets as there may be.
+/// The finished upgrade is stored as a policy entry, which the first release can load and recognizes as not
+/// being a bucket's policy. The entry does not count against the bucket limit.
 #[test]
 fn the_end_of_an_upgrade_reaches_everybody_and_is_never_taken_back() {
     let (mut first, mut second) = (view(0), view(1));
@@ -263,7 +264,7 @@ fn d58_a_busy_member_announces_what_is_synced_every_ten_seconds_and_an_idle_one_
     let mut announcer = Announcer::every(ANNOUNCE_INTERVAL_MS);
     let mut announced = Vec::new();
     for now_ms in (5_000..65_000u64).step_by(100) {
-        // It writes for half a minute.
+        // The member writes for 30 seconds.
         let synced = now_ms.min(35_000);
         if announcer.announce(&mut view, synced, now_ms) {
             announced.push((now_ms, view.me().synced));
@@ -280,7 +281,7 @@ fn d58_a_busy_member_announces_what_is_synced_every_ten_seconds_and_an_idle_one_
         ]
     );
     assert_eq!(view.me().version, 5);
-    // Others hear of it, and then there is nothing to say.
+    // Peers receive the announcement, after which there is nothing left to gossip.
     let mut other = super::support::view(1);
     exchange(&mut other, &mut view);
     assert_eq!(other.get(&id(0)).unwrap().synced, 35_000);
@@ -297,7 +298,7 @@ const FIRST: Incarnation = Incarnation {
 };
 const SECOND: Incarnation = Incarnation { generation: 2, id: 5 };
 
-/// Node 0 in its first life, with so much synced.
+/// Returns node 0's entry in its first incarnation, with the given synced position.
 fn of_first_life(synced: u64) -> MemberEntry {
     MemberEntry {
         synced,
@@ -306,7 +307,7 @@ fn of_first_life(synced: u64) -> MemberEntry {
     }
 }
 
-/// Node 0 in its second life, that began with what was found on the disk.
+/// Returns node 0's view in its second incarnation, which found the storage position `recovered` on disk.
 fn restarted(recovered: u64) -> View {
     let mut view = view(0);
     view.update_self(|me| {
@@ -320,7 +321,8 @@ fn restarted(recovered: u64) -> View {
     })
 }
 
-/// Before it meets anybody, it may have said more about itself than the others remember.
+/// Before it contacts a peer, the stale copy may have updated its own entry to a higher version than the
+/// peers remember.
 #[test]
 fn z3_an_old_copy_shows_by_its_starts_however_long_it_was_alone() {
     for alone in 0..5 {
@@ -347,7 +349,8 @@ fn z3_an_old_copy_shows_by_its_starts_however_long_it_was_alone() {
 #[test]
 fn z3_a_volume_put_back_in_time_shows_after_an_unclean_stop() {
     for (recovered, noticed) in [(99, true), (100, false), (101, false)] {
-        // Whoever begins, and although the others have taken up the new life's statement before.
+        // The rollback is detected whichever side starts the exchange, even if the peer has already accepted
+        // the new incarnation's entry.
         for peers_hear_first in [true, false] {
             let mut me = restarted(recovered);
             let mut peer = view(1);
@@ -364,7 +367,7 @@ fn z3_a_volume_put_back_in_time_shows_after_an_unclean_stop() {
                 "{recovered} {peers_hear_first}"
             );
             if noticed {
-                // The node goes on as a third life, and then all is said.
+                // The node continues as a third incarnation, after which the views converge.
                 me.update_self(|me| {
                     me.incarnation = Incarnation { generation: 3, id: 6 };
                 });
@@ -377,7 +380,8 @@ fn z3_a_volume_put_back_in_time_shows_after_an_unclean_stop() {
 
 #[test]
 fn z3_a_volume_put_back_in_time_shows_in_the_same_life() {
-    // A copy taken in the middle of a life, with its marker of a clean stop; the starts do not tell.
+    // The copy was taken mid-incarnation and has a clean-shutdown marker, so the start count does not reveal
+    // the rollback.
     for (recovered, noticed) in [(99, true), (100, false)] {
         let mut me = view(0).with_history(SelfHistory {
             previous: None,
@@ -389,7 +393,7 @@ fn z3_a_volume_put_back_in_time_shows_in_the_same_life() {
         let changes = me.merge(peer.answer(&me.digest()).delta);
         assert_eq!(changes.self_superseded, noticed.then_some(FIRST));
     }
-    // What it has announced itself since comes back to it and means nothing.
+    // The node's own later announcements, echoed by a peer, do not indicate a rollback.
     let mut me = view(0).with_history(SelfHistory {
         previous: None,
         since: Vec::new(),
@@ -410,7 +414,7 @@ fn z3_what_nobody_contradicts_is_not_talked_about() {
     peer.merge(delta(vec![of_first_life(100)]));
     exchange(&mut me, &mut peer);
     assert!(silent(&me, &peer) && silent(&peer, &me));
-    // Without a history nothing is claimed and nothing compared.
+    // Without a history, the node makes no claim and compares nothing.
     let mut ignorant = view(0);
     assert_eq!(ignorant.digest().claim, None);
     ignorant.update_self(|me| me.incarnation = SECOND);
@@ -418,8 +422,9 @@ fn z3_what_nobody_contradicts_is_not_talked_about() {
     assert_eq!(changes.self_superseded, None);
 }
 
-/// A life that began with nothing, since its member had left and joined again, says less than the one before. It is the one that a volume
-/// put back in time betrays, and what said more is kept beside it: between the two there may be a volume that was put back, too.
+/// An incarnation that started empty, because its member left and rejoined, announces a lower position than
+/// its predecessor. Peers need that entry to detect a rollback. They also keep the earlier, higher entry,
+/// because a rollback may have happened between the two.
 #[test]
 fn z3_a_volume_put_back_shows_also_if_an_earlier_life_had_synced_more() {
     let third = Incarnation { generation: 3, id: 7 };
@@ -449,7 +454,7 @@ fn z3_a_volume_put_back_shows_also_if_an_earlier_life_had_synced_more() {
     }
 }
 
-/// A member in one of several first lives.
+/// Returns member 2's entry for the first-generation incarnation `id`.
 fn life(id: u64) -> MemberEntry {
     MemberEntry {
         incarnation: Incarnation { generation: 1, id },
@@ -457,7 +462,7 @@ fn life(id: u64) -> MemberEntry {
     }
 }
 
-/// The same with an empty disk: it does not know of its other lives.
+/// Returns member 2's view after a disk wipe, with no knowledge of its earlier incarnations.
 fn emptied() -> View {
     View::new(CLUSTER, life(9), None).with_history(SelfHistory {
         previous: None,
@@ -466,8 +471,9 @@ fn emptied() -> View {
     })
 }
 
-/// Random ids do not order two lives of one generation: the life before a disk was emptied may be the smaller one. Whoever
-/// hears of it last remembers it all the same, and tells it with the ring, before the emptied member serves.
+/// Incarnation ids are random, so within a generation the incarnation before a disk wipe may have the smaller
+/// id. A peer that learns of that incarnation last still remembers it, and sends it with the ring before the
+/// wiped member serves requests.
 #[test]
 fn a_smaller_rival_life_is_remembered_and_goes_with_the_ring() {
     let mut emptied = emptied();
@@ -478,7 +484,7 @@ fn a_smaller_rival_life_is_remembered_and_goes_with_the_ring() {
 
     let answer = between.answer(&emptied.digest());
     assert!(answer.delta.members.contains(&life(5)), "to a claim");
-    // It asks for the ring in answer to a digest that lists its present life.
+    // The wiped member requests the ring in response to a digest that lists its current incarnation.
     let wanted = emptied.answer(&between.digest()).wanted;
     assert!(wanted.ring);
     let changes = emptied.merge(between.delta_for(&wanted));
@@ -488,7 +494,8 @@ fn a_smaller_rival_life_is_remembered_and_goes_with_the_ring() {
     assert_eq!(between.get(&id(2)), Some(&life(9)), "and the larger one holds");
 }
 
-/// A ring that goes to one who has none may be carried on: the rival lives of all members go with it.
+/// A node that receives its first ring may forward it, so the conflicting incarnations of all members are
+/// sent with the ring.
 #[test]
 fn rival_lives_go_with_the_ring_through_others() {
     let mut emptied = emptied();
@@ -504,8 +511,9 @@ fn rival_lives_go_with_the_ring_through_others() {
     assert_eq!(changes.self_superseded, Some(life(5).incarnation));
 }
 
-/// A volume that was put back in time and started twice before anybody compared it has a later generation than the life that it
-/// lost. It knows which lives it began since the copy was made: any other one betrays it.
+/// A rolled-back volume that is started twice before any peer checks it has a later generation than the
+/// incarnation it lost. The volume records the incarnations it started since the snapshot, so any other
+/// incarnation reveals the rollback.
 #[test]
 fn z3_a_copy_that_was_started_twice_is_found_out_by_a_life_that_it_does_not_know() {
     let life = |generation, id| Incarnation { generation, id };
@@ -529,8 +537,8 @@ fn z3_a_copy_that_was_started_twice_is_found_out_by_a_life_that_it_does_not_know
     assert_eq!(told(life(1, 9)), None, "before the copy");
 }
 
-/// Two volumes are put back in time. The second one has forgotten what the first had announced, hears of its new life alone, and
-/// would say that nothing is missing.
+/// Two volumes are rolled back. The second has lost the first one's announcements and learns only of its new
+/// incarnation, so it would wrongly confirm that nothing is missing.
 #[test]
 fn z3_who_has_lost_its_own_memory_does_not_vouch_for_others() {
     let first_ring = || Some(Arc::new(ring(3, 1)));

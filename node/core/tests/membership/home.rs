@@ -1,4 +1,5 @@
-//! Who speaks for a member: the one at home, or one that has moved; never a copy.
+//! Tests of copy detection. A store may act as its member if it runs at the member's last announced address
+//! ("home") or has moved, but never if it is a copy.
 
 use dynamo_core::membership::copy_check::{HOME_DELAY_MS, HOME_PATIENCE_MS};
 use dynamo_core::membership::{MemberEntry, Move, MoveVerdict, ProbeResult, View};
@@ -18,7 +19,7 @@ const OTHER: Incarnation = Incarnation {
 const SERVES: ProbeResult = ProbeResult::Mate { moving: false };
 const MOVES: ProbeResult = ProbeResult::Mate { moving: true };
 
-/// A store that was at home at one address and is at another one now, since 1000.
+/// Returns the state of a store that has been running at a new address since time 1000 ms.
 fn moved() -> Move {
     Move::begin("10.0.0.1:7701", "10.0.0.9:7701", false, 1000)
 }
@@ -35,7 +36,7 @@ fn who_finds_its_own_name_at_home_or_anywhere_is_a_copy() {
         moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &seeds), 1000),
         MoveVerdict::Copy
     );
-    // However long it has waited.
+    // The verdict is the same however long the store has waited.
     let late_ms = 1000 + HOME_PATIENCE_MS;
     assert_eq!(
         moved().judge(ME, namesake, (&[], &[]), late_ms),
@@ -59,7 +60,7 @@ fn a_node_that_meets_itself_meets_nobody() {
     );
 }
 
-/// A member that was restarted with another IP address, and a cluster of which all were.
+/// Covers one member restarted with a new IP address, and a whole cluster restarted with new addresses.
 #[test]
 fn who_starts_with_the_others_goes_on_at_once() {
     assert_eq!(
@@ -70,14 +71,14 @@ fn who_starts_with_the_others_goes_on_at_once() {
         moved().judge(ME, ProbeResult::Nobody, (&[], &[MOVES]), 1000),
         MoveVerdict::Moved
     );
-    // Its address belongs to another member now.
+    // The old address now belongs to another member.
     assert_eq!(
         moved().judge(ME, SERVES, (&[SERVES], &[]), 1000),
         MoveVerdict::Moved
     );
 }
 
-/// The others may be the originals, of which this one's has not started yet.
+/// The other nodes may be the originals, and this store's original may not have started yet.
 #[test]
 fn who_was_there_long_before_the_others_gives_its_home_time() {
     let mut copy = moved();
@@ -130,8 +131,8 @@ fn who_finds_nobody_waits_but_not_for_ever() {
     );
 }
 
-/// A pod keeps its name: one that has another, while the others are at home, was restored into another
-/// namespace, and its original is perhaps only being restarted.
+/// A pod keeps its DNS name. If the name changed while the other members kept theirs, the store was restored
+/// into another namespace, and its original may just be restarting.
 #[test]
 fn a_member_with_another_name_gives_its_home_more_time() {
     let home = "demo-0.demo-nodes.prod.svc:7701";
@@ -204,8 +205,8 @@ fn news_of_this_member_elsewhere_are_found() {
     assert_eq!(said(mine.generation - 1, "there:1"), None, "it was before");
 }
 
-/// Who knows of another life of a member is asked for it, and not told of the present one: it would forget
-/// the other.
+/// If a peer knows another incarnation of this member, the member requests that entry before sending its own,
+/// which would overwrite it.
 #[test]
 fn another_life_is_asked_for_before_anything_is_said() {
     let view = View::new(CLUSTER, entry(0), None);
@@ -223,7 +224,8 @@ fn another_life_is_asked_for_before_anything_is_said() {
     }
 }
 
-/// Copies make a cluster that has the ring and the policies of the original, and knows nobody of it.
+/// A cluster formed from copies keeps the original's ring and policies, but none of the other members'
+/// entries.
 #[test]
 fn a_new_cluster_has_the_ring_of_the_one_that_was_copied() {
     let mut view = View::new(CLUSTER, entry(0), Some(Arc::new(ring(3, 1))));

@@ -1,7 +1,7 @@
-//! Membership from outside: views and what they exchange (D58, D59), loops of many nodes (D9, D56, D57, D61),
-//! the log, policies and storage positions (D59, Z3), the detector (D62, test F), the persisted form.
+//! Black-box tests of membership: view exchange, gossip simulations, the ring log, bucket policies, synced
+//! storage positions, the failure detector and the on-disk encoding.
 
-// Helpers of tests may unwrap as tests do.
+// Test helpers may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod buckets;

@@ -1,4 +1,4 @@
-//! Entries, rings and random numbers.
+//! Test helpers: member entries, rings and random numbers.
 
 use dynamo_core::membership::{Delta, MemberEntry, View};
 use dynamo_core::ring::{Member, Ring, RingParts};
@@ -6,7 +6,7 @@ use dynamo_core::types::{ClusterId, Incarnation, MemberId, Zone};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([9; 16]);
 
-/// A random sequence that a seed replays.
+/// A deterministic, seeded random number generator.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -52,7 +52,7 @@ pub(crate) fn view(number: usize) -> View {
     View::new(CLUSTER, entry(number), None)
 }
 
-/// A ring of as many members, each owning tokens in turn.
+/// Returns a ring of `members` members, with tokens assigned round-robin.
 pub(crate) fn ring(members: usize, epoch: u64) -> Ring {
     ring_of(CLUSTER, members, epoch)
 }
@@ -88,7 +88,8 @@ pub(crate) fn delta(members: Vec<MemberEntry>) -> Delta {
     }
 }
 
-/// One whole exchange without loss; returns how many entries were sent either way.
+/// Runs one complete gossip exchange without loss. Returns the number of member entries sent in both
+/// directions.
 pub(crate) fn exchange(first: &mut View, second: &mut View) -> usize {
     let answer = second.answer(&first.digest());
     let back = first.delta_for(&answer.wanted);

@@ -1,4 +1,4 @@
-//! What two views tell each other, and what they believe.
+//! Tests of the data that two membership views exchange, and of the rules for merging it.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn ring_delta(bytes: Bytes) -> Delta {
     }
 }
 
-/// The view of node 0 that knows all of 0..count.
+/// Returns node 0's view with entries for all nodes in `0..count`.
 fn knowing(count: usize) -> View {
     let mut view = view(0);
     view.merge(delta((1..count).map(entry).collect()));
@@ -108,8 +108,8 @@ fn newer_means_incarnation_then_version() {
     }
 }
 
-/// Two volumes were emptied at once, and met each other before they met anybody who remembers: when they do, each can
-/// tell the other.
+/// Two volumes were wiped at the same time and gossiped with each other before reaching a node that remembers
+/// them. Once they reach one, each can pass the other's old incarnation on.
 #[test]
 fn of_two_lives_the_one_that_is_heard_of_later_is_told_too() {
     let life = |id, synced| MemberEntry {
@@ -145,7 +145,8 @@ fn a_member_alone_says_what_it_is() {
     let changes = view.merge(delta(vec![lie.clone()]));
     assert_eq!(changes.self_superseded, None);
     assert_eq!(view.me().peer_address, entry(0).peer_address);
-    // Its own words become newer than the lie, and are heard by those who believed it.
+    // The member's own entry gets a higher version than the false one, and replaces it on peers that accepted
+    // it.
     assert_eq!(view.me().version, 51);
     assert_eq!(changes.members, [id(0)]);
     let mut other = super::support::view(1);
@@ -242,7 +243,7 @@ fn updates_of_myself_are_newer() {
 
 #[test]
 fn d9_the_larger_ring_wins_everywhere() {
-    // Two rings of one epoch: the hash decides, whichever comes first.
+    // For two rings with the same epoch, the hash decides, regardless of arrival order.
     let (a, b) = (ring(3, 2), ring(4, 2));
     let winner = if a.hash() > b.hash() { &a } else { &b };
     for order in [[&a, &b], [&b, &a]] {
@@ -251,7 +252,7 @@ fn d9_the_larger_ring_wins_everywhere() {
             view.merge(ring_delta(ring.encode()));
         }
         assert_eq!(view.ring().unwrap().as_ref(), winner);
-        // A smaller one changes nothing; the same one neither.
+        // A lower or equal ring version changes nothing.
         assert!(!view.merge(ring_delta(ring(5, 1).encode())).ring);
         assert!(!view.merge(ring_delta(winner.encode())).ring);
         assert!(view.merge(ring_delta(ring(2, 3).encode())).ring);
@@ -267,7 +268,7 @@ fn rings_travel_to_who_lacks_them() {
     assert!(answer.wanted.ring && answer.delta.ring.is_none());
     exchange(&mut first, &mut second);
     assert_eq!(first.ring(), second.ring());
-    // And the other way round.
+    // Rings also propagate in the opposite direction.
     second.adopt(Arc::new(ring(2, 5)));
     exchange(&mut first, &mut second);
     assert_eq!(first.ring().unwrap().epoch(), 5);
@@ -370,7 +371,7 @@ fn large_differences_come_in_bounded_parts() {
     let sent: Vec<usize> = (0..4).map(|_| exchange(&mut first, &mut second)).collect();
     assert_eq!(sent, [1024 + 1, 1024, 453, 0]);
     assert_eq!(first.digest(), second.digest());
-    // More than the bound in one message is not read.
+    // Entries beyond the per-message limit are ignored.
     let mut third = view(2);
     assert_eq!(third.merge(delta(all)).members.len(), DELTA_ENTRIES_MAX);
 }
@@ -428,7 +429,8 @@ fn d59_the_log_lists_accepted_rings_and_is_bounded() {
         .log()
         .map(|entry| (entry.epoch, entry.members.len()))
         .collect();
-    // The one that came too late to be used was in use at its sender. Of one epoch, the hash decides the order.
+    // A ring that arrived too late to be adopted is logged, because its sender used it. Within an epoch, the
+    // hash determines the order.
     let concurrent = if ring(2, 2).hash() < ring(3, 2).hash() {
         [(2, 2), (2, 3)]
     } else {

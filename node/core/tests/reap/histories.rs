@@ -1,4 +1,5 @@
-//! Nothing comes back and nothing is lost, in all histories; and each mistake is found by the same search.
+//! Model checks of tombstone garbage collection: no history resurrects or loses a value, and the same search
+//! detects each injected bug.
 
 use super::model::{Budget, Found, Job, Mistake, Model};
 
@@ -20,7 +21,7 @@ fn search(job: Job, mistake: Mistake, budget: Budget) -> Found {
     found
 }
 
-/// No violation, and the search did reach removals.
+/// Asserts that the search finds no violation and does reach states in which the removal completed.
 fn assert_safe(job: Job, budget: Budget) {
     let found = search(job, Mistake::None, budget);
     assert_eq!(found.violation, None);
@@ -32,20 +33,21 @@ fn assert_safe(job: Job, budget: Budget) {
     );
 }
 
-/// The budget is enough for this mistake to show; that nothing shows without the mistake, `assert_safe` has seen.
+/// Asserts that the search detects `mistake` within `budget`. The budget must be one that `assert_safe`
+/// checks without the bug.
 fn assert_found(job: Job, mistake: Mistake, budget: Budget, expected: &str) {
     let violation = search(job, mistake, budget).violation.unwrap_or_default();
     assert!(violation.starts_with(expected), "{mistake:?}: {violation:?}");
     assert!(budget == CALM || troubles().contains(&budget));
 }
 
-/// Every kind of trouble; or, in every run of the tests, one in three, from this one on.
+/// Returns all fault budgets in a full run. In a regular run, returns every third one, starting at `first`.
 fn some_troubles(first: usize) -> impl Iterator<Item = Budget> {
     let step = dynamo_history::explored(1, 3) as usize;
     troubles().into_iter().skip(first % step).step_by(step)
 }
 
-/// One of each kind of trouble, beside the calm.
+/// Returns one budget per fault type, each extending `CALM`.
 fn troubles() -> [Budget; 6] {
     [
         Budget { rounds: 2, ..CALM },

@@ -1,6 +1,7 @@
-//! Two-phase removal from outside (D51, D55; Z1-Z3): every history of a small world, and rounds step by step.
+//! Black-box tests of two-phase tombstone garbage collection: an exhaustive model check and step-by-step
+//! tests of rounds.
 
-// Helpers of tests may unwrap as tests do.
+// Test helpers may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod histories;

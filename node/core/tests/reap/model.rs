@@ -1,9 +1,10 @@
-//! Every history of a small world: three primaries, one fallback, one client; the real machine and the real rules.
+//! Exhaustive model of tombstone garbage collection with three primaries, one fallback and one client. It
+//! uses the production state machine and replica rules.
 //!
-//! A (0) coordinates the client's writes and the rounds. B (1) loses what it has not synced when it crashes. C (2) may lose
-//! its disk. F (3) may hold a hint for C. Messages wait any time up to the grace, come twice, or never;
-//! questions of a round wait without limit. States are sets of three dots: v, t which supersedes it, w which comes
-//! after the removal.
+//! A (0) coordinates the client's writes and the rounds. B (1) loses unsynced writes when it crashes. C (2)
+//! may lose its disk. F (3) may hold a hint for C. Data messages may be delayed up to the grace period,
+//! duplicated or lost. A round's requests may be delayed indefinitely. States are sets of three dots: v, t
+//! (which supersedes v), and w (written after the removal).
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -28,51 +29,51 @@ const C: usize = 2;
 const F: usize = 3;
 const GRACE_MS: u64 = 1000;
 
-/// A `KeyState` of three dots.
+/// A `KeyState` reduced to three dots, as bit sets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct State {
     pub(super) seen: u8,
     pub(super) live: u8,
 }
 
-/// What is removed.
+/// The kind of garbage collection being modeled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Job {
-    /// t is a tombstone: the record goes.
+    /// t is a tombstone, and the record is removed.
     Reap,
-    /// t is a value, v's writer is retired: v's dot goes.
+    /// t is a value and v's actor is retired, so v's dot is removed.
     Truncate,
 }
 
-/// What a wrong implementation would do.
+/// An implementation bug to inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mistake {
     None,
-    /// The fault hook: nobody is asked whether it is clear (test Z2).
+    /// Forced removal by the fault injection hook, which skips the check for hints and strays.
     Forced,
-    /// Each primary removes by itself what has been quiet for the grace.
+    /// Each primary independently removes records that received no write for the grace period.
     TimeOnly,
-    /// A member that does not answer counts as clear.
+    /// A member that does not respond is assumed to have no hints or strays.
     AbsentMembersNotAsked,
-    /// A merge leaves the mark, and the commit looks at nothing else.
+    /// A merge does not clear the removal mark, and the commit checks only the mark.
     MarkNotCleared,
-    /// Every merge drops the retired writer's dots.
+    /// Every merge drops the retired actor's dots.
     TruncationInMerge,
-    /// What `Agree` has found is removed: neither `Prepare` nor the commit looks again.
+    /// Records accepted by `Agree` are removed, and neither `Prepare` nor the commit checks them again.
     OnePhase,
-    /// `Prepare` compares the state, not the quiet.
+    /// `Prepare` checks the state but not the time since the last write.
     PrepareNotQuiet,
-    /// A merge that changes nothing leaves the record quiet.
+    /// A no-op merge does not reset the time since the last write.
     ChangesOnly,
-    /// The mark is not synced before it is spoken of.
+    /// The mark is acknowledged before it is synced.
     PrepareNotSynced,
-    /// The grace is shorter than a message's life.
+    /// The grace period is shorter than the maximum message delay.
     ShortGrace,
-    /// After a removal the writer counts from the start again, under its old name.
+    /// After a removal, the writer restarts its counter under the same actor.
     DotsAgain,
 }
 
-/// How much of each kind of trouble a history may hold.
+/// The maximum number of each type of fault in one history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Budget {
     pub(super) rounds: u8,
@@ -87,23 +88,23 @@ pub(super) struct Budget {
 struct Node {
     record: Option<State>,
     mark: Option<ReapMark>,
-    /// What a crash leaves. Equal to the above except on B.
+    /// The state that survives a crash. Differs from `record` and `mark` only on B.
     synced: (Option<State>, Option<ReapMark>),
     quiet: bool,
     suspect: bool,
 }
 
-/// One moment of a history.
+/// The state of the whole model at one point in a history.
 #[derive(Clone, Hash, Debug)]
 pub(super) struct World {
     nodes: [Node; 3],
     hint: Option<State>,
-    /// Data under way: to whom, what.
+    /// Data messages in flight, as (recipient, state).
     data: BTreeSet<(usize, State)>,
-    /// Questions of rounds that were given up, still under way.
+    /// Requests from abandoned rounds that are still in flight.
     late: BTreeSet<(usize, ReapEffect, Round)>,
     machine: Option<ReapCoordinator>,
-    /// Questions of the present round, in order.
+    /// Pending requests of the current round, in order.
     asks: Vec<ReapEffect>,
     left: Budget,
     rounds: u64,
@@ -112,13 +113,13 @@ pub(super) struct World {
     again: Option<u8>,
 }
 
-/// What a search has found.
+/// The result of a search.
 pub(super) struct Found {
     pub(super) worlds: usize,
-    /// Worlds in which the key is gone from all primaries.
+    /// The number of states in which the key is removed from all primaries.
     pub(super) removed: usize,
     pub(super) violation: Option<String>,
-    /// v lives again somewhere.
+    /// The number of states in which v is resurrected somewhere.
     pub(super) zombies: usize,
 }
 
@@ -185,8 +186,8 @@ impl Model {
         }
     }
 
-    /// All histories from the worlds in which v was written: everywhere or not at C, with or without a hint, with or without
-    /// messages still under way to C and F. Stops at the first violation.
+    /// Explores all histories that start after v was written: with or without v on C, with or without a hint,
+    /// and with or without messages in flight to C and F. Stops at the first violation.
     pub(super) fn search(self, budget: Budget) -> Found {
         let mut stack = Self::beginnings(budget);
         let mut known = BTreeSet::new();
@@ -254,12 +255,12 @@ impl Model {
         if lost {
             return Some(format!("w is lost: {world:?}"));
         }
-        // Where t is a value, it may go only for w.
+        // If t is a value, only w may replace it.
         let gone = self.job == Job::Truncate && world.deleted && world.everything().live & (T | W) == 0;
         gone.then(|| format!("t is lost: {world:?}"))
     }
 
-    /// All trouble ends: does the removal come to its end, and is everybody equal?
+    /// Ends all faults, and returns a violation unless the removal completes and the replicas converge.
     fn violation_after_healing(self, world: &World) -> Option<String> {
         if !world.deleted {
             return None;
@@ -498,7 +499,7 @@ impl Model {
 }
 
 impl World {
-    /// The machine hears of something.
+    /// Delivers `event` to the round's state machine.
     fn feed(&mut self, event: ReapEvent) {
         let Some(machine) = &mut self.machine else {
             return;
@@ -509,7 +510,7 @@ impl World {
         }
     }
 
-    /// All but B sync whatever they write.
+    /// Syncs the member's writes, unless the member is B.
     fn settle(&mut self, member: usize) {
         if member != B {
             self.sync(member);
@@ -521,7 +522,7 @@ impl World {
         node.synced = (node.record, node.mark);
     }
 
-    /// What the whole world knows.
+    /// Returns the merge of all records, the hint and the messages in flight.
     fn everything(&self) -> State {
         let records = self.nodes.iter().filter_map(|node| node.record).chain(self.hint);
         let nothing = State { seen: 0, live: 0 };

@@ -1,4 +1,5 @@
-//! The quiet table and the collector's credit.
+//! Tests of `QuietTable`, which tracks the time since a record's last write, and of the garbage collector's
+//! work budget.
 
 use dynamo_core::reap::{CreditAccount, QuietTable, credit_for_write, is_overdue};
 use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};

@@ -1,4 +1,5 @@
-//! Rounds step by step: who is asked what, and what stops a key.
+//! Step-by-step tests of garbage collection rounds: the requests sent to each member, and the conditions that
+//! block a key's removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +39,7 @@ fn proposal(name: &'static str) -> ReapProposal {
     }
 }
 
-/// A round of a over keys, with primaries a, b, c and one more member f.
+/// Creates a round for `keys`, coordinated by a, with primaries a, b and c and one other member, f.
 fn round(keys: &[&'static str]) -> ReapCoordinator {
     let parties = ReapParties {
         me: id("a"),
@@ -94,7 +95,7 @@ fn committed(member: &str, names: &[&'static str]) -> ReapEvent {
     }
 }
 
-/// Feeds events, returns what the last one led to.
+/// Feeds `events` to the state machine and returns the effects of the last one.
 fn feed(machine: &mut ReapCoordinator, events: impl IntoIterator<Item = ReapEvent>) -> Vec<ReapEffect> {
     let mut last = Vec::new();
     for event in events {
@@ -242,7 +243,7 @@ fn a_key_is_stopped_by_itself() {
     assert_eq!(effects.len(), 4, "k goes on");
     let effects = feed(&mut machine, clear_all());
     assert_eq!(asked(&effects), "prepare a 1, prepare b 1, prepare c 1");
-    // An answer without the key is none.
+    // A response that omits the key counts as no response.
     let effects = feed(&mut machine, [prepared("a", &[("k", HOLDS)]), prepared("b", &[])]);
     let report = report(&effects);
     assert_eq!(report.removed, 0);
@@ -254,7 +255,7 @@ fn a_key_is_stopped_by_itself() {
 
 #[test]
 fn d55_the_next_round_finishes_what_one_left() {
-    // b has committed, c has not, so a has not been asked: both hold their marks.
+    // b has committed but c has not, so a was never asked to commit. Both a and c still hold their marks.
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
     let effects = feed(
@@ -467,7 +468,7 @@ fn marks_survive_the_disk_and_go_stale() {
     }
 }
 
-/// The model's merge is the record's.
+/// The model's merge matches `KeyState::merge`.
 #[test]
 fn the_model_merges_as_records_do() {
     let dot = |bit: u8| Dot {
@@ -484,7 +485,7 @@ fn the_model_merges_as_records_do() {
         content: Content::Tombstone,
     };
     let bits = |set: u8| (0..3).map(|bit| 1 << bit).filter(move |bit| set & bit > 0);
-    // A state is the merge of writes that were superseded, then those that live.
+    // Build a state from its live writes, each with the superseded dots as its context.
     let real = |state: State| {
         let mut record = KeyState::new();
         let gone: Seen = bits(state.seen & !state.live).map(dot).collect();
@@ -517,7 +518,8 @@ fn the_model_merges_as_records_do() {
     }
 }
 
-/// By the real records: v, its delete, a removal forced past a hint with v, a new put, then the hint.
+/// With real records: write v, delete it, force the removal while a hint still holds v, put a new value, then
+/// deliver the hint.
 #[test]
 fn z2_a_new_actor_keeps_a_recreated_record_from_old_states() {
     let incarnation = Incarnation { generation: 1, id: 9 };
@@ -540,7 +542,7 @@ fn z2_a_new_actor_keeps_a_recreated_record_from_old_states() {
         Content::Tombstone,
         v.state.seen(),
     );
-    // Record and epoch entry are gone together.
+    // The record and its epoch entry are removed together.
     let blind = write(None, None, value("w"), &Seen::new());
     let informed = write(None, None, value("w"), deleted.state.seen());
     for old in [&v.delta, &deleted.state] {

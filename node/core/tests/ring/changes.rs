@@ -1,10 +1,11 @@
-//! What moves when members come, go and change.
+//! Tests of data movement when members join, leave or change.
 
 use dynamo_core::ring::{Member, Ring, RingError, claim};
 
 use super::support::{CLUSTER, Random, loads, member, members_in, moves, tokens};
 
-/// No change can move less: newcomers receive all they hold, and what leavers held is received by others.
+/// Returns a lower bound on the replicas moved: joining members receive all their replicas, and the replicas
+/// of leaving members go to others.
 fn newcomers_or_leavers(old: &Ring, new: &Ring) -> usize {
     let absent = |from: &Ring, ring: &Ring| -> usize {
         loads(from)

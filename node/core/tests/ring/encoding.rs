@@ -1,4 +1,4 @@
-//! The bytes of rings.
+//! Tests of the ring's binary encoding.
 
 use bytes::Bytes;
 use dynamo_core::ring::{Member, Ring, RingParts};
@@ -80,7 +80,7 @@ fn encoding_is_canonical_and_the_hash_covers_everything() {
 
 #[test]
 fn large_rings_fit_their_bound() {
-    // G19: the map of a large cluster.
+    // The ring of a large cluster.
     let owners = (0..16_384u32).map(|p| (p % 1000) as u16).collect();
     let parts = RingParts {
         cluster_id: CLUSTER,
@@ -169,7 +169,7 @@ fn decoder_survives_random_and_mutated_inputs() {
         for _ in 0..random.below(4) {
             mutate(&mut body, &mut random);
         }
-        // Most with a right checksum, which would hide the rest of the decoder otherwise.
+        // Give most inputs a valid checksum. Otherwise the rest of the decoder would not be reached.
         let bytes = if round % 16 == 1 {
             body.into()
         } else {

@@ -1,14 +1,15 @@
-//! A slow oracle: the least that a change could move, whatever the order of the tokens.
+//! A slow oracle that computes the minimum data movement of a ring change, over all token orders.
 //!
-//! Leave out the tokens and their order, and a ring is a choice of N members for each partition such that every zone
-//! has as many of them as the zone rule lets it have. Of all choices in which every member holds as much as it does
-//! in the new ring, the cheapest is found exactly: it is a flow of least cost from members over the zones of each
-//! partition to the partitions, and a flow costs least if its residual graph has no cycle of negative cost. So no
-//! ring in which the members hold as much can move less; that they hold what they should is another matter.
+//! Ignoring tokens and their order, a ring assigns N members to each partition, subject to the zone rule.
+//! Among all assignments that give each member the same load as in the new ring, the oracle finds the
+//! cheapest exactly. This is a min-cost flow from members through each partition's zones to the partitions,
+//! and a flow is optimal if its residual graph has no negative cycle. No ring with the same loads can move
+//! less. Whether those loads are balanced is a separate question.
 //!
-//! It exceeds what members gain (or what those who left had held) where a zone becomes full: one with a third of the
-//! members of three zones and N = 2, say, which grows to half of them because others leave. From then on every
-//! partition has a copy in it, also those that had both copies elsewhere, on members that stay.
+//! The minimum exceeds the replicas that members gain (or that leaving members held) when a zone becomes
+//! full. For example, with three zones and N = 2, a zone may grow from a third of the members to half because
+//! others leave. Every partition then has a replica in that zone, including partitions whose two replicas
+//! were both on remaining members elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,10 @@ use dynamo_core::ring::Ring;
 
 use super::support::replica_sets;
 
-/// A partition's members as flags, by index in the new ring.
+/// Whether each member holds a partition, indexed as in the new ring.
 type Held = Vec<bool>;
 
-/// The least that any choice with the new ring's loads moves, in replica-partitions.
+/// Returns the minimum number of partition replicas that any assignment with the new ring's loads must move.
 pub(crate) fn least_moves(old: &Ring, new: &Ring) -> usize {
     let mut flow = Flow::new(old, new);
     while let Some(cycle) = flow.negative_cycle() {
@@ -31,17 +32,17 @@ pub(crate) fn least_moves(old: &Ring, new: &Ring) -> usize {
 struct Flow {
     /// The zone of each member.
     zones: Vec<usize>,
-    /// Fewest and most copies of a partition in each zone.
+    /// The minimum and maximum number of replicas of a partition in each zone.
     bounds: Vec<(usize, usize)>,
     before: Vec<Held>,
     held: Vec<Held>,
 }
 
-/// From node, to node, cost.
+/// A graph edge, as (source, target, cost).
 type Edge = (usize, usize, i32);
 
 impl Flow {
-    /// Begins with the choice of the new ring itself.
+    /// Starts from the new ring's own assignment.
     fn new(old: &Ring, new: &Ring) -> Self {
         let (zones, bounds) = zone_bounds(new);
         let held = |ring: &Ring| {
@@ -68,7 +69,8 @@ impl Flow {
         self.held.iter().zip(&self.before).map(moved).sum()
     }
 
-    /// Nodes are numbered: members, the zones of each partition, partitions.
+    /// Returns the graph node for a zone of a partition. Nodes are numbered in this order: members, each
+    /// partition's zones, partitions.
     fn zone_node(&self, partition: usize, zone: usize) -> usize {
         self.zones.len() + partition * self.bounds.len() + zone
     }
@@ -77,7 +79,8 @@ impl Flow {
         self.zone_node(self.held.len(), 0) + partition
     }
 
-    /// What may change: forwards, a member takes a partition; backwards, it gives it up.
+    /// Returns the edges of the residual graph. On a forward edge a member gains a partition, and on a
+    /// backward edge it loses one.
     fn residual(&self) -> Vec<Edge> {
         let mut edges = Vec::new();
         for (partition, (held, before)) in self.held.iter().zip(&self.before).enumerate() {
@@ -105,7 +108,7 @@ impl Flow {
         edges
     }
 
-    /// Bellman and Ford's search, which looks for a cycle among the predecessors now and then.
+    /// Finds a negative cycle with Bellman-Ford, periodically checking the predecessor graph for a cycle.
     fn negative_cycle(&self) -> Option<Vec<Edge>> {
         let edges = self.residual();
         let nodes = self.partition_node(self.held.len());
@@ -177,7 +180,8 @@ fn cycle_through(node: usize, from: &[Option<Edge>]) -> Vec<Edge> {
     cycle
 }
 
-/// The zone of each member, and the fewest and most copies of a partition in each zone, by the zone rule.
+/// Returns each member's zone, and the minimum and maximum number of replicas per partition that the zone
+/// rule allows in each zone.
 pub(crate) fn zone_bounds(ring: &Ring) -> (Vec<usize>, Vec<(usize, usize)>) {
     let factor = ring.factor() as usize;
     let mut sizes = BTreeMap::new();
@@ -200,8 +204,8 @@ pub(crate) fn zone_bounds(ring: &Ring) -> (Vec<usize>, Vec<(usize, usize)>) {
     (zones, sizes.values().map(bounds).collect())
 }
 
-/// What each member should hold, in replica-partitions: what is poured over the members rises to one level per unit
-/// of weight, up to all partitions in a member, and between the zone rule's bounds in a zone.
+/// Returns each member's target load in partition replicas, by water-filling. Load is proportional to weight,
+/// capped at one replica of every partition per member, and clamped to the zone rule's bounds per zone.
 pub(crate) fn targets(ring: &Ring) -> Vec<f64> {
     let (zones, bounds) = zone_bounds(ring);
     let partitions = f64::from(ring.partitions());

@@ -1,6 +1,6 @@
-//! The ring from outside: placement (D19, D21-D23, D27-D30), changes (D20-D22, also beside a slow oracle), encoding.
+//! Black-box tests of the ring: placement, membership changes (also against a slow oracle) and encoding.
 
-// Helpers of tests may unwrap as tests do.
+// Test helpers may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod changes;

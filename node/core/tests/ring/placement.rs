@@ -1,4 +1,4 @@
-//! What a ring places where.
+//! Tests of replica placement on the ring.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use super::support::{
     CLUSTER, Random, loads, matrix, member, members_in, naive_preference_list, spreads, tokens,
 };
 
-/// Replicas in min(n, Z) zones and at most ceil(n/Z) in one, unless the other zones lack members: then exactly as
-/// many more as are lacking.
+/// Asserts the zone rule for Z zones: replicas span min(n, Z) zones, with at most ceil(n/Z) in one zone. If
+/// other zones have too few members, that limit is exceeded by exactly the shortfall.
 pub(crate) fn assert_zone_rule(ring: &Ring, sizes: &[usize], n: usize) {
     let zone_max = n.div_ceil(sizes.len());
     let lacking = n.saturating_sub(sizes.iter().map(|size| zone_max.min(*size)).sum());
     let placement = Placement::new(Arc::new(ring.clone()));
     for partition in (0..ring.partitions()).map(PartitionId) {
         let primaries = placement.primaries(partition);
-        // D29: distinct nodes.
+        // Replicas are on distinct nodes.
         assert_eq!(
             primaries.iter().collect::<BTreeSet<_>>().len(),
             n,
@@ -206,7 +206,7 @@ fn d22_tokens_follow_weights_to_within_one() {
             );
         }
     }
-    // The row's own words: weight 2 owns twice as many, give or take one.
+    // A member of weight 2 owns twice as many tokens as a member of weight 1.
     let ring = Ring::bootstrap(
         CLUSTER,
         vec![member(0, 0, 1), member(1, 0, 2), member(2, 0, 1)],
@@ -236,7 +236,7 @@ fn d23_partitions_are_equal_ranges_that_tile_the_hash_space() {
 
 #[test]
 fn d19_key_hashes_and_partitions_equal_the_documented_vectors() {
-    // Well-known: SHA-256("") and SHA-256("abc").
+    // The well-known digests SHA-256("") and SHA-256("abc").
     assert_eq!(digest_u64(b""), 0xe3b0_c442_98fc_1c14);
     assert_eq!(digest_u64(b"abc"), 0xba78_16bf_8f01_cfea);
     let rings = [8, 256, 16_384].map(|q| Ring::bootstrap(CLUSTER, members_in(&[1]), q, 1).unwrap());
@@ -265,7 +265,7 @@ fn unhex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Largest share of replica-partitions over the mean.
+/// Returns the highest member load divided by the mean load, in partition replicas.
 fn imbalance(ring: &Ring) -> f64 {
     let loads = loads(ring);
     let mean = loads.values().sum::<usize>() as f64 / loads.len() as f64;
@@ -294,7 +294,7 @@ fn d27_tokens_and_replicas_are_even() {
 
 #[test]
 fn d27_uneven_zones_fill_as_the_zone_rule_allows() {
-    // One member alone in its zone must hold a copy of everything; the others share the rest evenly.
+    // The only member of its zone must hold every partition. The other members share the rest evenly.
     let ring = Ring::bootstrap(CLUSTER, members_in(&[5, 1]), 256, 2).unwrap();
     let loads: Vec<usize> = loads(&ring).into_values().collect();
     assert_eq!(loads.iter().max(), Some(&256));
@@ -374,7 +374,7 @@ fn rings_of_foreign_parts_are_checked() {
 fn a_member_for_each_partition_is_possible() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[8]), 8, 7).unwrap();
     assert_eq!(tokens(&ring), [1; 8]);
-    // A heavy member leaves one token to every light one.
+    // Even beside a member with a very high weight, every member keeps one token.
     let mut members = members_in(&[8]);
     members[0].weight = 100;
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Members, rings and an independent reading of the placement rules.
+//! Test helpers: members, rings and an independent implementation of the placement rules.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use dynamo_core::types::{ClusterId, MemberId, PartitionId, Zone};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-/// A random sequence that a seed replays.
+/// A deterministic, seeded random number generator.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// Member `m0007` in zone `z2`, say.
+/// Returns a member with an id such as `m0007` and a zone such as `z2`.
 pub(crate) fn member(number: usize, zone: usize, weight: u32) -> Member {
     Member {
         id: MemberId::new(format!("m{number:04}")).unwrap(),
@@ -36,7 +36,7 @@ pub(crate) fn member(number: usize, zone: usize, weight: u32) -> Member {
     }
 }
 
-/// As many members of weight 1 in each zone; ids alternate between the zones as far as they reach.
+/// Returns `sizes[z]` members of weight 1 for each zone `z`. Ids are assigned round-robin across the zones.
 pub(crate) fn members_in(sizes: &[usize]) -> Vec<Member> {
     let rows = 0..sizes.iter().copied().max().unwrap_or(0);
     let spots = rows.flat_map(|row| (0..sizes.len()).filter(move |zone| sizes[*zone] > row));
@@ -46,7 +46,7 @@ pub(crate) fn members_in(sizes: &[usize]) -> Vec<Member> {
         .collect()
 }
 
-/// All ways to write `total` as `parts` descending numbers from 1 to `max`.
+/// Returns all ways to write `total` as a sum of `parts` non-increasing numbers from 1 to `max`.
 pub(crate) fn spreads(total: usize, parts: usize, max: usize) -> Vec<Vec<usize>> {
     if parts == 0 {
         return if total == 0 { vec![Vec::new()] } else { Vec::new() };
@@ -59,7 +59,7 @@ pub(crate) fn spreads(total: usize, parts: usize, max: usize) -> Vec<Vec<usize>>
     firsts.flat_map(with_first).collect()
 }
 
-/// The spreads of 1..=12 members over 1..=4 zones, up to the names of zones.
+/// Returns all distributions of 1..=12 members over 1..=4 zones, ignoring zone names.
 pub(crate) fn matrix() -> Vec<Vec<usize>> {
     let zones_and_members = (1..=4).flat_map(|zones| (zones..=12).map(move |members| (zones, members)));
     zones_and_members
@@ -67,7 +67,8 @@ pub(crate) fn matrix() -> Vec<Vec<usize>> {
         .collect()
 }
 
-/// The three passes word for word: each restarts at the partition and picks one node after the other.
+/// Computes a preference list with a literal implementation of the three placement passes. Each pass restarts
+/// at the partition and picks nodes one at a time.
 pub(crate) fn naive_preference_list(ring: &Ring, partition: u32, n: usize) -> (Vec<usize>, Vec<usize>) {
     let walk: Vec<usize> = (0..ring.partitions())
         .map(|step| ring.owner(PartitionId((partition + step) % ring.partitions())))
@@ -102,7 +103,7 @@ pub(crate) fn naive_preference_list(ring: &Ring, partition: u32, n: usize) -> (V
     (picked, fallbacks)
 }
 
-/// Replica-partitions of every member, counted from the preference lists.
+/// Returns the number of partition replicas on each member, counted from the preference lists.
 pub(crate) fn loads(ring: &Ring) -> BTreeMap<MemberId, usize> {
     let mut loads: BTreeMap<_, usize> = ring
         .members()
@@ -115,7 +116,7 @@ pub(crate) fn loads(ring: &Ring) -> BTreeMap<MemberId, usize> {
     loads
 }
 
-/// Who holds each partition.
+/// Returns the primaries of each partition.
 pub(crate) fn replica_sets(ring: &Ring) -> Vec<Vec<MemberId>> {
     let id = |index: usize| ring.members()[index].id.clone();
     (0..ring.partitions())
@@ -129,7 +130,7 @@ pub(crate) fn replica_sets(ring: &Ring) -> Vec<Vec<MemberId>> {
         .collect()
 }
 
-/// Tokens of every member, in the ring's order.
+/// Returns each member's token count, in the ring's member order.
 pub(crate) fn tokens(ring: &Ring) -> Vec<u32> {
     let mut tokens = vec![0; ring.members().len()];
     for owner in ring.owners() {
@@ -138,7 +139,7 @@ pub(crate) fn tokens(ring: &Ring) -> Vec<u32> {
     tokens
 }
 
-/// Replica-partitions that a change brings to nodes which did not hold them.
+/// Returns the number of partition replicas that a change assigns to nodes that did not hold them.
 pub(crate) fn moves(old: &Ring, new: &Ring) -> usize {
     let pairs = replica_sets(old).into_iter().zip(replica_sets(new));
     pairs

@@ -1,4 +1,5 @@
-//! Changes of rings of up to 100 members: what each must keep, and how little it moves, beside a slow oracle.
+//! Sweeps membership changes on rings of up to 100 members, checking the ring's invariants and comparing data
+//! movement with a slow oracle.
 
 use super::least_moves::{least_moves, targets};
 use super::placement::assert_zone_rule;
@@ -7,46 +8,52 @@ use dynamo_core::ring::{Member, Ring, RingParts};
 
 const MEMBERS_MAX: usize = 100;
 const FACTORS: [usize; 3] = [2, 3, 5];
-/// Up to here every number of members has its turn with every factor and number of zones.
+/// Up to this size, every member count is tested with every replication factor and zone count.
 const SMALL: usize = 10;
-/// Beyond, one in so many, another one for each factor and number of zones, so that every number has its turn in all.
+/// The step between member counts above `SMALL`. Each replication factor and zone count uses a different
+/// offset, so together they cover every member count.
 const STEP: usize = 18;
-/// The same in every run of the tests.
+/// Replaces `STEP` in a regular test run.
 const STEP_OFTEN: usize = 10 * STEP;
 
-/// Everything is tried, and not a part of it.
+/// Returns true in a full run (`DYNAMO_TEST_WHOLE`), which tests all cases instead of a sample.
 fn whole() -> bool {
     dynamo_history::explored(1, 0) == 1
 }
 
-/// What each number of zones meets: every factor, or, in every run of the tests, one of them, in turn.
+/// Returns the replication factors to test, with their indices: all of them in a full run, otherwise one
+/// selected by `turn`.
 fn factors(turn: usize) -> impl Iterator<Item = (usize, usize)> {
     let factors = FACTORS.into_iter().enumerate();
     factors.filter(move |(index, _)| whole() || turn % FACTORS.len() == *index)
 }
 
-/// Most that a change may move, over the least, if it moves more than one token brings beyond it.
+/// The maximum ratio of actual to minimum moves. Applies only if the excess is more than one token's
+/// replicas.
 const RATIO_MAX: f64 = 1.10;
-/// The same for up to `SMALL` members, where a zone's second member may come, so that every partition needs a copy in
-/// the zone from then on. Walks then pass the same nodes in another order; which no order of the tokens avoids, as
-/// `d20_a_zone_that_becomes_full_costs_more_than_a_choice_of_members` shows for all rings of 8 partitions.
+/// Replaces `RATIO_MAX` for up to `SMALL` members. There, a zone may gain its second member, after which
+/// every partition needs a replica in that zone. Ring walks then visit the same nodes in a different order.
+/// No token order avoids this, as `d20_a_zone_that_becomes_full_costs_more_than_a_choice_of_members` shows
+/// for all rings of 8 partitions.
 const RATIO_MAX_SMALL: f64 = 1.60;
-/// The same where a weight changes, so that nearly every member gives or gets a token.
+/// Replaces `RATIO_MAX` for weight changes, in which nearly every member gains or loses a token.
 const RATIO_MAX_WEIGHTS: f64 = 1.35;
 
-/// What the changes of a test came to.
+/// Totals over all ring changes in a test.
 #[derive(Default)]
 struct Tally {
     changes: usize,
     moves: usize,
     least: usize,
-    /// Largest ratio of the two, among changes that exceed the least by more than one token brings.
+    /// The highest ratio of actual to minimum moves, among changes whose excess is more than one token's
+    /// replicas.
     worst: f64,
     uneven: f64,
 }
 
 impl Tally {
-    /// Makes a change and checks what it must keep, and that it moves at most so much over the least.
+    /// Changes the ring to `members`, checks its invariants, and checks the ratio of actual to minimum moves
+    /// against `ratio_max`.
     fn change_within(&mut self, ratio_max: f64, ring: &mut Ring, members: Vec<Member>) {
         let next = ring.with_members(members).unwrap();
         assert_tokens(&next);
@@ -88,7 +95,8 @@ impl Tally {
     }
 }
 
-/// The floor or ceiling of each share; no member here is due less than one token.
+/// Asserts that each member owns the floor or ceiling of its share of tokens. Assumes that every share is at
+/// least one token.
 fn assert_tokens(ring: &Ring) {
     let total: u32 = ring.members().iter().map(|member| member.weight).sum();
     for (member, tokens) in ring.members().iter().zip(tokens(ring)) {
@@ -109,8 +117,8 @@ fn assert_zone_rule_of(ring: &Ring) {
     assert_zone_rule(ring, &sizes, ring.factor() as usize);
 }
 
-/// The largest difference between what a member holds and its target, less one for rounding, in tolerances: 4 % of
-/// the mean, or what one token brings if that is more.
+/// Returns the largest deviation of a member's load from its target, minus one for rounding, as a multiple of
+/// the tolerance. The tolerance is 4% of the mean load or one token's replicas, whichever is larger.
 fn unevenness(ring: &Ring) -> f64 {
     let factor = f64::from(ring.factor());
     let mean = f64::from(ring.partitions()) * factor / ring.members().len() as f64;
@@ -126,7 +134,7 @@ fn unevenness(ring: &Ring) -> f64 {
     (differences.fold(0.0, f64::max) - 1.0).max(0.0) / tolerance
 }
 
-/// Members whose numbers go round the zones; 0 zones stand for one.
+/// Returns members assigned to zones round-robin by number. Zero zones is treated as one.
 fn spread(numbers: impl Iterator<Item = usize>, zones: usize) -> Vec<Member> {
     numbers
         .map(|number| member(number, number % zones.max(1), 1))
@@ -138,7 +146,7 @@ fn check_zones(zones: usize, turn: usize) {
     for (index, factor) in factors(turn) {
         let fewest = factor.max(zones);
         let mut random = Random::new((zones * 10 + factor) as u64);
-        // One joins after the other, then a random one leaves after the other.
+        // Members join one at a time, then random members leave one at a time.
         let mut members = spread(0..fewest, zones);
         let mut ring = Ring::bootstrap(CLUSTER, members.clone(), 256, factor as u32).unwrap();
         for number in fewest..SMALL {
@@ -149,7 +157,7 @@ fn check_zones(zones: usize, turn: usize) {
             members.remove(random.below(members.len()));
             tally.change(&mut ring, members.clone());
         }
-        // Many join at once; then one leaves, one joins, and one takes the place of another.
+        // Many members join at once. Then one leaves and another joins.
         let mut number = MEMBERS_MAX;
         let step = dynamo_history::explored(STEP as u64, STEP_OFTEN as u64) as usize;
         for size in (SMALL + 1 + turn * FACTORS.len() + index..=MEMBERS_MAX).step_by(step) {
@@ -164,7 +172,7 @@ fn check_zones(zones: usize, turn: usize) {
             tally.change(&mut ring, members.clone());
         }
     }
-    // Where few changes are tried, those of small rings weigh more.
+    // A regular run tries fewer changes, so the small rings have more weight in the total.
     let ratio_max = if whole() { 1.02 } else { 1.05 };
     tally.judge(&format!("{zones} zones"), ratio_max);
 }
@@ -199,7 +207,7 @@ fn d20_any_number_of_members_in_seven_zones() {
     check_zones(7, 5);
 }
 
-/// The members of all zones but one, and of that zone too.
+/// Returns all members, and the members outside zone `z0`.
 fn with_and_without_a_zone(size: usize, zones: usize) -> (Vec<Member>, Vec<Member>) {
     let all = spread(0..size, zones);
     let without = all
@@ -302,7 +310,7 @@ fn d20_a_member_in_the_place_of_another_moves_what_that_one_held() {
     }
 }
 
-/// All ways to give `left` more tokens to members so that each has one or two at the end.
+/// Visits every way to assign `left` more tokens so that each member ends up with one or two.
 fn deals(owners: &mut Vec<u16>, members: u16, left: usize, visit: &mut impl FnMut(&[u16])) {
     let held = |owners: &[u16], member: u16| owners.iter().filter(|owner| **owner == member).count();
     if left == 0 {

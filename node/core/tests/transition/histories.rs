@@ -1,4 +1,4 @@
-//! Random histories, with every rule kept and with each one broken.
+//! Randomized ring transition histories, with the correct protocol and with each injected bug.
 
 use super::model::{Counts, Mistake, World};
 
@@ -29,7 +29,8 @@ fn nothing_is_stale_and_everything_ends_in_one_ring() {
     );
 }
 
-/// A few histories from one of those that showed it are enough.
+/// Asserts that `mistake` causes a stale read within 100 seeds, starting at a seed `from` that once exposed
+/// it.
 fn found(mistake: Mistake, from: u64) {
     let stale = (from..from + 100).find(|seed| run(*seed, mistake).0.stale > 0);
     assert!(stale.is_some(), "{mistake:?} is not found");

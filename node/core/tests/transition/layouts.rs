@@ -1,4 +1,4 @@
-//! Where keys are while rings follow each other, what is pulled, and what is handed over.
+//! Tests of key placement during a ring transition, of pulling partitions, and of handing off stray data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn target(members: &[usize]) -> DesiredRing {
     }
 }
 
-/// The view of `me` after a ring with these members was proposed.
+/// Returns the transition state and layouts of `me` after a ring with `members` was proposed.
 fn proposed(me: usize, base: &Ring, members: &[usize], dead: &[usize]) -> (Transition, Layouts) {
     let base = Arc::new(base.clone());
     let mut transition = Transition::new(name(me), LIFE, Arc::clone(&base), false);
@@ -102,7 +102,7 @@ fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
         random = random.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
         let (partition, source) = sync.next(&|_| true, random).unwrap();
         assert!(holders(layouts.base(), hash(&base, partition.0)).contains(&source));
-        // One that came to nothing is asked for again.
+        // An incomplete exchange is retried.
         let complete = !random.is_multiple_of(3);
         sync.ended(partition, &source, complete);
         exchanges += usize::from(complete);
@@ -112,7 +112,8 @@ fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
         (sync.progress().partitions, sync.progress().done),
         (gets.len(), gets.len())
     );
-    // Who holds nothing new pulls nothing, at most for buckets with fewer replicas than the ring.
+    // A member that gains no partitions pulls nothing, except for buckets with fewer replicas than the ring's
+    // factor.
     let stays = RingSync::new(&layouts, &name(0)).unwrap();
     assert!(
         stays
@@ -185,8 +186,9 @@ fn what_a_dead_predecessor_had_is_pulled_also_from_holders_by_superseded_rings()
     }
 }
 
-/// The base came to serve though it lists a member that had died: what this one was to hold is pulled from those that it had taken the
-/// place of, also if it is back by now and no longer thought dead, and they hold it until then.
+/// The base ring took effect although it lists a dead member. That member's partitions are pulled from the
+/// members it replaced, which keep the data until then. This applies even if the member has returned and is
+/// no longer considered dead.
 #[test]
 fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_before() {
     let before = first(4);
@@ -218,7 +220,7 @@ fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_befor
         let mut changed = told.clone();
         let after = plan(serving.base(), 3, &target(&[0, 1, 2, 5])).unwrap().ring;
         let dead = if back { BTreeSet::new() } else { [name(4)].into() };
-        // The first member has read from the ring that serves by now.
+        // The proposer's base ring is by now the one that lists the dead member.
         changed.propose(after, dead).unwrap();
         let mut mine = mine.clone();
         mine.hear(changed.told());
@@ -306,7 +308,7 @@ fn strays_are_erased_only_after_every_owner_has_them_under_this_ring() {
     let mut owners = BTreeSet::from([owner]);
     while strays.safe(&layouts).is_none() {
         let (next, owner) = strays.next(&layouts, &|_| true, 3).unwrap();
-        // Of another ring, or not complete: it does not count.
+        // An exchange under another ring version does not count.
         let counts = owners.len() > 1;
         let under = RingVersion {
             epoch: u64::from(counts),
@@ -325,7 +327,8 @@ fn strays_are_erased_only_after_every_owner_has_them_under_this_ring() {
     assert!(!strays.has(safe));
 }
 
-/// Also if they are back and say that they have everything: nobody will ask them for it.
+/// This applies even if the dead members return and confirm that they have the data, because no node will
+/// read it from them.
 #[test]
 fn strays_are_not_erased_on_the_word_of_the_dead() {
     let base = first(4);
@@ -459,7 +462,7 @@ fn a_removed_member_is_not_heard_unless_it_knows_a_later_ring() {
         (3, 2, 2, Err(Fenced::NotAMember)),
         (3, 3, 3, Ok(())),
         (1, 1, 1, Err(Fenced::Retired)),
-        // It writes to what has become the base.
+        // The sender also writes to the ring that has become the base.
         (1, 1, 2, Ok(())),
     ] {
         assert_eq!(
@@ -468,7 +471,7 @@ fn a_removed_member_is_not_heard_unless_it_knows_a_later_ring() {
             "{sender} {base} {reads}"
         );
     }
-    // Who is declared dead is not heard while it is still listed.
+    // A member that was declared dead is rejected even while the ring still lists it.
     let (_, layouts) = proposed(0, &first(4), &[0, 1, 2], &[3]);
     assert_eq!(layouts.admits(&name(3), 1, 1), Err(Fenced::NotAMember));
     assert_eq!(layouts.admits(&name(2), 1, 1), Ok(()));

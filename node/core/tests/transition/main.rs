@@ -1,7 +1,7 @@
-//! Two rings side by side (`dynamo_core::transition`): the rules one by one, and random histories of one partition on six nodes
-//! with slow and lost messages, administrators who change their mind, crashes and lost disks.
+//! Tests of ring transitions (`dynamo_core::transition`): each rule on its own, and randomized histories of
+//! one partition on six nodes with delayed and lost messages, superseded proposals, crashes and lost disks.
 
-// Helpers of tests may unwrap as tests do.
+// Test helpers may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod histories;

@@ -1,5 +1,5 @@
-//! One partition of a cluster whose ring changes all the time. Values are sets of writes, so that a read is stale if it lacks any
-//! write that was acknowledged before it began.
+//! Model of one partition in a cluster whose ring changes constantly. Values are sets of writes, so a read is
+//! stale if it lacks any write that was acknowledged before it began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +18,15 @@ mod node;
 
 pub(crate) const NODES: usize = 6;
 const R: usize = 2;
-/// Longest time that a request takes.
+/// The maximum duration of a request.
 const DEADLINE: u64 = 120;
-/// Longest time that a message about data takes; news take a few.
+/// The maximum delay of a data message. Gossip messages take at most `NEWS_DELAY`.
 const DELAY: u64 = 100;
 const NEWS_DELAY: u64 = 4;
-/// Longest time that a node hears and tells no news.
+/// The maximum time for which a node neither sends nor receives gossip.
 const DEAFNESS: u64 = 300;
 
-/// A rule that is broken on purpose.
+/// A protocol bug to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mistake {
     None,
@@ -43,14 +43,14 @@ pub(crate) enum Mistake {
 
 type Value = BTreeSet<u32>;
 type Op = u64;
-/// The epochs of the base ring and of the one that is read from.
+/// The epochs of the base ring and of the ring used for reads.
 type Rings = (u64, u64);
 
 #[derive(Clone, Debug)]
 enum Request {
     Write(u32),
     Read,
-    /// For a new holder, or a suspect one.
+    /// Fetches the partition for a new or suspect replica.
     Pull,
     Gossip(TransitionState, BTreeMap<MemberId, Incarnation>),
 }
@@ -88,7 +88,7 @@ enum Event {
     Propose(usize),
     Crash(usize),
     LoseDisk(usize),
-    /// It hears and tells no news for a while, but goes on with data.
+    /// The node stops gossiping for a while, but still handles data requests.
     Deafen(usize),
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct World {
     nodes: Vec<Node>,
     acked: Value,
     writes: u32,
-    /// Messages are lost and slow.
+    /// Whether messages may be lost or delayed.
     stormy: bool,
     mistake: Mistake,
     pub(crate) counts: Counts,
@@ -206,7 +206,7 @@ impl World {
 
     fn send(&mut self, event: Event, news: bool) {
         if !self.stormy || self.below(8) > 0 {
-            // Most are fast, so that a slow one stands out.
+            // Most messages are fast, so that they overtake the slow ones.
             let slow = self.stormy && !news && self.below(4) == 0;
             self.later(if slow { DELAY } else { NEWS_DELAY }, event);
         }
@@ -216,10 +216,10 @@ impl World {
         self.stormy && self.now < self.nodes[node].deaf_until
     }
 
-    /// A storm of so many things that happen, each some time after the last one.
+    /// Runs `things` random events, each a short time after the previous one.
     pub(crate) fn storm(&mut self, things: u64) {
         let mut at = self.now;
-        // Few of a kind let transitions end, many disturb them.
+        // Low event rates let transitions finish, and high rates disrupt them.
         let most = match self.mistake {
             Mistake::PullsFromSuspects => [15, 1, 60, 1],
             Mistake::ProposesAlthoughItReads => [60, 1, 1, 150],
@@ -251,7 +251,7 @@ impl World {
         self.run_to(at + DEADLINE + DELAY);
     }
 
-    /// No faults and no proposals any more, until everybody serves by one ring or the time is over. True if they do.
+    /// Runs without faults or proposals until all nodes use the same ring. Returns false on timeout.
     pub(crate) fn calm(&mut self) -> bool {
         self.stormy = false;
         for _ in 0..100 {
@@ -284,7 +284,7 @@ impl World {
             .all(|node| of(node) == Some((newest, true)) && !node.suspect)
     }
 
-    /// Who holds things up.
+    /// Describes, for each node, the members that its transition is waiting for.
     pub(crate) fn held_up(&self) -> String {
         let of = |node: &Node| {
             let it = node.transition.as_ref()?;
@@ -388,7 +388,7 @@ impl World {
     ) {
         let (mistake, deaf) = (self.mistake, self.is_deaf(to));
         let node = &mut self.nodes[to];
-        // Words of a life that is known to be over.
+        // Ignore messages from an incarnation that is known to be superseded.
         if node.lives.get(&name(from)).is_some_and(|known| *known > life) {
             return;
         }
@@ -496,7 +496,7 @@ impl World {
         if peer == me || self.is_deaf(me) {
             return;
         }
-        // One who knows nothing is told by others.
+        // A node without a ring waits for others to gossip with it.
         if let Some(it) = &node.transition {
             let request = Request::Gossip(it.told(), node.lives.clone());
             let op = self.begin(me, Running::Gossip);
@@ -504,7 +504,7 @@ impl World {
         }
     }
 
-    /// Gives the marks that are due, and sees whether what was pulled is enough.
+    /// Records the transition marks that are due, and checks whether enough data has been pulled.
     fn advance(&mut self, me: usize) {
         let mistake = self.mistake;
         let node = &mut self.nodes[me];
@@ -629,7 +629,7 @@ impl World {
         self.advance(me);
     }
 
-    /// The process ends and begins again.
+    /// Restarts the node, with a wiped disk if `emptied`.
     fn restart(&mut self, me: usize, emptied: bool) {
         let id = self.bits();
         let now = self.now;
@@ -654,7 +654,7 @@ impl World {
         }
     }
 
-    /// Never a second one before the first is whole again: else what two of three hold could be gone.
+    /// Wipes the disk unless a store is suspect: a second loss could destroy a write that has two copies.
     fn lose_disk(&mut self, me: usize) {
         let all_whole = self.nodes.iter().all(|node| !node.suspect);
         if all_whole && self.nodes[me].transition.is_some() {
@@ -663,7 +663,7 @@ impl World {
         }
     }
 
-    /// Asks for what a new or suspect holder lacks.
+    /// Requests missing data if the node is a new or suspect replica.
     fn pull(&mut self, me: usize) {
         let node = &self.nodes[me];
         let Some(it) = &node.transition else { return };
@@ -685,7 +685,7 @@ impl World {
         }
         let pulled = |ask: &(usize, RingVersion, bool)| node.pulled.get(&(ask.1, ask.2));
         asks.retain(|ask| ask.0 != me && !pulled(ask).is_some_and(|from| from.contains(&ask.0)));
-        // One at a time, so that what one source lacks is not made good by another by chance.
+        // Pull from one source at a time, so that another source cannot accidentally mask missing data.
         if !asks.is_empty() {
             let chosen = self.below(asks.len() as u64) as usize;
             let (peer, version, for_base) = asks[chosen];

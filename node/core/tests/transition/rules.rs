@@ -1,4 +1,4 @@
-//! The rules one by one.
+//! Tests of the individual ring transition rules.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn life(generation: u32) -> Incarnation {
     Incarnation { generation, id: 9 }
 }
 
-/// What a node says that has nothing under way and everything that it should hold.
+/// Returns the progress of a node that has no requests in flight and has all its data.
 fn ready(of: &Transition) -> LocalProgress {
     LocalProgress {
         oldest: None,
@@ -28,7 +28,7 @@ fn ready(of: &Transition) -> LocalProgress {
     }
 }
 
-/// Members 0 to 3, of whom the first three serve by the first ring.
+/// Members 0 to 3, of which the first three are in the initial ring.
 struct Cluster(Vec<Transition>);
 
 impl Cluster {
@@ -42,7 +42,7 @@ impl Cluster {
         Self((0..4).map(member).collect())
     }
 
-    /// As [`new`](Self::new), and the next ring is proposed and known to everybody.
+    /// Like [`new`](Self::new), but the next ring has been proposed and gossiped to all members.
     fn proposed() -> Self {
         let mut cluster = Self::new();
         cluster.propose(0, &NEW).unwrap();
@@ -64,7 +64,7 @@ impl Cluster {
         }
     }
 
-    /// This member gives its next mark, if it is due.
+    /// Records the next mark of member `at` if one is due, and returns its step.
     fn step(&mut self, at: usize) -> Option<Step> {
         let member = &mut self.0[at];
         let mark = member.due(ready(member))?;
@@ -72,7 +72,7 @@ impl Cluster {
         Some(mark.step)
     }
 
-    /// All give their next mark and tell each other.
+    /// Has every member record the mark for `step`, then gossips.
     fn all(&mut self, step: Step) {
         for member in 0..self.0.len() {
             assert_eq!(self.step(member), Some(step), "{member}");
@@ -171,12 +171,12 @@ fn a_node_that_retired_the_base_refuses_who_still_uses_it() {
     let lagging = Cluster::proposed();
     let admits = |member: &Transition, base, reads| Layouts::of(member, None).admits(&name(2), base, reads);
     assert_eq!(admits(&cluster.0[0], 1, 1), Err(Fenced::Retired));
-    // One that reads from what has become the base writes to it, too.
+    // A sender that reads from the ring that has become the base also writes to it.
     assert_eq!(admits(&cluster.0[0], 1, 2), Ok(()));
     assert_eq!(admits(&cluster.0[0], 2, 2), Ok(()));
     assert_eq!(admits(&lagging.0[0], 1, 1), Ok(()));
     assert_eq!(admits(&lagging.0[0], 2, 2), Ok(()));
-    // And whoever lags learns it with everything that follows, whatever it missed.
+    // A lagging member learns the new base ring and all later proposals, whatever it missed.
     cluster.propose(3, &OLD).unwrap();
     let mut member = lagging.0[2].clone();
     member.hear(cluster.0[3].told());
@@ -261,7 +261,7 @@ fn marks_of_a_life_that_is_over_do_not_count() {
     assert!(!cluster.0[0].may_sync());
     assert_eq!(cluster.0[0].waits_for(), Some((Step::Known, vec![&name(3)])));
     assert_eq!(cluster.step(0), None);
-    // It gives them anew.
+    // The new incarnation records its marks again.
     let told = cluster.0[0].told();
     let mut again = Transition::new(name(3), life(2), Arc::clone(cluster.0[0].base()), false);
     (0..3).for_each(|other| again.lives(&name(other), life(1)));
@@ -316,8 +316,8 @@ fn one_that_lost_its_memory_hears_everybody_before_it_reads_or_proposes() {
     assert_eq!(emptied.due(ready(&emptied)).unwrap().step, Step::Reading);
 }
 
-/// All have marked that they read from the next ring, but only member 0 has heard so, when member 3 loses its disk. As far as it is
-/// told then no ring lists it.
+/// All members have recorded the `reading` mark, but only member 0 has received all the marks when member 3
+/// loses its disk. No ring that member 3 then learns of lists it.
 #[test]
 fn a_store_that_no_ring_lists_is_not_trusted_before_it_has_heard_from_everybody() {
     let mut cluster = Cluster::proposed();
@@ -358,12 +358,14 @@ fn a_suspect_store_is_trusted_with_everything_that_the_next_ring_makes_it_hold()
     cluster.propose(0, &NEW).unwrap();
     emptied.hear(cluster.0[0].told());
     assert!(!emptied.may_be_trusted(Some(newest)), "there is a newer one");
-    // With no other ring in sight, one that the base lists gets back what that makes it hold, whoever is away.
+    // With no transition in progress, a member of the base ring can recover its partitions regardless of
+    // which members are unreachable.
     let alone = Transition::new(name(0), life(2), Arc::clone(cluster.0[0].base()), true);
     assert!(!alone.remembers() && alone.may_be_trusted(None));
 }
 
-/// Or a member that dies before anybody has heard from it could never be replaced: everybody begins without a memory.
+/// Every member starts with no remembered state. Without this rule, a member that dies before contacting any
+/// peer could never be replaced.
 #[test]
 fn a_member_that_was_never_heard_can_be_declared_dead() {
     let mut member = Transition::new(name(1), life(1), Arc::new(ring(1, &OLD)), true);
@@ -392,7 +394,7 @@ fn nobody_waits_for_the_dead() {
     assert!((0..3).all(|member| cluster.epochs(member) == (vec![2], Some(2))));
 }
 
-/// An estimate needs something to go by.
+/// There is no estimate until enough partitions are done.
 #[test]
 fn what_is_left_takes_as_long_as_what_is_done_took() {
     let at = |done| SyncProgress {
@@ -407,7 +409,7 @@ fn what_is_left_takes_as_long_as_what_is_done_took() {
     assert_eq!(SyncProgress::default().remaining_ms(5), Some(0));
 }
 
-/// Without that, nobody could ever say so: the rings before it would be written to for ever.
+/// Otherwise the member could never be declared dead, and writes would go to the earlier rings forever.
 #[test]
 fn a_member_that_dies_while_no_more_rings_may_be_proposed_can_be_declared_dead() {
     let mut cluster = Cluster::new();
@@ -446,7 +448,7 @@ fn a_member_that_dies_while_no_more_rings_may_be_proposed_can_be_declared_dead()
     assert!((0..3).all(|member| cluster.epochs(member) == (vec![5], Some(5))));
 }
 
-/// All that are left read from the next ring, so that none of them may propose another one.
+/// All remaining members read from the next ring, so none of them may propose another.
 #[test]
 fn a_member_that_dies_before_it_reads_can_be_declared_dead() {
     let mut cluster = Cluster::proposed();
@@ -470,14 +472,14 @@ fn a_member_that_dies_before_it_reads_can_be_declared_dead() {
     assert!(cluster.0[0].declare_dead(&dead));
     assert_eq!(cluster.epochs(0), (vec![2], Some(2)));
     assert_eq!(cluster.epochs(1), (vec![1, 2], Some(2)), "not heard yet");
-    // The others hear of the ring that serves, or of the dead.
+    // The other members learn of either the new base ring or the dead member.
     assert!(cluster.0[1].declare_dead(&dead));
     cluster.gossip();
     assert!((0..3).all(|member| cluster.epochs(member) == (vec![2], Some(2))));
 }
 
-/// As above, but the ring lists the one that dies, and serves all the same: who has what was to be there is not let go before another
-/// ring serves, by nobody's word.
+/// The next ring lists a member that dies before it reads, and still becomes the base. No member may release
+/// the previous holder of its data until another ring takes effect.
 #[test]
 fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
     let mut cluster = Cluster::proposed();
@@ -492,7 +494,7 @@ fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
         (vec![2], Some(2)),
         "the ring serves, and lists the dead"
     );
-    // It hears of the ring that serves first, and knows nothing of the dead.
+    // This member learns of the new base ring first, without knowing about the dead member.
     let told = TransitionState {
         base: Arc::clone(cluster.0[1].base()),
         followers: NextRings::default(),
@@ -514,11 +516,11 @@ fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
             "it has a say in what is reaped"
         );
     }
-    // An emptied store has nothing to get back there, but may have forgotten a ring.
+    // A wiped store has no data to recover here, but may have forgotten a ring.
     let mut emptied = Transition::new(name(0), life(2), Arc::clone(cluster.0[0].base()), true);
     emptied.hear(cluster.0[0].told());
     assert!(emptied.keeps(&name(0)) && !emptied.may_be_trusted(None));
-    // The next ring waits for it, and lets it go.
+    // The next transition waits for the retained member and then releases it.
     let without = Arc::new(ring(3, &[1, 2, 4]));
     cluster.0[1].propose(without, dead).unwrap();
     let first = Arc::new(ring(1, &OLD));
@@ -543,7 +545,7 @@ fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
     }
 }
 
-/// Rings that are kept become no more than a few, whatever dies, and which these are is agreed on.
+/// At most `KEPT_MAX` previous rings are retained, however many members die, and members agree on which ones.
 #[test]
 fn of_the_rings_before_a_few_are_kept() {
     let mut told = Transition::new(name(0), life(1), Arc::new(ring(1, &OLD)), false);
@@ -565,7 +567,7 @@ fn of_the_rings_before_a_few_are_kept() {
         assert_eq!(kept, (from..epoch).collect::<Vec<_>>());
         let again = NextRings::decode(told.followers().encode(), told.base().cluster_id()).unwrap();
         assert_eq!(again, *told.followers());
-        // Who goes by the same ring takes them, and drops older ones.
+        // A member with the same base ring adopts the retained rings and drops older ones.
         let mut other = Transition::new(name(1), life(1), Arc::clone(told.base()), false);
         other.hear(told.told());
         assert_eq!(other.followers(), told.followers());
@@ -575,7 +577,7 @@ fn of_the_rings_before_a_few_are_kept() {
     }
 }
 
-/// The word spreads with the ring that it was said of, in any order.
+/// The set of dead members is gossiped with its proposal, and merges in any order.
 #[test]
 fn who_is_dead_is_heard_of_a_ring_that_is_known() {
     let mut cluster = Cluster::proposed();

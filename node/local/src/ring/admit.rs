@@ -1,4 +1,4 @@
-//! Making processes members: what the operator does in Kubernetes.
+//! Bootstraps the ring and joins nodes to it, as the operator does on Kubernetes.
 
 use dynamo_proto::admin::{BootstrapRequest, status_response::State};
 
@@ -11,7 +11,8 @@ use crate::{
 };
 
 impl LocalRing {
-    /// One look at all running nodes: tells those without an identity what they are, and returns who is not valid yet.
+    /// Polls all running nodes once, and bootstraps or joins those without an identity. Returns the index of
+    /// each node that is not ready, with the reason.
     pub(super) async fn admit(&mut self) -> Result<Vec<(usize, String)>, Error> {
         let mut answers = Vec::new();
         let mut waiting = Vec::new();
@@ -23,7 +24,8 @@ impl LocalRing {
                 continue;
             }
             match admin::status(self.at(&self.nodes[index])).await {
-                // One that gets suspect partitions back coordinates meanwhile, and may need nodes that do not run.
+                // Do not wait for recovery: a node with suspect partitions already coordinates requests, and
+                // its recovery may need nodes that are down.
                 Ok(status) if status.state() == State::Valid && !status.confirming => {
                     answers.push((index, status));
                 }
@@ -39,7 +41,7 @@ impl LocalRing {
             if status.state() != State::Unassigned {
                 continue;
             }
-            // The first ring is minted only where every node has said that it knows none.
+            // Bootstrap the first ring only after every node has reported that it has no ring.
             if *index == 0 && rings == 0 {
                 if answers.len() == self.nodes.len() {
                     self.bootstrap().await?;
@@ -51,7 +53,7 @@ impl LocalRing {
         Ok(waiting)
     }
 
-    /// The nodes that do not reach all others, or do not know them.
+    /// Returns the index of each node that has not discovered or cannot reach all its peers, with the reason.
     pub(super) async fn strangers(&self) -> Vec<(usize, String)> {
         let mut strangers = Vec::new();
         for (index, node) in self.nodes.iter().enumerate() {

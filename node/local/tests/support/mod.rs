@@ -1,4 +1,4 @@
-//! What the tests with real processes share.
+//! Shared helpers for the tests that run real processes.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -22,19 +22,19 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-/// For whatever is waited for.
+/// Timeout for every wait.
 pub(crate) const LIMIT: Duration = Duration::from_mins(1);
 
-/// Reads at a time of whoever judges many keys: no load worth the name.
+/// Number of concurrent reads when verifying keys. Low enough to add no significant load.
 const READS: usize = 16;
 
-/// Rings take processor time from each other, and with it the deadlines of their clients: one at a time.
+/// Serializes the tests. Concurrent rings would compete for CPU and make clients miss their deadlines.
 pub(crate) async fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::const_new(());
     ALONE.lock().await
 }
 
-/// A folder that is removed at the end of the test.
+/// Returns a temporary directory that is removed at the end of the test.
 pub(crate) fn folder() -> TempDir {
     tempfile::Builder::new()
         .prefix("dynamo-local-test.")
@@ -42,7 +42,7 @@ pub(crate) fn folder() -> TempDir {
         .unwrap()
 }
 
-/// A ring of so many nodes in so many zones, N=3, R=W=2, durability `every`.
+/// Returns settings for a ring with these node and zone counts, N=3, R=W=2 and durability `every`.
 pub(crate) fn settings(dir: &Path, nodes: u32, zones: u32) -> Settings {
     let mut settings = Settings::new(dir, program("dynamo-node", None).unwrap());
     settings.wanted.nodes = Some(nodes);
@@ -51,7 +51,7 @@ pub(crate) fn settings(dir: &Path, nodes: u32, zones: u32) -> Settings {
     settings
 }
 
-/// A client of the ring; its deadline is the one that the guarantees are stated for.
+/// Connects a client to the ring, with the deadline that the guarantees are stated for.
 pub(crate) async fn client(ring: &LocalRing) -> Client {
     let mut builder = Client::builder()
         .endpoints(ring.endpoints())
@@ -62,7 +62,7 @@ pub(crate) async fn client(ring: &LocalRing) -> Client {
     builder.connect().await.unwrap()
 }
 
-/// Most memory that the process of the node with this index ever had, in KiB.
+/// Returns the peak RSS of the node with this index, in KiB.
 pub(crate) fn peak_kib(ring: &LocalRing, index: usize) -> u64 {
     let node = &ring.nodes()[index];
     let Running::Yes { pid } = node.running() else {
@@ -73,7 +73,7 @@ pub(crate) fn peak_kib(ring: &LocalRing, index: usize) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// What the HTTP port of a node answers.
+/// Sends a GET request to a node's HTTP port and returns the response body.
 pub(crate) fn told_by(http: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(http).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
@@ -83,22 +83,22 @@ pub(crate) fn told_by(http: SocketAddr, path: &str) -> String {
     answer.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
-/// What writers did.
+/// The results of a set of writers.
 #[derive(Debug, Default)]
 pub(crate) struct Did {
     pub(crate) history: History,
-    /// The first failures, for the reader of a failed test.
+    /// The first few errors, for diagnosing a failed test.
     pub(crate) failures: Vec<String>,
 }
 
 impl Did {
-    /// Takes what others did.
+    /// Adds the results of other writers.
     pub(crate) fn merge(&mut self, other: Self) {
         self.history.merge(other.history);
         self.failures.extend(other.failures);
     }
 
-    /// Acknowledged, with unknown outcome, not applied.
+    /// Returns the number of writes that were (acknowledged, of unknown outcome, not applied).
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         use Outcome::{Acknowledged, NotApplied, Unknown};
         let [acknowledged, unknown, refused] =
@@ -107,10 +107,10 @@ impl Did {
     }
 }
 
-/// What a client holds of a key between its own writes: which values its context covers.
+/// A writer's latest context for each key, with the values that the context covers.
 type Held = BTreeMap<String, (BTreeSet<ValueId>, Context)>;
 
-/// Writes until it is told to stop, each writer to keys of its own; returns all that it did.
+/// Writes to this writer's own keys until `stop` is set, and returns the results.
 async fn write(
     client: Client,
     writer: u32,
@@ -126,13 +126,13 @@ async fn write(
         number += 1;
         let key = format!("w{writer}-{}", random.random_range(0..keys));
         one_write(&client, &mut did, &mut held, key, number, &mut random).await;
-        // The pace of the load.
+        // Limits the write rate.
         tokio::time::sleep(rest).await;
     }
     did
 }
 
-/// One blind put, put in sequence, or read and put.
+/// Performs one write: a blind put, a put with the previous write's context, or a get followed by a put.
 async fn one_write(
     client: &Client,
     did: &mut Did,
@@ -143,7 +143,8 @@ async fn one_write(
 ) {
     let last = || held.get(&key).cloned().unwrap_or_default();
     let (mut saw, context) = match random.random_range(0..10) {
-        // Blind: a sibling of whatever is there. Rare, since siblings add up until a read resolves them.
+        // A blind put creates a sibling. Keep these rare, because siblings accumulate until a read resolves
+        // them.
         0 => (BTreeSet::new(), Context::none()),
         1..=4 => match client.get(&key).await {
             Ok(found) => (numbers(found.values()), found.context),
@@ -160,7 +161,7 @@ async fn one_write(
     did.history.write(&key, write);
     match result {
         Ok(written) => {
-            // The context covers what that of the request did, and this write: nothing else.
+            // The returned context covers exactly the request's context plus this write.
             saw.insert(value);
             held.insert(key, (saw, written.context));
         }
@@ -169,7 +170,7 @@ async fn one_write(
     }
 }
 
-/// What became of a write.
+/// Maps the result of a write to its outcome in the history.
 pub(crate) fn outcome(error: Option<&dynamo_client::Error>) -> Outcome {
     match error.map(dynamo_client::Error::outcome) {
         None => Outcome::Acknowledged,
@@ -178,7 +179,7 @@ pub(crate) fn outcome(error: Option<&dynamo_client::Error>) -> Outcome {
     }
 }
 
-/// Between two writes of a writer. Without it they take the processors from what they watch.
+/// Pause between a writer's writes. Without it the writers would starve the nodes under test of CPU.
 pub(crate) const REST: Duration = Duration::from_millis(5);
 
 /// Writers that run until [`Writers::stop`].
@@ -192,7 +193,7 @@ impl Writers {
         Self::start_from(client, 0, count, keys, seed, REST)
     }
 
-    /// With the numbers from `first`, and so long a rest between two writes.
+    /// Starts `count` writers, numbered from `first`, that pause for `rest` between writes.
     pub(crate) fn start_from(
         client: &Client,
         first: u32,
@@ -209,7 +210,7 @@ impl Writers {
         }
     }
 
-    /// All that they did.
+    /// Stops the writers and returns their combined results.
     pub(crate) async fn stop(self) -> Did {
         self.stop.send(true).unwrap();
         let mut all = Did::default();
@@ -220,8 +221,8 @@ impl Writers {
     }
 }
 
-/// Waits until no node holds a hint. A read at quorum may miss a write that a stand-in's acknowledgement completed until its hint
-/// is delivered, so what is judged after faults is judged after this.
+/// Waits until no node holds a hint. Call this before verifying data after a fault, because a quorum read may
+/// miss a write that used a sloppy quorum until its hint is delivered.
 pub(crate) async fn until_hints_are_delivered(ring: &LocalRing) {
     let began = Instant::now();
     loop {
@@ -237,7 +238,7 @@ pub(crate) async fn until_hints_are_delivered(ring: &LocalRing) {
     }
 }
 
-/// Reads every key at quorum, some at a time, and judges it.
+/// Reads every key at quorum and checks the result against the history.
 pub(crate) async fn judge(client: &Client, history: &History) -> Findings {
     let mut findings = Findings::default();
     let read = |key| async move {
@@ -254,7 +255,7 @@ pub(crate) async fn judge(client: &Client, history: &History) -> Findings {
     findings
 }
 
-/// Every acknowledged write is there or was replaced.
+/// Asserts that every acknowledged write is present or was superseded.
 pub(crate) async fn all_is_kept(client: &Client, history: &History) {
     let findings = judge(client, history).await;
     assert!(findings.nothing_lost(), "{findings:#?}");

@@ -1,5 +1,5 @@
-//! Clients: get, then put or delete with the context; blind writers; updaters of data types. Each has one operation under
-//! way at a time. A write that times out is unknown, not failed: it may show up or not.
+//! Simulated clients. They perform read-modify-writes, deletes, blind writes and CRDT updates, one operation
+//! at a time. A write that times out has an unknown outcome: it may or may not have been applied.
 
 use std::rc::Rc;
 
@@ -28,9 +28,9 @@ pub mod streams;
 
 use streams::NoResponse;
 
-/// Attempts at one request while there are faults.
+/// Maximum attempts per request during the fault phase.
 const ATTEMPTS: u32 = 3;
-/// An operation that begins in the liveness phase must succeed within so many milliseconds.
+/// An operation that begins in the liveness phase must succeed within this time.
 const LIVE_WITHIN_MS: u64 = 6000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,11 +40,11 @@ enum OperationKind {
     Delete,
     Blind,
     Expiring,
-    /// On a value of a data type.
+    /// A CRDT update.
     Typed,
 }
 
-/// The number of the write, with which its value and its operation id begin.
+/// Extracts the write number from the first four bytes of a value or an operation id.
 pub fn number_in(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
 }
@@ -53,9 +53,10 @@ pub struct SimulatedClient {
     world: Rc<World>,
     me: usize,
     rng: Rng,
-    /// Its last acknowledged write where the last one wins, and the names that all primaries held when it began.
+    /// The client's last acknowledged write, if it went to the `lww` bucket, and the dots that must not hide
+    /// that write.
     last: Option<(u32, Seen)>,
-    /// Of the operation under way.
+    /// The key of the current operation.
     key: KeyIx,
     must_succeed_by_ms: Option<u64>,
 }
@@ -73,7 +74,7 @@ impl SimulatedClient {
         }
     }
 
-    /// Works until the quiet phase.
+    /// Performs operations until the quiet phase begins.
     pub async fn run(mut self) {
         loop {
             host::sleep(1 + self.rng.exponential(self.world.knobs.think_ms)).await;
@@ -108,7 +109,7 @@ impl SimulatedClient {
         }
     }
 
-    /// Chooses a key, and what to do with it.
+    /// Chooses the key and the kind of the next operation.
     fn draw(&mut self) -> OperationKind {
         use OperationKind::{Blind, Delete, Expiring, Read, Register, Typed};
         let knobs = &self.world.knobs;
@@ -142,7 +143,7 @@ impl SimulatedClient {
         kinds.nth(pick as usize).unwrap_or(Read)
     }
 
-    /// Gives what the node has answered, and what the client has truly seen with that.
+    /// Reads the current key. Returns the response and the dots that the client has actually seen through it.
     async fn read(&mut self) -> Option<(GetResponse, Seen)> {
         let key = self.key;
         let place = self.world.oracle().keys.get(key).place.clone();
@@ -268,7 +269,8 @@ impl SimulatedClient {
     fn request(&mut self, number: u32, attempt: u32, context: &Bytes) -> Request {
         let oracle = self.world.oracle();
         let (write, place) = (oracle.ledger.write(number), &oracle.keys.get(self.key).place);
-        // The oracle knows a delete or an update by its id. One that is to have none has another one in each attempt.
+        // The oracle identifies a delete or an update by its operation id. To simulate a write without an id,
+        // use a different id for each attempt.
         let id = [number, if write.has_op_id { 0 } else { attempt }, 0, 1].map(u32::to_be_bytes);
         let op_id = Bytes::copy_from_slice(id.as_flattened());
         let (bucket, key, context) = (place.bucket().to_owned(), place.key(), context.clone());
@@ -308,7 +310,8 @@ impl SimulatedClient {
         }
     }
 
-    /// How many primaries a request asks for. A majority is named as such, so that it follows the bucket's replicas.
+    /// Returns the `pr` or `pw` of a request. A majority is sent as the `Quorum` level instead of a count, so
+    /// that it follows changes to the bucket's N.
     fn primaries(&self, quorum: u32) -> Option<Replicas> {
         let knobs = &self.world.knobs;
         let is_majority = quorum == knobs.n / 2 + 1;
@@ -339,7 +342,8 @@ impl SimulatedClient {
         without_folds(&Context::decode(context, CLUSTER, hash).unwrap_or_default().seen)
     }
 
-    /// I15, second half: with a minority broken, who asks the others is served.
+    /// Returns true if the client should retry. Also checks the liveness part of I15: while a minority is
+    /// broken, requests to the other nodes succeed.
     async fn tries_again(&mut self, attempt: u32) -> bool {
         let siblings_full = self.world.oracle().stats.capped_keys >> (self.key % 64) & 1 == 1;
         let by_ms = self
@@ -360,7 +364,7 @@ impl SimulatedClient {
         true
     }
 
-    /// Sends a request to some node, mostly a primary.
+    /// Sends a request to a random node, usually a primary.
     async fn ask(&mut self, request: Request) -> Option<Response> {
         let (world, key) = (&self.world, self.key);
         let mut among: Vec<NodeIx> = world.oracle().primaries(key);
@@ -377,9 +381,9 @@ impl SimulatedClient {
         } else {
             0
         };
-        // To connect, for the request and the response, and for a sweep.
+        // Allow extra time for connecting, for the round trip, and for one sweep.
         let patience_ms = timeout_ms + drift_ms + 6 * host::net::CLIENT_DELAY_MS_MAX + SWEEP_MS;
-        // The stream may wait to connect again, if the node had no power before.
+        // If the node was powered off, the stream may still be waiting for a SYN retransmission.
         let since_ms = host::now_ms().saturating_sub(host::net::SYN_AGAIN_MS);
         let was_dead = replies::knows_it_is_dead(&world.oracle(), node);
         let response = world.streams.ask(node, request, timeout_ms, patience_ms).await;
@@ -391,7 +395,7 @@ impl SimulatedClient {
             Ok(Response::Error(error)) => {
                 tracing::debug!("c{} asks n{node} of key {key}: {}", self.me, error.message);
             }
-            // I11: nothing is answered after its deadline. Paper: §2.2 (the promise is about time).
+            // I11: a running node responds by the request's deadline. Paper: §2.2 (latency SLAs).
             Err(NoResponse::Silent) if world.has_run_since(node, since_ms) => {
                 world.oracle().violated(
                     "I11",

@@ -1,4 +1,4 @@
-//! How requests get to nodes: on one stream of the call `Serve` for each node, as the client library sends them.
+//! Sends client requests over one `Serve` stream per node, as the client library does.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::oracle::computer;
 
 type Waiters = Rc<RefCell<BTreeMap<u64, oneshot::Sender<response::Response>>>>;
 
-/// Why there is no response.
+/// The reason a request got no response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoResponse {
     Broken,
@@ -31,7 +31,7 @@ pub struct NodeStreams {
 }
 
 impl NodeStreams {
-    /// Tells the node of `timeout_ms`, and waits `patience_ms`.
+    /// Sends a request with the timeout `timeout_ms`, and waits up to `patience_ms` for the response.
     pub async fn ask(
         &self,
         node: NodeIx,
@@ -57,7 +57,7 @@ impl NodeStreams {
             });
         }
         let Ok(response) = tokio::time::timeout(Duration::from_millis(patience_ms), answered).await else {
-            // The next request gets another connection.
+            // Drop the stream, so that the next request opens a new connection.
             self.open.borrow_mut().remove(&node);
             return Err(NoResponse::Silent);
         };
@@ -70,7 +70,8 @@ fn connect(node: NodeIx) -> (mpsc::UnboundedSender<Requests>, Waiters) {
     let waiters = Waiters::default();
     let waiting = Rc::clone(&waiters);
     tokio::task::spawn_local(async move {
-        // Tonic may keep the stream of requests after the call has ended; `queued` closes with this task.
+        // Tonic may keep the request stream alive after the call has ended. Forward through a second channel,
+        // so that `queued` closes with this task.
         let (leaves, leaving) = mpsc::unbounded_channel();
         let send = async move {
             while let Some(message) = queued.recv().await {

@@ -1,4 +1,5 @@
-//! A store in memory that takes time to write, fails on demand, and tells an observer what is written and synced.
+//! A simulated in-memory store with write latency and fault injection. It reports writes and syncs to an
+//! observer.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -21,14 +22,14 @@ use super::{ComputerIx, with};
 
 pub const DISK_BYTES: u64 = 1 << 30;
 
-/// Sees what all stores of a run do.
+/// Observes the activity of all stores in a run.
 pub trait StoreObserver {
-    /// A coordinator has given a write its name. Nothing of it has been stored or sent yet.
+    /// Called when a coordinator has assigned a dot to a write, before the write is stored or sent.
     fn named(&self, computer: ComputerIx, place: &RecordLocation, intent: &Intent, write: &CoordinatedWrite);
-    /// The store still holds what it held before this batch.
+    /// Called before the batch is applied to the store.
     fn writes(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
     fn synced(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
-    /// The batch was written, and is lost with the power.
+    /// Called when a written but unsynced batch is lost in a power failure.
     fn dropped(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
 }
 
@@ -46,17 +47,17 @@ fn tell(what: impl FnOnce(&dyn StoreObserver)) {
     }
 }
 
-/// What is wrong with a store's disk.
+/// The faults currently injected into a store's disk.
 #[derive(Default)]
 pub struct DiskFaults {
-    /// What each write takes.
+    /// Latency of each write.
     pub write_ms: u64,
     pub stalled_until_ms: u64,
-    /// None: there is plenty of room.
+    /// Free disk space. `None` means unlimited.
     pub free_bytes: Option<u64>,
     /// The next sync fails.
     pub fail_sync: bool,
-    /// Records cannot be read.
+    /// Reads of records fail.
     pub read_errors: bool,
 }
 
@@ -67,7 +68,7 @@ struct StoreState {
     faults: DiskFaults,
 }
 
-/// A clone is another handle to the same store.
+/// A simulated store. Clones are handles to the same store.
 #[derive(Clone)]
 pub struct SimulatedStore {
     computer: ComputerIx,
@@ -89,19 +90,19 @@ impl SimulatedStore {
         MutexGuard::map(self.state.lock(), |state| &mut state.faults)
     }
 
-    /// What it holds, past all faults and the observer.
+    /// Returns the underlying store, bypassing faults and the observer.
     pub fn memory(&self) -> MemoryStore {
         self.state.lock().memory.clone()
     }
 
-    /// Has it hold something else.
+    /// Replaces the store's contents.
     pub fn replace(&self, memory: MemoryStore) {
         let mut state = self.state.lock();
         state.memory = memory;
         state.unsynced.clear();
     }
 
-    /// Keeps a random prefix of what is not synced.
+    /// Simulates a power failure, which keeps a random prefix of the unsynced batches.
     pub fn lose_power(&self) {
         let memory = self.memory();
         let kept = with(|scheduler| scheduler.random.index(memory.unsynced() + 1));
@@ -116,7 +117,7 @@ impl SimulatedStore {
         }
     }
 
-    /// Makes durable what is written; this cannot fail.
+    /// Makes all written batches durable. Never fails.
     pub(super) fn settle(&self) {
         let _ = self.memory().sync();
         let batches = std::mem::take(&mut self.state.lock().unsynced);

@@ -1,11 +1,13 @@
-//! The simulated host: computers with a network, disks and clocks, on which the shipped node runs.
+//! The simulated host: computers with a network, disks and clocks, on which the production node runs.
 //!
-//! A run is one thread. Each process has a tokio runtime of its own whose clock is paused. The scheduler takes the
-//! next event (a segment arrives, a disk is done, a script wakes), brings that process's clock to the present, and
-//! lets it work until it is idle. Dropping a runtime ends all tasks of its process at once.
+//! A run is single-threaded. Each process has its own tokio runtime with a paused clock. The scheduler takes
+//! the next event (a segment arrives, a disk write completes, a script wakes), advances that process's clock
+//! to the current time, and runs the process until it is idle. Dropping a runtime ends all of its process's
+//! tasks at once.
 //!
-//! Tokio does not say when a runtime's next timer is due. So a sweep brings all processes to the present every few
-//! milliseconds. A timer fires at its exact time by the process's clock; what it sends leaves with the sweep.
+//! Tokio does not expose a runtime's next timer deadline, so a periodic sweep advances all processes every
+//! few milliseconds. A timer fires at the exact time on its process's clock, but messages that it triggers
+//! are sent at the time of the sweep.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -28,14 +30,14 @@ pub mod net;
 pub mod node;
 pub mod rare;
 
-/// Index of a computer, in the order of [`add`].
+/// The index of a computer, in the order of the calls to [`add`].
 pub type ComputerIx = usize;
 
 /// The computer named `client`, on which the script of a run executes.
 pub const CLIENT: ComputerIx = 0;
-/// When every run begins, in milliseconds since 1970: 2023-11-14.
+/// The wall-clock start of every run, in Unix milliseconds (2023-11-14).
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
-/// The rate of a clock that is right, in millionths.
+/// The rate of an accurate clock, in millionths.
 const RATE: u64 = 1_000_000;
 const MS: Duration = Duration::from_millis(1);
 
@@ -45,24 +47,24 @@ type Program = Pin<Box<dyn Future<Output = ()>>>;
 struct Computer {
     name: String,
     runs: bool,
-    /// It has no power, and so does not even refuse connections.
+    /// The computer is powered off, so it does not even refuse connections.
     dark: bool,
     paused_until_ms: Option<u64>,
     skew_ms: i64,
-    /// Of the clock of its next process.
+    /// Clock rate for the computer's next process, in millionths.
     rate: Option<u64>,
-    /// Tasks for which something has arrived.
+    /// Wakers of tasks with pending network input.
     wakers: Vec<Waker>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum HostEvent {
-    /// At the socket of this index.
+    /// A segment arrives at the socket with this index.
     Arrival(usize),
     Wake(ComputerIx),
 }
 
-/// What the run's loop does as soon as no runtime is entered.
+/// A process start or teardown, deferred until the main loop is outside every runtime.
 enum ProcessOrder {
     Start(ComputerIx, Program),
     Drop(ComputerIx),
@@ -76,9 +78,10 @@ struct Scheduler {
     orders: Vec<ProcessOrder>,
     network: net::Network,
     rare: rare::RarePaths,
-    /// What nodes draw.
+    /// The nodes' random number generator.
     random: Rng,
-    /// The process that works now: its computer, and when it started by its own clock and by the scheduler's.
+    /// The currently executing process: its computer, and its start time on its own clock and on the
+    /// scheduler's clock.
     current: Option<(ComputerIx, Instant, u64)>,
     panic: Option<String>,
 }
@@ -91,7 +94,7 @@ fn with<T>(work: impl FnOnce(&mut Scheduler) -> T) -> T {
     SCHEDULER.with_borrow_mut(work)
 }
 
-/// Runs `script` on the computer [`CLIENT`] until it ends. All other processes end with it.
+/// Runs `script` on the computer [`CLIENT`] to completion, then ends all other processes.
 ///
 /// # Errors
 /// The message of the first panic in any process.
@@ -135,7 +138,7 @@ pub fn run<T: 'static>(
     }
 }
 
-/// Gives nodes the clocks and the random numbers of the run on their thread.
+/// Makes nodes use the clocks and random numbers of the simulation on their thread.
 fn install_hooks() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -144,7 +147,7 @@ fn install_hooks() {
             wall: || Duration::from_millis(wall_ms()),
             random: || with(|scheduler| scheduler.random.bits()),
         });
-        // Tokio catches the panic of a task, and the others would go on without it.
+        // Record panics, because tokio catches a task's panic and the other tasks would keep running.
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             let _ = SCHEDULER.try_with(|scheduler| {
@@ -157,7 +160,7 @@ fn install_hooks() {
     });
 }
 
-/// Adds a computer that others reach under `name`.
+/// Adds a computer with the host name `name`.
 pub fn add(name: &str) -> ComputerIx {
     with(|scheduler| {
         let computer = scheduler.computers.len();
@@ -170,7 +173,7 @@ pub fn add(name: &str) -> ComputerIx {
     })
 }
 
-/// Starts the one process of a computer. It ends when `program` does.
+/// Starts a computer's only process. The process exits when `program` completes.
 pub fn start(computer: ComputerIx, program: impl Future<Output = ()> + 'static) {
     let program = Box::pin(async move {
         program.await;
@@ -188,12 +191,12 @@ pub fn start(computer: ComputerIx, program: impl Future<Output = ()> + 'static) 
     });
 }
 
-/// Ends a process as SIGKILL does: its connections are closed.
+/// Kills a process like SIGKILL, which closes its connections.
 pub fn kill(computer: ComputerIx) {
     end(computer, false);
 }
 
-/// Ends a process without a word to anybody. The computer is silent until its next start.
+/// Ends a process without closing its connections. The computer does not respond until its next start.
 pub fn power_off(computer: ComputerIx) {
     end(computer, true);
 }
@@ -216,7 +219,7 @@ pub fn runs(computer: ComputerIx) -> bool {
     with(|scheduler| scheduler.computers[computer].runs)
 }
 
-/// Has a process stand still from now on for so long, as SIGSTOP does. Its clock goes on.
+/// Pauses a process for `ms`, like SIGSTOP. Its clock keeps running.
 pub fn pause(computer: ComputerIx, ms: u64) {
     with(|scheduler| {
         let until_ms = scheduler.now_ms + ms;
@@ -225,7 +228,7 @@ pub fn pause(computer: ComputerIx, ms: u64) {
     });
 }
 
-/// Moves a computer's wall clock.
+/// Steps a computer's wall clock by `by_ms`.
 pub fn step_clock(computer: ComputerIx, by_ms: i64) {
     /// About twelve years.
     const SKEW_MS_MAX: i64 = 400_000_000_000;
@@ -235,17 +238,17 @@ pub fn step_clock(computer: ComputerIx, by_ms: i64) {
     });
 }
 
-/// Sets how fast a computer's clocks run from its next start on, in millionths.
+/// Sets the rate of a computer's clocks, in millionths, from its next start.
 pub fn set_clock_rate(computer: ComputerIx, rate: u64) {
     with(|scheduler| scheduler.computers[computer].rate = Some(rate));
 }
 
-/// The true time since the run began.
+/// Returns the true simulated time since the start of the run.
 pub fn now_ms() -> u64 {
     with(|scheduler| scheduler.now_ms)
 }
 
-/// The wall clock of the process that asks.
+/// Returns the calling process's wall clock, in Unix milliseconds.
 pub fn wall_ms() -> u64 {
     with(|scheduler| {
         let Some((computer, _, started_ms)) = scheduler.current else {
@@ -256,12 +259,12 @@ pub fn wall_ms() -> u64 {
     })
 }
 
-/// The name of the computer whose process asks.
+/// Returns the name of the calling process's computer.
 pub fn name() -> String {
     with(|scheduler| scheduler.computers[scheduler.computer()].name.clone())
 }
 
-/// Like tokio's `sleep`, but it does not wait for a sweep.
+/// Like tokio's `sleep`, but wakes on time instead of at the next sweep.
 pub async fn sleep(ms: u64) {
     with(|scheduler| scheduler.wake_after(ms));
     tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -292,7 +295,8 @@ impl Scheduler {
             .map_or(Duration::ZERO, |(_, started, _)| started.elapsed())
     }
 
-    /// Not before the next millisecond: a process works once in each.
+    /// Schedules an event, no earlier than the next millisecond, because a process runs at most once per
+    /// millisecond.
     fn schedule(&mut self, at_ms: u64, event: HostEvent) {
         self.events.push(Reverse((at_ms.max(self.now_ms + 1), event)));
     }
@@ -301,7 +305,7 @@ impl Scheduler {
         self.schedule(self.now_ms + ms, HostEvent::Wake(self.computer()));
     }
 
-    /// Goes to the next event or sweep, and names the computers that have to work then.
+    /// Advances time to the next event or sweep, and adds the computers that must run to `due`.
     fn advance(&mut self, due: &mut Vec<ComputerIx>) {
         let sweep_ms = (self.now_ms / self.sweep_ms + 1) * self.sweep_ms;
         let next = self.events.peek();
@@ -355,7 +359,7 @@ impl SimulatedProcess {
         })
     }
 
-    /// Lets the process work up to the present, and then on what has arrived.
+    /// Runs the process up to the current time, then lets it handle its pending input.
     fn step(&self) {
         let Some((now_ms, resumes, wakers)) = with(|scheduler| {
             let (now_ms, state) = (scheduler.now_ms, &mut scheduler.computers[self.computer]);
@@ -377,14 +381,14 @@ impl SimulatedProcess {
                 sleep_until(now).await;
             }
             wakers.into_iter().for_each(Waker::wake);
-            // A paused clock goes on only when no task can work.
+            // A paused clock advances only when all tasks are idle, so this sleep runs them until they are.
             sleep_until(now.max(Instant::now()) + MS).await;
         }));
     }
 }
 
 impl Drop for SimulatedProcess {
-    /// Some of the node's values spawn a task when they are dropped.
+    /// Drops the tasks inside the runtime, because some of the node's destructors spawn tasks.
     fn drop(&mut self) {
         let _entered = self.runtime.enter();
         drop(std::mem::take(&mut self.tasks));

@@ -1,4 +1,4 @@
-//! The network: connections that keep the order of their bytes as TCP does, with delays, losses and cuts.
+//! The simulated network: TCP-like ordered byte streams with latency, packet loss and partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -17,38 +17,39 @@ use super::rare::RarePath;
 use super::{CLIENT, ComputerIx, HostEvent, Scheduler, sleep, with};
 use crate::rng::Rng;
 
-/// A segment that is lost is sent again after so long, as on Linux.
+/// Retransmission delay of a lost segment, as on Linux.
 const RETRANSMIT_MS: u64 = 200;
-/// The same for a request to connect.
+/// Retransmission delay of a lost SYN.
 pub const SYN_AGAIN_MS: u64 = 1000;
-/// Between [`CLIENT`] and others a segment takes so long at most, whatever the quality.
+/// Maximum latency between [`CLIENT`] and other computers, regardless of the network quality.
 pub const CLIENT_DELAY_MS_MAX: u64 = 3;
 
-/// What all connections between nodes are like.
+/// The quality of all links between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NetworkQuality {
-    /// Segments of a thousand that have to be sent again.
+    /// Per-mille share of segments that must be retransmitted.
     pub loss: u64,
-    /// What a segment takes beyond its first millisecond, on average.
+    /// Mean latency of a segment, in addition to a fixed 1 ms.
     pub delay_mean_us: u64,
-    /// A connection breaks rather than bring a segment that is older.
+    /// Maximum age of a segment. The connection is reset instead of delivering an older segment.
     pub segment_life_ms: u64,
 }
 
-/// What can be in the way from one computer to another.
+/// A fault on the link from one computer to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Obstacle {
-    /// Segments wait.
+    /// Holds all segments until the obstacle is cleared.
     Hold,
-    /// They wait, but for those on which replicas are read and written: data flows, gossip does not.
+    /// Holds all segments except replica traffic, so data flows but gossip does not.
     HoldCalls,
-    /// Of those, only the ones on connections that their sender has opened.
+    /// Like `HoldCalls`, but only on connections that the sender opened.
     HoldOwnCalls,
-    /// Only those wait on which replicas are read and written.
+    /// Holds only replica traffic.
     HoldReplicas,
-    /// A connection that loses a segment here brings nothing any more, as when a router has forgotten it.
+    /// Drops segments. A connection that loses a segment never delivers again, as if a router had dropped its
+    /// state.
     Cut,
-    /// Segments take so many milliseconds more.
+    /// Adds this many milliseconds of latency.
     Slow(u64),
 }
 
@@ -58,18 +59,18 @@ enum Segment {
     Reset,
 }
 
-/// One end of a connection, with what is on the way to it. The other end's index differs in the lowest bit,
-/// which is set at the end that has listened.
+/// One end of a connection, with the segments in flight to it. The two ends' indices differ only in the
+/// lowest bit, which is set at the accepting end.
 #[derive(Default)]
 struct SocketState {
     computer: ComputerIx,
     open: bool,
-    /// When each was sent, and when it arrives.
+    /// Segments in flight, each with its send time and arrival time.
     flying: VecDeque<(u64, u64, Segment)>,
     arrived: VecDeque<u8>,
     fin: bool,
     reset: bool,
-    /// Nothing arrives any more.
+    /// The connection was cut, and no new segments reach this end.
     lost: bool,
     of_replicas: bool,
     reader: Option<Waker>,
@@ -79,7 +80,7 @@ struct SocketState {
 struct Backlog {
     sockets: VecDeque<usize>,
     acceptor: Option<Waker>,
-    /// Tells it from an earlier process's listener on the same port.
+    /// Distinguishes this listener from an earlier process's listener on the same port.
     number: u64,
 }
 
@@ -99,12 +100,12 @@ pub fn set_quality(quality: NetworkQuality) {
     with(|scheduler| scheduler.network.quality = quality);
 }
 
-/// Puts an obstacle into one direction. Several may be there at once, also equal ones.
+/// Adds an obstacle in one direction. Obstacles stack, even identical ones.
 pub fn obstruct(from: ComputerIx, to: ComputerIx, obstacle: Obstacle) {
     with(|scheduler| scheduler.network.obstacles.push((from, to, obstacle)));
 }
 
-/// Takes one such obstacle away.
+/// Removes one matching obstacle.
 pub fn clear(from: ComputerIx, to: ComputerIx, obstacle: Obstacle) {
     with(|scheduler| {
         let obstacles = &mut scheduler.network.obstacles;
@@ -115,12 +116,12 @@ pub fn clear(from: ComputerIx, to: ComputerIx, obstacle: Obstacle) {
     });
 }
 
-/// The computer that a name leads to.
+/// Resolves a host name to a computer.
 pub fn resolve(name: &str) -> Option<ComputerIx> {
     with(|scheduler| scheduler.network.names.get(name).copied())
 }
 
-/// Has a name lead to another computer. The connections that the former one had with other nodes break.
+/// Points a host name to another computer, and resets the previous computer's connections to other nodes.
 pub fn point(name: &str, to: ComputerIx) {
     with(|scheduler| {
         let before = scheduler.network.names.insert(name.to_owned(), to);
@@ -133,7 +134,7 @@ pub fn point(name: &str, to: ComputerIx) {
     });
 }
 
-/// Connections that a computer has open.
+/// Returns the number of a computer's open connections.
 pub fn connections(computer: ComputerIx) -> usize {
     with(|scheduler| {
         let sockets = scheduler.network.sockets.iter();
@@ -141,7 +142,8 @@ pub fn connections(computer: ComputerIx) -> usize {
     })
 }
 
-/// A hash of all segments so far, with their times and bytes, and their number.
+/// Returns a hash of all segments delivered so far, including their times and bytes, and the number of
+/// segments.
 pub fn chain() -> (u64, u64) {
     with(|scheduler| (scheduler.network.chain, scheduler.network.segments))
 }
@@ -168,7 +170,7 @@ pub async fn connect_to(to: ComputerIx, port: u16) -> io::Result<SimulatedSocket
     }
 }
 
-/// A gRPC channel to the port of `endpoint` on a computer, whatever its name leads to.
+/// Returns a gRPC channel to the computer `to`. Uses the port of `endpoint` and ignores its host name.
 pub fn channel(to: ComputerIx, endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| async move {
         connect_to(to, uri.port_u16().unwrap_or_default())
@@ -196,7 +198,7 @@ impl Network {
         }
     }
 
-    /// The computer of a socket, and that of its other end.
+    /// Returns the computers at the local and the remote end of a socket.
     fn ends(&self, socket: usize) -> (ComputerIx, ComputerIx) {
         (self.sockets[socket].computer, self.sockets[socket ^ 1].computer)
     }
@@ -209,7 +211,7 @@ impl Network {
         here.map(|(.., obstacle)| *obstacle)
     }
 
-    /// In either direction.
+    /// Returns true if the obstacle exists in either direction.
     fn blocks(&self, one: ComputerIx, other: ComputerIx, obstacle: Obstacle) -> bool {
         self.has(one, other, obstacle) || self.has(other, one, obstacle)
     }
@@ -236,7 +238,7 @@ impl Scheduler {
         ms + 600 * u64::from(self.rare.takes(RarePath::LateSegment))
     }
 
-    /// `None`: there is no answer.
+    /// Opens a connection. Returns `None` if the connection attempt gets no response.
     fn open(&mut self, from: ComputerIx, to: ComputerIx, port: u16) -> Option<io::Result<usize>> {
         let network = &mut self.network;
         if network.blocks(from, to, Obstacle::Cut)
@@ -289,7 +291,8 @@ impl Scheduler {
         self.send(socket ^ 1, Segment::Reset);
     }
 
-    /// Delivers what is due at a socket. Gives its computer if a task waits for that.
+    /// Delivers the segments that are due at a socket. Returns the socket's computer if a task is waiting to
+    /// read.
     pub(super) fn arrive(&mut self, socket: usize) -> Option<ComputerIx> {
         let (now_ms, network) = (self.now_ms, &mut self.network);
         let (to, from) = network.ends(socket);
@@ -329,7 +332,7 @@ impl Scheduler {
         Some(to)
     }
 
-    /// What was held gets another try.
+    /// Retries the delivery of all held segments.
     pub(super) fn retransmit(&mut self) {
         for socket in 0..self.network.sockets.len() {
             if !self.network.sockets[socket].flying.is_empty() {
@@ -356,7 +359,7 @@ impl Scheduler {
     }
 }
 
-/// One end of a connection. Its buffers have no bound, so a write never waits.
+/// One end of a connection. Its buffers are unbounded, so writes never block.
 pub struct SimulatedSocket(usize);
 
 impl AsyncRead for SimulatedSocket {
@@ -433,7 +436,7 @@ pub struct SimulatedListener {
 }
 
 impl SimulatedListener {
-    /// On the computer of the process that asks.
+    /// Listens on `port` on the calling process's computer.
     pub fn bind(port: u16) -> Self {
         with(|scheduler| {
             let at = (scheduler.computer(), port);

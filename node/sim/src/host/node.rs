@@ -1,4 +1,4 @@
-//! The shipped node as a process of the simulated host.
+//! Runs the production node as a process on the simulated host.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,16 +18,16 @@ use super::ComputerIx;
 use super::disk::SimulatedStore;
 use super::net::{self, SimulatedListener, SimulatedSocket};
 
-/// What a node keeps between its processes. A clone is another handle to the same volume.
+/// A node's persistent state, which survives restarts. Clones are handles to the same volume.
 #[derive(Clone)]
 pub struct Volume {
     pub data: SimulatedStore,
     pub hints: SimulatedStore,
-    /// What became of the stores of data that the node has given up, oldest first.
+    /// How the node disposed of each data store that it abandoned, oldest first.
     pub given_up: Arc<Mutex<Vec<Disposal>>>,
-    /// What the release reads that is started next.
+    /// The format generation that the next started process supports.
     formats: Arc<AtomicU32>,
-    /// For the few files beside the stores.
+    /// A directory for the few files outside the stores.
     dir: Arc<TempDir>,
 }
 
@@ -46,17 +46,17 @@ impl Volume {
         [&self.data, &self.hints]
     }
 
-    /// From the next start on the node poses as the release that reads this generation of formats.
+    /// From its next start, the node emulates the release that supports this format generation.
     pub fn installs(&self, formats: u32) {
         self.formats.store(formats, Relaxed);
     }
 
-    /// What is synced now.
+    /// Returns a snapshot of the synced contents of both stores.
     pub fn snapshot(&self) -> [MemoryStore; 2] {
         self.stores().map(|store| store.memory().snapshot())
     }
 
-    /// Has it hold what a snapshot does, or nothing.
+    /// Replaces the contents of both stores with a snapshot, which may be empty.
     pub fn restore(&self, snapshot: &[MemoryStore; 2]) {
         for (store, memory) in self.stores().into_iter().zip(snapshot) {
             store.replace(memory.snapshot());
@@ -64,7 +64,8 @@ impl Volume {
         let _ = std::fs::remove_file(self.dir.path().join(set_aside::REQUEST));
     }
 
-    /// Runs a node on this volume until `stop` is notified, as by SIGTERM, or the node ends by itself.
+    /// Runs a node on this volume until `stop` is notified, which simulates SIGTERM, or the node exits on its
+    /// own.
     pub async fn serve(&self, mut config: Config, stop: &Notify) -> anyhow::Result<End> {
         config.data_dir = self.dir.path().to_owned();
         config.validate()?;
@@ -89,7 +90,7 @@ impl Host for Volume {
     }
 
     async fn open(&self, config: &Config) -> anyhow::Result<Stores> {
-        // What a store holds when it has been opened is durable.
+        // Everything in a store is durable once the store has been opened.
         self.data.settle();
         self.hints.settle();
         if let Some((disposal, first)) = set_aside::grant(&config.data_dir, &self.data)? {

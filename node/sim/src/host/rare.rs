@@ -1,20 +1,20 @@
-//! Rare paths made common: the host behaves, now and then, as real ones seldom do. A run that has this at all turns
-//! on a third of the kinds.
+//! Makes rare host behaviour frequent. A run that enables rare paths turns on each kind with a probability of
+//! one third.
 
 use super::with;
 use crate::rng::Rng;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RarePath {
-    /// A scan of a store ends its page after one entry.
+    /// A store scan returns only one entry per page.
     ShortPage,
-    /// A write to a disk takes 100 ms more, so that the writer's next group is large.
+    /// A disk write takes an extra 100 ms, so that the writer's next group commit is large.
     LongWrite,
-    /// A socket gives only a few bytes of what has arrived.
+    /// A socket read returns only a few of the available bytes.
     ShortRead,
-    /// A segment between nodes takes 600 ms more, so that its call is given up before it arrives.
+    /// A segment between nodes is delayed by 600 ms, so that its call times out before it arrives.
     LateSegment,
-    /// A connection is reset in the place of a segment, so that calls and rounds end midway.
+    /// A connection is reset instead of delivering a segment, which interrupts calls and protocol rounds.
     Reset,
 }
 
@@ -27,7 +27,7 @@ impl RarePath {
         Self::Reset,
     ];
 
-    /// In how many of a thousand occasions it is taken.
+    /// Returns the per-mille probability of taking the path when it is enabled.
     const fn per_mille(self) -> u64 {
         match self {
             Self::ShortPage | Self::ShortRead => 250,
@@ -62,7 +62,7 @@ impl RarePaths {
     }
 }
 
-/// Turns on the paths that the seed chooses, or all off.
+/// Enables a random subset of the paths, or disables all paths.
 pub fn turn(on: bool) {
     with(|scheduler| {
         let rare = &mut scheduler.rare;

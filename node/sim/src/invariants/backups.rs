@@ -1,4 +1,4 @@
-//! A backup has been given the records of a partition.
+//! Checks that run when a backup has received the records of a partition.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,7 +9,7 @@ use crate::keys::KeyIx;
 use crate::ledger::WriteStatus;
 use crate::oracle::Oracle;
 
-/// The writes that a backup must have which begins now.
+/// Returns the writes that a backup starting now must contain.
 pub fn owed(oracle: &Oracle) -> Vec<u32> {
     let numbers = 0..oracle.ledger.writes.len() as u32;
     numbers
@@ -17,7 +17,8 @@ pub fn owed(oracle: &Oracle) -> Vec<u32> {
         .collect()
 }
 
-/// I21: where a backup names no member as missing, it has every write that was acknowledged before it began.
+/// I21: if a backup reports no missing member for a partition, it contains every write to that partition that
+/// was acknowledged before the backup began.
 pub fn is_complete(
     oracle: &mut Oracle,
     hashes: RangeInclusive<u64>,

@@ -1,4 +1,4 @@
-//! All faults are over and the clients have stopped.
+//! Checks for the end of a run, after all faults have ended and the clients have stopped.
 
 use dynamo_core::entropy::{Tree, TreeShape, record_hash};
 use dynamo_core::types::PartitionId;
@@ -12,8 +12,9 @@ use crate::NodeIx;
 use crate::ledger::WriteStatus;
 use crate::oracle::Oracle;
 
-/// What is still under way, and the invariant that is broken if it stays so. I8: no hint is left (§4.6). I10: one ring
-/// serves everywhere (§4.8.1). I13: stores are whole and replicas equal (§4.7).
+/// Returns the first reason why the cluster has not converged, with the invariant that is violated if it
+/// persists. I8: no hints remain (§4.6). I10: all nodes serve the same ring (§4.8.1). I13: all stores have
+/// recovered and all replicas are equal (§4.7).
 pub fn unquiet(oracle: &Oracle) -> Option<(&'static str, String)> {
     let serving = oracle.serving.as_ref()?.ring();
     for (node, facts) in oracle.nodes[..oracle.knobs.nodes].iter().enumerate() {
@@ -44,8 +45,8 @@ pub fn unquiet(oracle: &Oracle) -> Option<(&'static str, String)> {
     })
 }
 
-/// I1: an acknowledged write, or one that truly superseded it, is in the final siblings. Paper: §2.3, §4.4 ("an update is
-/// never lost").
+/// I1: the final siblings include every acknowledged write, or a write that actually superseded it. Paper:
+/// §2.3, §4.4 ("an update is never lost").
 pub fn acknowledged_survive(oracle: &mut Oracle) {
     for key in oracle.keys.all() {
         let state = oracle
@@ -70,7 +71,8 @@ pub fn acknowledged_survive(oracle: &mut Oracle) {
     }
 }
 
-/// I13: the root that a node's Merkle tree of a partition must have: the fold of what is stored. Paper: §4.7.
+/// I13: returns the expected root of a node's Merkle tree for a partition, computed from the stored records.
+/// Paper: §4.7.
 pub fn root(oracle: &Oracle, node: NodeIx, partition: PartitionId) -> Option<u64> {
     let (ring, facts) = (oracle.serving.as_ref()?.ring(), &oracle.nodes[node]);
     let mut tree = Tree::new(TreeShape::for_partitions(ring.partitions()));

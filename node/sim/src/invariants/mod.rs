@@ -1,9 +1,10 @@
-//! What must hold, I1 to I26; `docs/simulation.md` lists them. Each file has the checks of one kind of occasion, and each
-//! check names its invariant.
+//! The invariants I1 to I26, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
+//! event, and each check names its invariant.
 //!
-//! I14 (a seed is the same run twice) is a test, and the host ends a run that starts a thread. I11 and the
-//! second half of I15 are about time, and so the clients check them.
-//! I12, I20, I22 and I23 are checked by the [world](crate::world), which starts the processes and asks for what they are about.
+//! Some invariants are checked elsewhere. I14 (determinism) is a test, and the host also aborts a run that
+//! starts a thread. The clients check I11 and the liveness part of I15, which concern time. The
+//! [world](crate::world) checks I12, I20, I22 and I23, because it starts the processes and makes the relevant
+//! requests.
 
 use dynamo_core::version::KeyState;
 
@@ -18,7 +19,7 @@ pub mod records;
 pub mod replies;
 pub mod rings;
 
-/// A state for people: the writes that it holds, and their names.
+/// Formats a key's state for messages, as a list of writes and their dots.
 pub fn short(oracle: &Oracle, key: KeyIx, state: Option<&KeyState>) -> String {
     let Some(state) = state else {
         return "nothing".to_owned();

@@ -1,4 +1,4 @@
-//! A coordinator has given a write its name.
+//! Checks that run when a coordinator assigns a dot to a write.
 
 use dynamo_core::bucket::Conflict;
 use dynamo_core::replica::CoordinatedWrite;
@@ -20,10 +20,11 @@ pub fn given(oracle: &mut Oracle, node: NodeIx, key: KeyIx, intent: &Intent, wri
         },
         Intent::Typed { update, .. } => update.op_id.and_then(|op_id| number_in(&op_id)),
     };
-    // A delete or an update that has lost its id cannot be told from others; I2 then meets it.
+    // A delete or an update that lost its operation id cannot be identified here. The check for I2 reports it
+    // later.
     let Some(number) = number else { return };
     tracing::debug!("key {key}: write {number} is named {dot}");
-    // I3: no dot is ever given to two writes. Paper: §4.4; what goes wrong otherwise is Riak's "amnesia".
+    // I3: a dot is never assigned to two writes. Paper: §4.4; Riak calls the resulting bug "amnesia".
     if let Some(first) = oracle.ledger.keys[key].dots.get(&dot) {
         return oracle.violated(
             "I3",
@@ -64,8 +65,8 @@ fn is_known_dead(oracle: &Oracle, node: NodeIx) -> bool {
     oracle.nodes[node].buried && oracle.living().all(has_dropped)
 }
 
-/// I17: where the last write wins, a write supersedes what its client had seen and, unseen, only what has a smaller stamp,
-/// or one of a wrong clock. Paper: §4.4.
+/// I17: in an `lww` bucket, a write supersedes only versions that its client had seen, or that have an
+/// earlier or implausible timestamp. Paper: §4.4.
 fn supersedes_only_earlier(oracle: &mut Oracle, key: KeyIx, number: u32, dot: Dot) {
     let all = &oracle.ledger.keys[key].built;
     let own = &all[&dot];
@@ -84,7 +85,7 @@ fn supersedes_only_earlier(oracle: &mut Oracle, key: KeyIx, number: u32, dot: Do
     }
 }
 
-/// I17: what a coordinator holds and takes for a write of the past does not hide the write that it makes now.
+/// I17: a new write is not hidden by a version that its coordinator holds and whose timestamp is plausible.
 fn is_not_hidden(oracle: &mut Oracle, state: &KeyState, own: Stamp, wall_ms: u64) {
     let mut siblings = state.siblings().iter();
     if let Some((dot, _)) = siblings.find(|(_, one)| one.stamp > own && one.stamp.is_plausible(wall_ms)) {

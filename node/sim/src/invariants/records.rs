@@ -1,4 +1,4 @@
-//! A store writes or removes a record or a hint.
+//! Checks that run when a store writes or removes a record or a hint.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub fn written(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &KeyState) 
     oracle.stats.siblings_max = oracle.stats.siblings_max.max(writes_in(oracle, key, state));
 }
 
-/// I2: nothing appears that was never written, or that was refused as not applied. Paper: §4.4.
+/// I2: no value appears that was never written or that was reported as not applied. Paper: §4.4.
 fn invented(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     state
         .siblings()
@@ -48,10 +48,10 @@ fn invented(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<
         })
 }
 
-/// I5: of two siblings neither was written with knowledge of the other. Paper: §4.4.
+/// I5: siblings are concurrent, meaning that no sibling's writer had seen another sibling. Paper: §4.4.
 fn not_concurrent(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
-    // What a blind write has superseded where the last one wins, its recognised retry need not repeat: for a moment both
-    // are there, and the same one wins.
+    // In an `lww` bucket, the deduplicated retry of a blind write need not supersede the same versions as the
+    // first attempt. Both versions then coexist briefly, but the winner is the same.
     let built_counts = oracle.keys.get(key).conflict != Conflict::Lww;
     let mut superseded = Seen::new();
     for dot in state.siblings().keys() {
@@ -76,8 +76,8 @@ fn writes_in(oracle: &Oracle, key: KeyIx, state: &KeyState) -> u64 {
     writes.len() as u64
 }
 
-/// I5: where a client's read knows its last write, each client has one write in a record at most, and those that it has
-/// given up or that were blind.
+/// I5: if clients read their own writes, a record has at most one sibling per client, plus abandoned and
+/// blind writes.
 fn too_many(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let entry = &oracle.ledger.keys[key];
     let most = oracle.knobs.clients as u64 + entry.loose;
@@ -88,8 +88,9 @@ fn too_many(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<
     (bounded && writes_in(oracle, key, state) > most).then(|| format!("there were {most} concurrent writers"))
 }
 
-/// I7: what was deleted and reaped never comes back. A tombstone may: it hides what it hid before. The dead take each
-/// other's data until they hear of their death, and an old store has its own.
+/// I7: a deleted and garbage-collected value is never resurrected. A tombstone may reappear, because it hides
+/// only what it hid before. Dead members are exempt, because they exchange data until they learn that they
+/// are dead, and so are rolled-back stores, which still have their old data.
 fn came_back(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let reaped = &oracle.ledger.keys[key].reaped;
     let mut values = state
@@ -101,7 +102,7 @@ fn came_back(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Opt
     (!excused).then(|| format!("{dot} was superseded by something that is reaped"))
 }
 
-/// I19: who knows that a member is dead takes no data from it. Paper: §4.8.1.
+/// I19: a node that knows that a member is dead accepts no data from that member. Paper: §4.8.1.
 fn of_the_dead(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let dot = state
         .siblings()
@@ -110,8 +111,8 @@ fn of_the_dead(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> O
     (!oracle.nodes[node].buried).then(|| format!("{dot} comes from a member that all knew to be dead"))
 }
 
-/// I9: a hint goes only once its owner has synced it, or, where rings change, somebody else. Paper: §4.6; Riak's handoff
-/// lost data by believing what was only in the receiver's memory.
+/// I9: a hint is deleted only after its owner has synced it or, if the ring changes, another node has. Paper:
+/// §4.6; Riak's handoff lost data by trusting writes that were only in the receiver's memory.
 pub fn hint_deleted(oracle: &mut Oracle, node: NodeIx, owner: &MemberId, key: KeyIx, hint: &KeyState) {
     oracle.stats.hints_delivered += 1;
     let Some(owner) = node_of(owner.as_str()).filter(|owner| *owner != node && !oracle.nodes[node].old)
@@ -131,7 +132,8 @@ pub fn hint_deleted(oracle: &mut Oracle, node: NodeIx, owner: &MemberId, key: Ke
     }
 }
 
-/// A record goes because its node holds it by no ring any more, or else because it is reaped.
+/// Checks the removal of a record. Either the node is no longer a primary of the key, or the record was
+/// garbage collected.
 pub fn removed(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &KeyState) {
     let Some(base) = &oracle.nodes[node].base else {
         return;
@@ -156,11 +158,11 @@ pub fn removed(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &KeyState) 
     oracle.ledger.keys[key].reaped.union(&gone);
 }
 
-/// I9: a former holder erases a record only once each owner has synced it. But for what it has only pulled from one
-/// owner while it handed over.
+/// I9: a former holder erases a record only after every owner has synced it. Versions that the node merely
+/// pulled from an owner during the handoff are exempt.
 fn released(oracle: &mut Oracle, node: NodeIx, owners: &[NodeIx], key: KeyIx, state: &KeyState) {
     oracle.stats.released += 1;
-    // What an owner holds equal may have come by a write that it has not synced yet, where that is allowed.
+    // With durability `interval`, an owner's matching copy may legitimately be unsynced.
     if oracle.knobs.sync_interval_ms.is_some() {
         return;
     }

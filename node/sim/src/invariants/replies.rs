@@ -1,4 +1,4 @@
-//! A client gets an answer.
+//! Checks that run when a client receives a response.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use crate::keys::KeyIx;
 use crate::oracle::{Oracle, member};
 use crate::{NodeIx, data_types};
 
-/// What a get has shown.
+/// The result of a get.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// The writes whose values it shows.
+    /// The numbers of the writes whose values the get returned.
     pub writes: Vec<u32>,
     pub typed: Option<ValueView>,
     pub context: Seen,
@@ -23,7 +23,8 @@ pub struct Reading {
     pub is_sloppy: bool,
 }
 
-/// Checks a get, before which `promised` had been acknowledged. Gives what its client has truly seen now.
+/// Checks a get. `promised` has the writes that were acknowledged before the get began. Returns the dots that
+/// the client has now actually seen.
 pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen) -> Seen {
     if reading.is_sloppy {
         oracle.stats.sloppy_reads += 1;
@@ -43,7 +44,8 @@ pub fn read(oracle: &mut Oracle, key: KeyIx, reading: &Reading, promised: &Seen)
             format!("no write bears {:?}", reading.context.without(&truth)),
         ))
     } else if let Some(data_type) = conflict.data_type() {
-        // I16: a value of a data type is what the writes that its reader has seen make together; a retry counts once.
+        // I16: a CRDT's value is the combined effect of the writes in the reader's context, and a retry
+        // counts once.
         let expected = (!frontier.is_empty())
             .then(|| data_types::expected(&oracle.ledger, key, data_type, &reading.context));
         (reading.typed != expected).then(|| ("I16", format!("the writes that it knows make {expected:?}")))
@@ -99,7 +101,7 @@ fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, prom
         return;
     };
     if oracle.believes_old_store() {
-        // Its client's next write need not supersede what it has missed.
+        // The client's next write need not supersede the write that this read missed.
         oracle.ledger.keys[key].loose += 1;
     } else {
         let what = format!(
@@ -109,14 +111,15 @@ fn knows_what_was_promised(oracle: &mut Oracle, key: KeyIx, context: &Seen, prom
     }
 }
 
-/// I19: a member that knows that it was declared dead reads for no client.
+/// Returns true if the node knows that it was declared dead. By I19, such a node serves no client reads.
 pub fn knows_it_is_dead(oracle: &Oracle, node: NodeIx) -> bool {
     let next = oracle.nodes[node].transition().and_then(Transition::next);
     next.is_some_and(|next| next.dead.iter().any(|dead| dead.as_str() == member(node)))
 }
 
-/// I4: a context covers no value that its reader was not shown. I5: no value is shown that another one supersedes, and a
-/// write and its retry are one value. I7: nor one that was deleted and reaped. Paper: §4.4.
+/// Checks the siblings that a get returned. I4: the context covers no value that the reader was not shown.
+/// I5: no superseded value is returned, and a write and its retries are one value. I7: no deleted and
+/// garbage-collected value is returned. Paper: §4.4.
 fn shows_the_siblings(
     oracle: &Oracle,
     key: KeyIx,
@@ -150,7 +153,8 @@ fn shows_the_siblings(
     hidden.map(|(number, _)| ("I4", format!("its context covers write {number}")))
 }
 
-/// I17: the write with the largest stamp and dot among those that nothing supersedes wins. Paper: §4.4.
+/// I17: among the writes that are not superseded, the write with the largest timestamp and dot wins. Paper:
+/// §4.4.
 fn shows_the_last(oracle: &Oracle, key: KeyIx, reading: &Reading, frontier: &[Dot]) -> Option<String> {
     let entry = &oracle.ledger.keys[key];
     let stamp = |dot: &Dot| entry.built.get(dot).map(|built| built.stamp);
@@ -160,8 +164,8 @@ fn shows_the_last(oracle: &Oracle, key: KeyIx, reading: &Reading, frontier: &[Do
     (reading.writes != shown.as_slice()).then(|| format!("the last write is {last:?}"))
 }
 
-/// I17: whatever clocks did, a client that reads its own acknowledged write is not shown one in its place that all
-/// primaries held `before` its own began.
+/// I17: regardless of clock skew, a client's own acknowledged write is never hidden by a write in `before`,
+/// which all primaries held before the client's write began.
 pub fn is_not_hidden(oracle: &mut Oracle, key: KeyIx, reading: &Reading, own: u32, before: &Seen) {
     let ledger = &oracle.ledger;
     let is_earlier = |number: &&u32| ledger.write(**number).dots.iter().all(|dot| before.contains(dot));
@@ -177,7 +181,8 @@ pub fn is_not_hidden(oracle: &mut Oracle, key: KeyIx, reading: &Reading, own: u3
     }
 }
 
-/// Checks the reply to a write that node `by` has coordinated, and notes what is promised with it.
+/// Checks the acknowledgement of a write that the node `by` coordinated, and records the resulting guarantees
+/// in the ledger.
 pub fn acknowledged(
     oracle: &mut Oracle,
     number: u32,
@@ -211,7 +216,7 @@ pub fn acknowledged(
                 .is_some_and(|built| !truth.descends(&built.upon))
     };
     let broken = if !truth.descends(context) {
-        // A put's context is what the client had, and the new write. Paper: §4.4.
+        // A put's context must be the client's context plus the new write. Paper: §4.4.
         Some((
             "I4",
             format!(

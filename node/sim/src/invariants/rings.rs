@@ -1,4 +1,4 @@
-//! A node writes down what it knows of members and rings.
+//! Checks that run when a node persists its view of members and rings.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub fn view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
         view.ring().map(|ring| ring.version()),
     );
     if old > new {
-        // I10: no node ever goes back to an earlier ring. Paper: §4.8.1.
+        // I10: a node never reverts to an earlier ring. Paper: §4.8.1.
         oracle.violated("I10", format!("n{node} goes back from ring {old:?} to {new:?}"));
     } else if let Some(ring) = view.ring().filter(|_| old < new) {
         follows(oracle, node, before.as_deref(), ring);
@@ -40,8 +40,8 @@ pub fn view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
     oracle.nodes[node].set_view(Some(view));
 }
 
-/// I18: two nodes never serve by different rings of one epoch, and a ring gives way only to one that was proposed upon it.
-/// Everything that reads and writes rely on in a transition follows from that.
+/// I18: each epoch has only one base ring, and a ring is succeeded only by a ring that was proposed on it.
+/// All guarantees for reads and writes during a transition depend on this.
 fn follows(oracle: &mut Oracle, node: NodeIx, before: Option<&Ring>, ring: &Arc<Ring>) {
     let epoch = ring.epoch();
     if *oracle.bases.entry(epoch).or_insert(ring.hash()) != ring.hash() {
@@ -62,7 +62,7 @@ fn follows(oracle: &mut Oracle, node: NodeIx, before: Option<&Ring>, ring: &Arc<
     let Some(before) = before.map(RingVersion::from) else {
         return;
     };
-    // Whoever was away may have missed some in between.
+    // A node that was offline may have skipped intermediate rings.
     let mut bases = std::iter::successors(Some(RingVersion::from(ring.as_ref())), |version| {
         oracle.proposals.get(version).copied()
     });

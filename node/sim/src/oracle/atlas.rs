@@ -1,6 +1,6 @@
-//! What may be destroyed: never the last synced copy of an acknowledged write, and never so much that the rules for
-//! becoming whole again cannot be met. So "lost" is always a bug, never bad luck. And what is owed no more after a fault
-//! that goes beyond that on purpose.
+//! Decides which destructive faults are safe to inject. A fault must not destroy the last synced copy of an
+//! acknowledged write or make recovery impossible, so any lost write is a bug. For faults that deliberately
+//! exceed these limits, this module determines which writes are forfeited.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::keys::KeyIx;
 use crate::ledger::WriteStatus;
 
 impl Oracle {
-    /// May the whole disk of a node go?
+    /// Returns true if it is safe to wipe the node's disk.
     pub fn may_empty(&self, victim: NodeIx) -> bool {
         let unwhole = self.unwhole_but(victim);
         let none_buried = self.living().count() == self.knobs.nodes;
@@ -29,7 +29,8 @@ impl Oracle {
             && self.copied_elsewhere(victim, self.keys.all())
     }
 
-    /// May the computer of a node go for good? Two suspect stores would wait for each other, if they had counted on a third.
+    /// Returns true if it is safe to lose the node permanently. Two suspect stores that relied on this node
+    /// for recovery would wait for each other.
     pub fn may_bury(&self, victim: NodeIx) -> bool {
         self.lists(victim)
             && !self.nodes[victim].buried
@@ -38,7 +39,7 @@ impl Oracle {
             && self.unwhole_but(victim) <= 1
     }
 
-    /// May a record of a node be damaged?
+    /// Returns true if it is safe to corrupt the node's record of `key`.
     pub fn may_corrupt(&self, victim: NodeIx, key: KeyIx) -> bool {
         self.nodes.iter().all(super::NodeFacts::is_whole)
             && self.primaries(key).contains(&victim)
@@ -49,8 +50,9 @@ impl Oracle {
             && self.copied_elsewhere(victim, key..key + 1)
     }
 
-    /// May the disk of a node be put back at all? Where one replica's word is enough, there must be room for the hints by
-    /// which a store of doubtful age keeps what it accepts. Who has left may take a write alone before it hears of that.
+    /// Returns true if it is safe to roll back the node's disk. With W = 1 there must be space for hints, in
+    /// which a possibly stale store preserves the writes that it accepts. The node must be in the ring,
+    /// because a removed member may accept a write alone before it learns of its removal.
     pub fn may_put_back(&self, victim: NodeIx) -> bool {
         (self.knobs.w > 1 || self.knobs.hint_bytes_max >= 1 << 20)
             && self.lists(victim)
@@ -58,7 +60,8 @@ impl Oracle {
             && self.may_empty(victim)
     }
 
-    /// Whether a disk that is put back to this snapshot is found out, whichever peer compares it. ADR 6 lists what is not.
+    /// Returns true if every peer would detect a rollback to this snapshot. ADR 6 lists the undetectable
+    /// cases.
     pub fn would_notice(&self, victim: NodeIx, snapshot: &MemoryStore) -> bool {
         let remembers_more = |node: NodeIx| {
             let mut entries = self.nodes[node].view.iter().flat_map(View::members);
@@ -71,13 +74,14 @@ impl Oracle {
             && (0..self.knobs.nodes).all(|node| node == victim || remembers_more(node))
     }
 
-    /// What only this node has is gone with it, and owed no more.
+    /// Forfeits the writes that only this node has.
     pub fn forfeit_what_only(&mut self, victim: NodeIx) {
         self.ledger.set_gone(victim, true);
         if let Some(serving) = self.serving.clone() {
             self.forfeit_by(victim, &serving, &self.rings_in_use());
         }
-        // It has taken the last step of a change. Others may retire the base, and let its holders go, before they miss it.
+        // The victim may already read from the next ring, which is the last step of a transition. The others
+        // may then retire the base ring and release its holders before they notice the failure.
         let reads = self.nodes[victim].transition().and_then(|known| {
             let next = &known.next()?.ring;
             (known.read()?.version() == next.version()).then(|| Placement::new(Arc::clone(next)))
@@ -93,7 +97,7 @@ impl Oracle {
             let own: Vec<KeyState> = self.held(victim, key).collect();
             let own = self.ledger.accounted(key, &own);
             let primaries = self.records_elsewhere(victim, key, self.primaries_by(serving, key));
-            // Who holds the key by no ring in use is about to erase what it has.
+            // Count only holders in a ring in use, because any other node is about to erase its copy.
             let holders = rings.iter().flat_map(|ring| self.primaries_by(ring, key));
             let mut anywhere = self.records_elsewhere(victim, key, holders.collect());
             anywhere.union(&self.hints_elsewhere(victim, key));
@@ -104,7 +108,8 @@ impl Oracle {
         }
     }
 
-    /// Only what some disk has is owed from now on, and nothing is promised to reads. What was removed for good may come back.
+    /// Forfeits all writes that no disk has, and cancels all guarantees to reads. Garbage-collected values
+    /// may now be resurrected.
     pub fn forfeit_what_no_disk_has(&mut self) {
         let nodes = 0..self.knobs.nodes;
         nodes.clone().for_each(|node| self.ledger.set_gone(node, true));
@@ -117,7 +122,8 @@ impl Oracle {
         nodes.for_each(|node| self.ledger.set_gone(node, false));
     }
 
-    /// `lost` says of a write whether it is gone from the primaries, and if so, whether from everywhere.
+    /// Forfeits the key's lost writes. `lost` returns `Some` for a write that the primaries lost, with true
+    /// if no other copy exists either.
     fn forfeit(&mut self, key: KeyIx, lost: impl Fn(&Self, u32) -> Option<bool>) {
         for number in self.ledger.keys[key].writes.clone() {
             if let Some(everywhere) = lost(self, number) {
@@ -138,7 +144,7 @@ impl Oracle {
             .count()
     }
 
-    /// The ring that serves, and those that may follow it.
+    /// Returns the serving ring and the rings that may succeed it.
     fn rings_in_use(&self) -> Vec<Placement> {
         let Some(serving) = &self.serving else {
             return Vec::new();
@@ -150,9 +156,9 @@ impl Oracle {
         rings.into_values().map(Placement::new).collect()
     }
 
-    /// Every write of these keys that is owed has a copy on another primary: by the ring that serves, and by every other
-    /// ring in use that has the victim hold it, since that may serve next. A hint is no copy: it may be about to be deleted
-    /// on the victim's word.
+    /// Returns true if every write of these keys that must survive has a copy on another primary. This must
+    /// hold for the serving ring and for every possible successor in which the victim holds the key. Hints do
+    /// not count, because they may be about to be deleted after the victim's acknowledgement.
     fn copied_elsewhere(&self, victim: NodeIx, mut keys: std::ops::Range<KeyIx>) -> bool {
         let rings = self.rings_in_use();
         keys.all(|key| {
@@ -170,14 +176,16 @@ impl Oracle {
         })
     }
 
-    /// What an old store holds does not count: it may be set aside.
+    /// Returns the dots that the records of the nodes in `among` account for. Excludes the victim, dead
+    /// members, and rolled-back stores, which may be quarantined.
     fn records_elsewhere(&self, victim: NodeIx, key: KeyIx, mut among: Vec<NodeIx>) -> Seen {
         among.retain(|node| *node != victim && !self.nodes[*node].buried && !self.nodes[*node].old);
         let states: Vec<KeyState> = among.iter().filter_map(|node| self.record(*node, key)).collect();
         self.ledger.accounted(key, &states)
     }
 
-    /// Hints for the victim do not count, see above; nor those of an old store.
+    /// Returns the dots that other nodes' hints account for. Excludes hints for the victim (see
+    /// `copied_elsewhere`) and hints in rolled-back stores.
     fn hints_elsewhere(&self, victim: NodeIx, key: KeyIx) -> Seen {
         let holders = self.others(victim).filter(|node| !self.nodes[*node].old);
         let hints = holders.flat_map(|node| self.hints(node, key));

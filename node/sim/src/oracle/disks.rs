@@ -1,4 +1,4 @@
-//! Reads what nodes have on their disks.
+//! Inspects the contents of the nodes' disks for the oracle.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::Unbounded;
@@ -57,12 +57,12 @@ impl NodeFacts {
         self.memory(kind).get(space, key).ok()?
     }
 
-    /// Whether the store of data has a named record.
+    /// Returns true if the data store has a metadata record with this name.
     pub fn has(&self, name: &[u8]) -> bool {
         named(&self.volume.data.memory(), name).is_some()
     }
 
-    /// All records of a store, as they are stored.
+    /// Returns all records of a store in their stored encoding.
     pub fn entries(&self, kind: StoreKind) -> Vec<(Bytes, Bytes)> {
         let all = ScanLimit {
             entries: usize::MAX,
@@ -84,7 +84,7 @@ impl NodeFacts {
         !self.damaged().is_empty()
     }
 
-    /// Nothing of it is suspect, or yet to be found so.
+    /// Returns true if the store is not suspect and has no undetected data loss.
     pub fn is_whole(&self) -> bool {
         !self.unwhole && !self.has(meta::SUSPECT)
     }
@@ -93,7 +93,7 @@ impl NodeFacts {
         self.view.as_ref()?.transition()
     }
 
-    /// By the base ring on its disk.
+    /// Returns true if the node is a primary for `hash` according to the base ring on its disk.
     pub fn is_primary_of(&self, hash: KeyHash) -> bool {
         let is_primary = |view: &View| {
             let ring = view.ring()?;
@@ -112,28 +112,28 @@ impl NodeFacts {
         }
         self.view = view;
         if is_another {
-            // An erasure that was decided by the ring before may still be under way.
+            // An erasure that was decided under the previous ring may still be in progress.
             let mut passing = std::mem::take(&mut self.passing);
             passing.retain(|hash, _| self.base.is_some() && !self.is_primary_of(*hash));
             self.passing = passing;
         }
     }
 
-    /// Its disk has changed behind the oracle's back.
+    /// Reloads the membership view from disk, after a change that the oracle did not observe.
     pub fn read_view(&mut self) {
         self.set_view(named(&self.volume.data.memory(), meta::VIEW).and_then(|record| view_in(&record)));
     }
 }
 
 impl Oracle {
-    /// A node's record of a key, unless it is damaged.
+    /// Returns a node's record of a key, or `None` if the record is missing or corrupt.
     pub fn record(&self, node: NodeIx, key: KeyIx) -> Option<KeyState> {
         let stored =
             self.nodes[node].stored(StoreKind::Data, Space::Data, self.keys.get(key).place.as_bytes());
         KeyState::decode(stored?).ok()
     }
 
-    /// A node's hints of a key, and whom they are for.
+    /// Returns a node's hints for a key, each with its target node.
     pub fn hints(&self, node: NodeIx, key: KeyIx) -> Vec<(NodeIx, KeyState)> {
         let hint = |(place, value): (Bytes, Bytes)| {
             let (of, owner) = self.key_at(StoreKind::Hints, &place)?;
@@ -147,7 +147,7 @@ impl Oracle {
             .collect()
     }
 
-    /// Its record and its hints of a key.
+    /// Returns a node's hints and record for a key.
     pub fn held(&self, node: NodeIx, key: KeyIx) -> impl Iterator<Item = KeyState> + use<> {
         let hints = self.hints(node, key).into_iter().map(|(_, state)| state);
         hints.chain(self.record(node, key))

@@ -1,5 +1,6 @@
-//! Knows the truth about a run. It sees every name that a coordinator gives and every batch that a store writes, keeps the
-//! [ledger](crate::ledger), and has the [invariants](crate::invariants) checked. It reads the nodes' disks, never their memory.
+//! The oracle tracks the ground truth of a run. It observes every dot that a coordinator assigns and every
+//! batch that a store writes, maintains the [ledger](crate::ledger), and triggers the [invariant
+//! checks](crate::invariants). It reads the nodes' disks, never their memory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,25 +29,25 @@ use crate::{Knobs, NodeIx};
 pub mod atlas;
 pub mod disks;
 
-/// Violations that a run reports at most.
+/// Maximum number of violations that a run reports.
 const VIOLATIONS_MAX: usize = 5;
 
-/// What the oracle knows of a node, or of a copy of one.
+/// The oracle's state for a node, or for a copy of a node.
 pub struct NodeFacts {
     pub volume: Volume,
-    /// As its disk has it.
+    /// The membership view on the node's disk.
     pub view: Option<View>,
-    /// By the base ring of that view.
+    /// The replica placement of the base ring in `view`.
     pub base: Option<Placement>,
-    /// Its disk was emptied or put back, and has not been trusted since.
+    /// The disk was wiped or rolled back, and the store has not recovered yet.
     pub unwhole: bool,
-    /// Its disk was put back, and may still be set aside with all that it holds.
+    /// The disk was rolled back, and the store may still be quarantined with all its data.
     pub old: bool,
-    /// Its disk was put back, and it has run since that time without finding out.
+    /// The time since which the node has run on a rolled-back disk without detecting the rollback.
     pub unaware_since_ms: Option<u64>,
-    /// Names that came to it for keys of which it has been no primary since, by any base ring.
+    /// Dots that the node received for keys of which it has not been a primary in any base ring since.
     pub passing: BTreeMap<KeyHash, Seen>,
-    /// Gone for good, whatever it says when it is back.
+    /// The node is permanently lost, even if its process comes back.
     pub buried: bool,
 }
 
@@ -54,25 +55,25 @@ pub struct Oracle {
     pub knobs: Knobs,
     pub keys: SimulatedKeys,
     pub ledger: WriteLedger,
-    /// The cluster's nodes, and after them whatever else runs.
+    /// The cluster's nodes, followed by copies and nodes of other clusters.
     pub nodes: Vec<NodeFacts>,
     /// Nodes of another cluster.
     pub strangers: BTreeSet<NodeIx>,
-    /// By the newest ring that any node serves by.
+    /// The replica placement of the newest base ring on any node.
     pub serving: Option<Placement>,
-    /// Of all buckets: now, and the most that they have had.
+    /// The current N of all buckets. `replicas_max` is the highest N so far.
     pub replicas: u32,
     pub replicas_max: u32,
     /// The hash of the base ring of each epoch.
     pub bases: BTreeMap<u64, u64>,
-    /// Each ring that was proposed, and upon which.
+    /// Each proposed ring, with the base ring that it was proposed on.
     pub proposals: BTreeMap<RingVersion, RingVersion>,
-    /// Writes that the dead named when all others knew them to be dead.
+    /// Dots that a dead member assigned after all other members knew that it was dead.
     pub outlawed: BTreeSet<(KeyIx, Dot)>,
-    /// The conflict rule of the bucket that began with `lww`, once an administrator has changed it. For a while nodes may
-    /// go by any rule that it has had.
+    /// The conflict rule of the `lww` bucket, once an administrator has changed it. For a while, nodes may
+    /// still apply any of its earlier rules.
     pub changed_rule: Option<Conflict>,
-    /// Until then a read may have counted a store that was put back and had reached nobody.
+    /// Until this time, a read may have counted a rolled-back store that had not reached any peer.
     pub old_reads_until_ms: u64,
     /// The plan's only fault is a [rolling outage](crate::nemesis::Fault::Rolling).
     pub one_down_at_most: bool,
@@ -137,18 +138,18 @@ impl Oracle {
         }
     }
 
-    /// The cluster's nodes that are not gone for good.
+    /// Returns the cluster's nodes that are not permanently lost.
     pub fn living(&self) -> impl Iterator<Item = NodeIx> {
         (0..self.knobs.nodes).filter(|node| !self.nodes[*node].buried)
     }
 
-    /// Whether the ring that serves lists a node.
+    /// Returns true if the node is a member of the serving ring.
     pub fn lists(&self, node: NodeIx) -> bool {
         let ring = self.serving.as_ref().map(Placement::ring);
         ring.is_some_and(|ring| members_of(ring).contains(&node))
     }
 
-    /// By the ring that serves.
+    /// Returns the key's primaries in the serving ring.
     pub fn primaries(&self, key: KeyIx) -> Vec<NodeIx> {
         let serving = self.serving.as_ref();
         serving.map_or_else(Vec::new, |serving| self.primaries_by(serving, key))
@@ -161,7 +162,7 @@ impl Oracle {
         primaries.take(self.replicas as usize).filter_map(node).collect()
     }
 
-    /// The key of a record or of a hint, and whom the hint is for.
+    /// Parses a storage key into the key's index and, for a hint, the hint's target member.
     fn key_at(&self, kind: StoreKind, place: &Bytes) -> Option<(KeyIx, Option<MemberId>)> {
         let (owner, key) = match kind {
             StoreKind::Data => (None, DataKey::parse(place.clone()).ok()?),
@@ -241,13 +242,14 @@ impl Oracle {
         }
     }
 
-    /// Whether a read that ends now may have counted a store that [may be believed](Self::may_be_believed).
+    /// Returns true if a read that ends now may have counted an [undetected rolled-back
+    /// store](Self::may_be_believed).
     pub fn believes_old_store(&self) -> bool {
         host::now_ms() < self.old_reads_until_ms
             || (0..self.nodes.len()).any(|node| self.may_be_believed(node))
     }
 
-    /// The records that a batch writes, but for those of other clusters.
+    /// Returns the records that a batch writes. Ignores nodes of other clusters.
     fn records_in(&self, node: NodeIx, kind: StoreKind, batch: &Batch) -> Vec<(KeyIx, KeyState)> {
         let changes = batch.changes().iter();
         let own = changes.filter(|change| change.space == Space::Data && !self.strangers.contains(&node));
@@ -258,9 +260,10 @@ impl Oracle {
         own.filter_map(record).collect()
     }
 
-    /// A store that was put back, and reaches nobody for three seconds, answers reads: it may be all there is (ADR 6).
+    /// Returns true if the node may be serving reads from a rolled-back store. A node that reaches no peer
+    /// for three seconds serves reads, because it may have the only copy (ADR 6).
     fn may_be_believed(&self, node: NodeIx) -> bool {
-        /// Three seconds by the fastest clock.
+        /// Three seconds on the fastest simulated clock.
         const PATIENCE_MS: u64 = 2500;
         let since_ms = self.nodes[node].unaware_since_ms;
         since_ms.is_some_and(|since_ms| host::now_ms() >= since_ms.saturating_add(PATIENCE_MS))
@@ -299,7 +302,7 @@ impl StoreObserver for RefCell<Oracle> {
 
     fn dropped(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch) {
         let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
-        // In the other mode nothing is acknowledged before it is synced.
+        // With durability `every`, unsynced writes are never acknowledged, so dropping them excuses no loss.
         if oracle.knobs.sync_interval_ms.is_some() {
             for (key, state) in oracle.records_in(node, kind, batch) {
                 oracle.ledger.dropped(key, &state, node);

@@ -1,4 +1,4 @@
-//! What an administrator or the operator does to make a cluster and keep it running, through the nodes' API.
+//! Bootstraps and maintains the cluster through the admin API, as an administrator or the operator would.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::keys::KeyInfo;
 use crate::oracle::{computer, member};
 use crate::{Knobs, NodeIx};
 
-/// A new cluster serves within so long.
+/// Time within which a new cluster must serve requests.
 const BOOTSTRAP_MS: u64 = 10_000;
 const AGAIN_MS: u64 = 50;
 const RULE_ATTEMPTS: usize = 40;
@@ -32,7 +32,7 @@ pub(super) fn admin(node: NodeIx) -> AdminClient<Channel> {
     AdminClient::new(admin_channel(node))
 }
 
-/// A connection of its own.
+/// Opens a new channel to a node's admin port.
 pub(super) fn admin_channel(node: NodeIx) -> Channel {
     let limit = Duration::from_secs(3);
     let endpoint = Endpoint::from_static("http://node:7702")
@@ -81,7 +81,8 @@ impl World {
         Ok(())
     }
 
-    /// Has `node` begin a cluster of the run's first members, as the member `as_member`.
+    /// Bootstraps a cluster with the run's initial members on `node`, which takes the identity of
+    /// `as_member`.
     pub(super) async fn found_cluster(
         &self,
         node: NodeIx,
@@ -109,7 +110,7 @@ impl World {
             .context("bootstrap")
     }
 
-    /// Tells a node that has started empty who it is, and pauses its exchanges if the run has none.
+    /// Joins a node that started with an empty disk, and pauses its anti-entropy if the run disables it.
     pub(super) async fn set_up(self: Rc<Self>, node: NodeIx) {
         let join = JoinRequest {
             cluster_id: Bytes::copy_from_slice(&CLUSTER.0),
@@ -129,7 +130,7 @@ impl World {
         }
     }
 
-    /// Asks one member after the other to give the bucket that began with `lww` this rule, until one has.
+    /// Sets the conflict rule of the `lww` bucket, trying one member after another until one accepts.
     pub(super) async fn change_rule(&self, rule: Conflict) {
         self.oracle().changed_rule = Some(rule);
         let Knobs { n, r, w, nodes, .. } = self.knobs;
@@ -146,7 +147,7 @@ impl World {
         }
     }
 
-    /// Gives the buckets of all keys their policies. False: not all of them.
+    /// Sets the policies of all buckets. Returns false if any request fails.
     pub(super) async fn set_buckets(&self, node: NodeIx, n: u32, r: u32, w: u32) -> bool {
         let buckets: BTreeMap<String, Conflict> = {
             let oracle = self.oracle();
@@ -182,7 +183,8 @@ impl World {
     }
 }
 
-/// Asks until the node has done it, or does not run: a process that is started anew has forgotten a pause.
+/// Pauses or resumes a background task. Retries until that succeeds or the node is down; a restarted node
+/// does not remember pauses.
 pub(super) async fn pause_task(node: NodeIx, task: Task, paused: bool) {
     let request = PauseTaskRequest {
         name: task.name().to_owned(),

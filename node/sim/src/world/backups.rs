@@ -1,4 +1,4 @@
-//! An administrator takes a backup with the calls that `dynamoctl` makes, and the oracle reads it.
+//! Takes a backup with the same calls as `dynamoctl`, and passes the records to the oracle for checking.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::invariants::backups;
 use crate::keys::KeyIx;
 use crate::oracle::node_of;
 
-/// Between two attempts, as in `dynamoctl`.
+/// Delay between attempts, as in `dynamoctl`.
 pub(super) const AGAIN_MS: u64 = 500;
 
 pub(super) fn channel_to(holder: &Holder) -> Channel {
@@ -31,7 +31,7 @@ fn client_of(holder: &Holder) -> BackupClient<Channel> {
 }
 
 impl World {
-    /// Who holds what, by the first member that answers.
+    /// Fetches the holders of each partition from the first member that responds.
     pub(super) async fn holders(&self) -> Option<HoldersResponse> {
         let members: Vec<_> = self.oracle().living().collect();
         for node in members {
@@ -45,7 +45,8 @@ impl World {
         None
     }
 
-    /// `pause_ms`: what the place of backups takes, between a primary's word that it has everything and the question for it.
+    /// Takes a backup. `pause_ms` simulates the latency of the backup destination, between a primary's
+    /// `Gather` response and the request for its records.
     pub(super) async fn back_up(&self, pause_ms: u64) {
         let (began_ms, owed) = (host::now_ms(), backups::owed(&self.oracle()));
         let mut next = Some(0);
@@ -63,7 +64,8 @@ impl World {
         stats.backup_ms_max = stats.backup_ms_max.max(host::now_ms() - began_ms);
     }
 
-    /// Gives the last hash of the partition, and its records unless the backup says that a member is missing there.
+    /// Backs up one partition. Returns its last hash and its records. The records are `None` if a member was
+    /// missing.
     async fn take_partition(
         &self,
         hash_first: u64,

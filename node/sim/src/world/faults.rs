@@ -1,4 +1,4 @@
-//! Faults begin, last and end.
+//! Injects faults and ends them.
 
 use std::rc::Rc;
 
@@ -19,7 +19,7 @@ use crate::nemesis::{Fault, RULES};
 use crate::oracle::{computer, member};
 
 impl World {
-    /// Returns when the fault is over.
+    /// Injects a fault, and returns when the fault has ended.
     pub(super) async fn inflict(self: &Rc<Self>, fault: Fault) {
         tracing::info!("FAULT {fault:?}");
         let either = |node| move |from, to| from == node || to == node;
@@ -145,13 +145,14 @@ impl World {
         }
     }
 
-    /// Leaves a fault out.
+    /// Records that a fault was skipped.
     pub(super) fn spare(&self) {
         tracing::info!("SPARED");
         self.oracle().stats.spared += 1;
     }
 
-    /// Ends a node's process, and keeps it from being started. False: another fault does that already.
+    /// Kills a node's process, or cuts its power, and prevents its restart. Returns false if another fault
+    /// already holds the node down.
     pub(super) fn crash(&self, node: NodeIx, power: bool) -> bool {
         if std::mem::replace(&mut self.process(node).held_down, true) {
             return false;
@@ -195,7 +196,7 @@ impl World {
         }
     }
 
-    /// Puts an obstacle into the directions between the cluster's nodes that `between` chooses.
+    /// Adds an obstacle for `ms` to each directed link between nodes for which `between` returns true.
     async fn obstruct(&self, obstacle: Obstacle, ms: u64, between: impl Fn(NodeIx, NodeIx) -> bool) {
         let nodes = 0..self.knobs.nodes;
         let all = nodes
@@ -225,14 +226,15 @@ impl World {
         self.disk(node, |disk| disk.free_bytes = None);
     }
 
-    /// A node's address leads to another one.
+    /// Points the address of `node` to the node `to` for `ms`.
     async fn redirect(&self, node: NodeIx, to: NodeIx, ms: u64) {
         net::point(&member(node), computer(to));
         self.lasts(ms).await;
         net::point(&member(node), computer(node));
     }
 
-    /// The stranger's ring has the same members at the same addresses, so it sends them what it is given.
+    /// Points a node's address to a node of another cluster. That cluster's ring has the same member ids and
+    /// addresses, so the foreign node replicates its writes to this cluster's nodes.
     async fn stranger(self: &Rc<Self>, node: NodeIx, ms: u64) {
         let Ok(stranger) = self.add_node(&format!("n{node}-of-others")) else {
             return self.spare();

@@ -1,5 +1,5 @@
-//! An administrator has other members serve, and declares those dead that are gone for good. What only these held is lost,
-//! and nothing more; should one come back after all, it has no part any more.
+//! Membership changes, and declaring permanently lost members dead. Only data that no other member has may be
+//! lost. A dead member that comes back must not participate in the cluster.
 
 use std::rc::Rc;
 
@@ -13,21 +13,21 @@ use crate::host;
 use crate::oracle::{Oracle, computer, member, members_of, node_of};
 use crate::rng::Rng;
 
-/// Q is not doubled beyond that.
+/// The limit for doubling the partition count Q.
 const PARTITIONS_MAX: u32 = 32;
-/// An administrator looks so often whether a ring that names the dead is on its way.
+/// Interval at which the administrator checks that a ring without the dead member has been proposed.
 const DECLARE_MS: u64 = 700;
 
 #[derive(Clone, Copy)]
 pub(super) enum WantedMembers {
-    /// Whom this number says, more or less like now.
+    /// A random variation of the current members, seeded by the number.
     Any(u64),
-    /// Those whose bit is set.
+    /// The members in the bit set.
     These(u32),
 }
 
 impl World {
-    /// Asks the node to have another ring follow, and if it may not, the others one after the other.
+    /// Proposes a new ring at the node `first`. If that fails, tries the other nodes in turn.
     pub(super) async fn commit(&self, first: NodeIx, wanted: WantedMembers) {
         let count = self.knobs.nodes;
         for node in (first..first + count).map(|node| node % count) {
@@ -55,7 +55,7 @@ impl World {
         self.mark_dead(node);
         let back = async {
             self.lasts(back_ms).await;
-            // After the time of faults the others have to do without it.
+            // After the fault phase, keep the node down until the others have removed it from the ring.
             while self.phase.get() != super::RunPhase::Safety && self.oracle().lists(node) {
                 host::sleep(DECLARE_MS).await;
             }
@@ -64,7 +64,7 @@ impl World {
         futures::join!(back, self.declare(node, random));
     }
 
-    /// It counts as dead until it has given up its store.
+    /// Marks the node as dead until it has discarded its store.
     pub(super) fn mark_dead(self: &Rc<Self>, node: NodeIx) {
         self.oracle().ledger.set_gone(node, true);
         self.oracle().nodes[node].buried = true;
@@ -81,7 +81,7 @@ impl World {
         });
     }
 
-    /// Asks for a ring without the member, until one serves.
+    /// Keeps proposing a ring without the dead member until such a ring serves.
     async fn declare(&self, dead: NodeIx, random: u64) {
         while self.oracle().lists(dead) && self.oracle().nodes[dead].buried {
             let proposed = {
@@ -92,7 +92,7 @@ impl World {
                 next.any(|next| next.dead.iter().any(|one| one.as_str() == member(dead)))
             };
             if !proposed {
-                // Each time somebody else, and others: not every wish makes a ring.
+                // Vary the node and the target on each attempt, because not every target is a valid ring.
                 let random = random.wrapping_add(host::now_ms());
                 self.commit(random as NodeIx % self.knobs.nodes, WantedMembers::Any(random))
                     .await;
@@ -102,7 +102,7 @@ impl World {
     }
 }
 
-/// What to ask of a node, by the rings that it knows.
+/// Builds a commit request from the rings that `node` knows.
 fn request(oracle: &Oracle, node: NodeIx, wanted: WantedMembers) -> Option<CommitRequest> {
     let transition = oracle.nodes[node]
         .transition()
@@ -137,7 +137,8 @@ fn listed(oracle: &Oracle, node: NodeIx) -> TargetMember {
     }
 }
 
-/// One more, one less, one in another's place, any others, other weights, twice as many partitions, or the same.
+/// Returns a random target: add, remove or replace a member, choose arbitrary members, change a weight,
+/// double the partitions, or change nothing.
 fn any_target(oracle: &Oracle, base: &Ring, rng: &mut Rng) -> RingTarget {
     let (now, factor) = (members_of(base), oracle.knobs.n as usize);
     let (mut nodes, mut outside): (Vec<NodeIx>, Vec<NodeIx>) =

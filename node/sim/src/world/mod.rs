@@ -1,10 +1,10 @@
-//! One run: its phases, and the processes of its nodes.
+//! Drives one run through its phases, and manages the node processes.
 //!
 //! ```text
-//!   safety      faults of the plan, clients at work
-//!   liveness    the rest heals, a minority stays broken; whoever asks the others must be answered
-//!   quiet       all heal, clients stop: hints drain, replicas become equal, within a bounded time
-//!   end         every acknowledged write is there
+//!   safety      clients run while the plan's faults are injected
+//!   liveness    all but a minority of nodes recover; requests to the recovered nodes must succeed
+//!   quiet       all nodes recover and clients stop; hints drain and replicas converge in bounded time
+//!   end         every acknowledged write must be present
 //! ```
 
 use std::cell::{Cell, RefCell, RefMut};
@@ -47,37 +47,39 @@ mod status;
 mod volumes;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// What a timer of a node sends leaves so much later at most.
+/// Interval between sweeps, and thus the maximum delay of a message that a node's timer triggers.
 pub const SWEEP_MS: u64 = 10;
-/// Nodes connect anew and learn what is broken; then operations must succeed.
+/// Time for nodes to reconnect and detect failures before operations must succeed.
 const LIVENESS_GRACE_MS: u64 = 1500;
-/// Between two snapshots of the volumes.
+/// Interval between volume snapshots.
 const SNAPSHOT_MS: u64 = 1000;
-/// I12: tasks and connections that a node may have for each other node and client, whatever fails.
+/// I12: the maximum number of tasks and connections of a node, per node and client in the run, under any
+/// fault.
 const TASKS_EACH_MAX: usize = 60;
 const CONNECTIONS_EACH_MAX: usize = 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RunPhase {
     Safety,
-    /// Between the two, and where the cluster has too little left to promise answers.
+    /// The period between the safety and liveness phases. It also replaces the liveness phase if the cluster
+    /// is too degraded to guarantee responses.
     Settling,
     Liveness,
     Quiet,
 }
 
-/// What the world knows of a node's process.
+/// The state of a node's process.
 #[derive(Default)]
 struct NodeProcess {
-    /// A fault keeps it from being started.
+    /// A fault prevents the process from being restarted.
     held_down: bool,
-    /// It has run without a pause since then. None: it is down, or stops.
+    /// The time since which the process has run without a pause. `None` if it is down or stopping.
     steady_since_ms: Option<u64>,
-    /// It was started as the release before.
+    /// The process runs the previous release.
     is_older: bool,
     stop: Rc<Notify>,
     runtime: Option<tokio::runtime::Handle>,
-    /// When each was taken.
+    /// Volume snapshots, each with the time when it was taken.
     snapshots: Vec<(u64, [MemoryStore; 2])>,
 }
 
@@ -90,9 +92,10 @@ pub struct World {
     pub put_ms: RefCell<Vec<u64>>,
     oracle: Rc<RefCell<Oracle>>,
     processes: RefCell<Vec<NodeProcess>>,
-    /// Cancelled to end the faults that were begun before.
+    /// Cancelled to end all active faults.
     healed: RefCell<CancellationToken>,
-    /// A wall clock was moved, or a disk put back. With both, deleted keys may come back (ADR 6).
+    /// A wall clock was stepped. Never combined with `disk_put_back` (a disk rollback), because both together
+    /// can resurrect deleted keys (ADR 6).
     clock_stepped: Cell<bool>,
     disk_put_back: Cell<bool>,
     restores: RefCell<restores::Restores>,
@@ -100,7 +103,7 @@ pub struct World {
     quiet_after_ms: Cell<u64>,
 }
 
-/// Runs a seed's knobs with a plan, to the end or to the first violation.
+/// Runs a simulation until it ends or an invariant is violated.
 pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
     let world = Rc::new(World {
         oracle: Rc::new(RefCell::new(Oracle::new(knobs.clone()))),
@@ -141,7 +144,7 @@ impl World {
         self.oracle.borrow_mut()
     }
 
-    /// Whether a node's process has run since then, and has neither stood still nor been asked to stop.
+    /// Returns true if the node's process has run since `since_ms` without being paused or asked to stop.
     pub fn has_run_since(&self, node: NodeIx, since_ms: u64) -> bool {
         let steady_ms = self.process(node).steady_since_ms;
         host::runs(computer(node)) && steady_ms.is_some_and(|steady_ms| steady_ms < since_ms)
@@ -202,7 +205,7 @@ impl World {
         spawn_local(Rc::clone(self).set_up(node));
     }
 
-    /// Makes the cluster, and waits until it serves.
+    /// Bootstraps the cluster and waits until it serves requests.
     async fn begin(self: &Rc<Self>) -> anyhow::Result<()> {
         for node in 0..self.knobs.nodes {
             self.add_node(&member(node))?;
@@ -213,7 +216,8 @@ impl World {
         Ok(())
     }
 
-    /// Starts nodes that have ended, as Kubernetes does, keeps counts and snapshots, and returns at the first violation.
+    /// Restarts nodes that have exited, as Kubernetes does, and samples statistics and volume snapshots.
+    /// Returns at the first violation.
     async fn watch(self: &Rc<Self>) {
         for tick in 0.. {
             let stats = self.oracle().stats;
@@ -237,8 +241,8 @@ impl World {
         }
     }
 
-    /// I12: what a node keeps for others and in memory stays within bounds. Paper: §6.5; hints that piled up have brought
-    /// down others' clusters.
+    /// I12: a node's tasks, connections and hints stay bounded. Paper: §6.5; accumulated hints have brought
+    /// down clusters of other systems.
     fn check_bounds(&self, node: NodeIx) {
         let others = self.knobs.nodes + self.knobs.clients + self.knobs.other_clients;
         let tasks = self
@@ -254,7 +258,8 @@ impl World {
                 net::connections(computer(node)),
                 others * CONNECTIONS_EACH_MAX,
             ),
-            // The budget is asked with the size of a write's values, not of all that is stored with them.
+            // Allow for overhead: the hint budget is checked against the size of a write's values, without
+            // their metadata.
             (
                 "bytes of hints",
                 hints.bytes as usize,
@@ -300,7 +305,7 @@ impl World {
             if self.all_are_whole() {
                 self.phase.set(RunPhase::Liveness);
             }
-            // An operation that is not served shows only when its time is over.
+            // An unserved operation is detected only when its time limit expires.
             host::sleep(self.knobs.liveness_ms).await;
         }
         self.heal(RunPhase::Quiet).await;
@@ -325,7 +330,7 @@ impl World {
         host::sleep(1).await;
     }
 
-    /// Waits while a fault lasts.
+    /// Waits for `ms`, or until all faults are healed.
     async fn lasts(&self, ms: u64) {
         let healed = self.healed.borrow().clone();
         if ms > Duration::from_hours(1).as_millis() as u64 {
@@ -335,21 +340,22 @@ impl World {
         }
     }
 
-    /// Nobody is dead, and no store lacks anything.
+    /// Returns true if no member is dead and no store is missing data.
     fn all_are_whole(&self) -> bool {
         let oracle = self.oracle();
         let mut nodes = oracle.nodes[..self.knobs.nodes].iter();
         nodes.all(|node| node.is_whole() && !node.buried && !node.has_damage())
     }
 
-    /// A minority that the others can do without stays broken: without power, or cut off in one direction.
+    /// Breaks a minority that the quorums can tolerate, by a power loss or a one-way partition.
     fn break_minority(self: &Rc<Self>) {
         let knobs = &self.knobs;
         let mut most = (knobs.n - knobs.w).min(knobs.n - knobs.r).min(knobs.w - 1);
         if knobs.read_repair == ReadRepair::Blocking {
             most = most.min(knobs.r - 1);
         }
-        // While a ring changes, a node may stand for two replicas of a key, and all others wait for its steps.
+        // During a ring transition, one node may count for two replicas of a key, and all others wait for its
+        // progress.
         let changing = self
             .oracle()
             .nodes

@@ -1,4 +1,5 @@
-//! The end of a run: hints drain, stores become whole, replicas become equal, within a bounded time.
+//! The quiet phase at the end of a run. Within a bounded time, hints must drain, stores must recover and
+//! replicas must converge.
 
 use dynamo_core::admission::Task;
 use dynamo_core::types::PartitionId;
@@ -24,7 +25,7 @@ impl World {
         if !self.knobs.anti_entropy {
             join_all(nodes.clone().map(|node| pause_task(node, Task::Exchange, false))).await;
         }
-        // What clients have given up may still be on its way.
+        // Requests that clients abandoned may still be in flight.
         host::sleep(self.knobs.call_timeout_ms).await;
         loop {
             let down = nodes
@@ -54,7 +55,7 @@ impl World {
         }
     }
 
-    /// A node finds a damaged record only when it reads it.
+    /// Reads every corrupt record, because a node detects corruption only on a read.
     async fn read_damaged(&self) {
         for node in 0..self.knobs.nodes {
             let damaged = self.oracle().nodes[node].damaged();
@@ -72,7 +73,8 @@ impl World {
         }
     }
 
-    /// A person looks whether members say that they wait for each other, and tells them to go on.
+    /// Acts as an administrator who accepts the data loss when members report that their recoveries are
+    /// waiting for each other.
     async fn accept_losses(&self) {
         for node in 0..self.knobs.nodes {
             if !self.oracle().nodes[node].has(meta::SUSPECT) {

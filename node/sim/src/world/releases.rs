@@ -1,5 +1,5 @@
-//! Two releases side by side. The older one is today's code that reads one generation of formats less: so this shows who
-//! is let in, and not what older code does.
+//! Mixed-version clusters. The previous release is emulated by the current code limited to the previous
+//! format generation, so this tests version admission and not the behaviour of older code.
 
 use std::rc::Rc;
 
@@ -10,24 +10,24 @@ use super::World;
 use super::admin::admin;
 use crate::{NodeIx, host};
 
-/// A process that must not start has ended by then.
+/// Time within which a process that must not start has exited.
 const REFUSED_WITHIN_MS: u64 = 200;
 
 impl World {
-    /// The node is restarted with the release before, and after that time with this one again.
+    /// Restarts the node with the previous release, and after `ms` with the current release again.
     pub(super) async fn go_back(self: &Rc<Self>, node: NodeIx, ms: u64) {
         self.volume(node).installs(FORMATS - 1);
         self.stop(node, 0).await;
         self.lasts(ms).await;
         self.volume(node).installs(FORMATS);
-        // Another fault may have kept it from being stopped, or may keep it now.
+        // Retry, because another fault may prevent the restart.
         while self.process(node).is_older {
             self.stop(node, 0).await;
             host::sleep(REFUSED_WITHIN_MS).await;
         }
     }
 
-    /// I23, first half: an upgrade is not finished while a member runs the release before.
+    /// I23, first part: an upgrade cannot be finished while a member runs the previous release.
     pub(super) async fn finish_upgrade(&self, node: NodeIx) {
         if self.process(node).is_older {
             return self.spare();
@@ -49,7 +49,8 @@ impl World {
         }
     }
 
-    /// I23, second half: afterwards that release neither starts on a member's disk, nor hears anything of the cluster.
+    /// I23, second part: after the upgrade is finished, the previous release can neither start on a member's
+    /// disk nor receive the cluster's state.
     pub(super) fn check_release(&self, node: NodeIx) {
         let is_older = self.process(node).is_older;
         if !is_older || !self.has_run_since(node, host::now_ms().saturating_sub(REFUSED_WITHIN_MS)) {

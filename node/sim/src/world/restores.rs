@@ -1,7 +1,6 @@
-//! An administrator restores backups of another cluster into this one, with the code that `dynamoctl` uses. Whenever that
-//! fails, the administrator runs it again.
+//! Restores backups of another cluster with the same code as `dynamoctl`, and retries after each failure.
 //!
-//! The backups fill a bucket of their own, of which the oracle knows nothing. So I22 is checked here.
+//! The backups fill a separate bucket that the oracle does not track, so this module checks I22 itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,23 +23,23 @@ use super::backups::{AGAIN_MS, channel_to};
 use crate::host;
 
 const BUCKET: &str = "restored";
-/// Backup `n` has so many keys from the key `n` on, each with the value `n`.
+/// Number of keys per backup. Backup `n` has consecutive keys starting at `n`, each with the value `n`.
 const KEYS: u8 = 12;
-/// What a client puts into some of these keys meanwhile.
+/// The value that a client writes to some of those keys during the restore.
 const OF_A_CLIENT: u8 = 0;
 
-/// What the administrator has done so far.
+/// The state of the run's restores.
 #[derive(Default)]
 pub(super) struct Restores {
-    /// The cluster is to begin with a restore, and no client may write before that has begun.
+    /// The run starts with a restore, and clients must not write until it has begun.
     pub(super) awaited: bool,
-    /// Interrupts the command that runs.
+    /// Interrupts the running restore command.
     interrupt: CancellationToken,
-    /// The last command has not ended.
+    /// The latest restore command is still running.
     pub(super) running: bool,
-    /// What the last command has said that the cluster holds; 0: no backup.
+    /// The backup that the latest command reported as restored. 0 means no backup.
     restored: Option<u8>,
-    /// The keys of the client's puts, and of those that were acknowledged.
+    /// The keys that the client tried to write. `acked` has those whose put was acknowledged.
     tried: BTreeSet<u8>,
     acked: BTreeSet<u8>,
 }
@@ -66,7 +65,8 @@ impl Members for SimulatedMembers {
 }
 
 impl World {
-    /// Restores a backup in place of the one that is under way; number 0 gives that up. Each key takes `pause_ms`.
+    /// Restores a backup, replacing any restore in progress. Backup 0 only cancels that restore. Each key
+    /// takes `pause_ms`.
     pub(super) async fn restore(&self, backup: u8, pause_ms: u64) {
         let interrupt = CancellationToken::new();
         std::mem::replace(&mut self.restores.borrow_mut().interrupt, interrupt.clone()).cancel();
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Gives the backup that the cluster holds then.
+    /// Runs one attempt of the restore command. Returns the number of the backup that the cluster then holds.
     async fn run_command(&self, backup: u8, pause_ms: u64) -> anyhow::Result<u8> {
         let layout = self.holders().await;
         let restorer = Restorer {
@@ -101,7 +101,7 @@ impl World {
             .as_ref()
             .filter(|told| told.stage() == Stage::Over && told.restore_id != id)
         {
-            // It is too late for another backup, or none.
+            // The earlier restore is past the point where it can be replaced or cancelled, so finish it.
             let id = over.restore_id;
             restorer.end(id, Begun::AtItsEnd).await?;
             return Ok(id as u8);
@@ -140,8 +140,8 @@ impl World {
         }
     }
 
-    /// I22: after a restore the cluster has all of that backup, nothing of one that was given up, and what clients have
-    /// written meanwhile. With two lost disks the last may be gone.
+    /// I22: after a restore, the cluster has the entire backup, nothing from a cancelled restore, and all
+    /// concurrent client writes. The client writes may be lost if two disks were lost.
     pub(super) async fn check_restored(&self) {
         let Some(backup) = self.restores.borrow().restored else {
             return;
@@ -169,7 +169,7 @@ impl World {
     }
 }
 
-/// As a member of the other cluster has written it.
+/// Returns a backup record as a member of the other cluster would have written it.
 fn record(backup: u8, key: u8) -> anyhow::Result<Record> {
     let actor = Actor {
         incarnation: backup.into(),

@@ -1,4 +1,4 @@
-//! A person reads what the cluster says of itself, and tries whether that is true.
+//! Checks the status that the cluster reports against actual reads and writes.
 
 use bytes::Bytes;
 use dynamo_proto::admin::StatusRequest;
@@ -12,12 +12,13 @@ use super::World;
 use super::admin::admin;
 use crate::NodeIx;
 
-/// Keys that are tried: enough for one in each partition, mostly.
+/// Number of probe keys, usually enough to cover every partition.
 const KEYS: u8 = 32;
 const BUCKET: &str = "tried";
 
 impl World {
-    /// I20: a node says that all keys can be read, or written, if and only if they can. Plans ask while nothing changes.
+    /// I20: a node reports that all keys are readable, or writable, if and only if they are. Plans must run
+    /// this check while the cluster is stable.
     pub(super) async fn check_status(&self, node: NodeIx) {
         let status = admin(node).status(StatusRequest {}).await;
         let Some(said) = status.ok().and_then(|status| status.into_inner().availability) else {
@@ -47,14 +48,14 @@ impl World {
         }
     }
 
-    /// Deleted keys that the nodes have counted as come back.
+    /// Adds the node's count of resurrected keys to the statistics.
     pub(super) async fn count_returned_keys(&self, node: NodeIx) {
         let status = admin(node).status(StatusRequest {}).await;
         let data = status.ok().and_then(|status| status.into_inner().data);
         self.oracle().stats.returned_keys += data.unwrap_or_default().returned_keys;
     }
 
-    /// What a get shows; `None` if it fails.
+    /// Returns a key's values, or `None` if the get fails.
     pub(super) async fn values_of(&self, node: NodeIx, bucket: &str, key: Bytes) -> Option<Vec<Bytes>> {
         let get = GetRequest {
             bucket: bucket.to_owned(),

@@ -1,5 +1,5 @@
-//! What people and disks do to volumes: they are damaged, emptied, put back and copied. The [atlas](crate::oracle::atlas)
-//! is asked first.
+//! Volume faults: corruption, wiping, rollback and copying. The [atlas](crate::oracle::atlas) decides whether
+//! a fault is safe to inject.
 
 use std::rc::Rc;
 
@@ -41,7 +41,8 @@ impl World {
         }
     }
 
-    /// `anyway`: what only this disk has is lost with it.
+    /// Wipes a node's disk. If `anyway` is true, skips the safety check and forfeits the writes that only
+    /// this disk has.
     pub(super) async fn empty(self: &Rc<Self>, node: NodeIx, anyway: bool, ms: u64) {
         let may = anyway || self.oracle().may_empty(node);
         if !may || !self.crash(node, true) {
@@ -68,14 +69,14 @@ impl World {
         self.restart_after(node, ms).await;
     }
 
-    /// The first node's disk goes back the furthest.
+    /// Rolls back all disks to times `apart_ms` apart. The first node's disk is rolled back the furthest.
     pub(super) async fn put_all_back(self: &Rc<Self>, apart_ms: u64, ms: u64) {
         let nodes = 0..self.knobs.nodes;
         for node in nodes.clone() {
             self.crash(node, true);
             let snapshot = self.snapshot(node, apart_ms * (nodes.end - node) as u64, |_| true);
             self.replace_disk(node, snapshot.as_ref());
-            // Nobody may remember more of it.
+            // The rollback may be undetectable, because no peer may remember a later state of this node.
             let facts = &mut self.oracle().nodes[node];
             (facts.unwhole, facts.unaware_since_ms) = (false, None);
         }
@@ -112,7 +113,7 @@ impl World {
         }
     }
 
-    /// The newest one that is so old at least, and fits.
+    /// Returns the node's newest snapshot that is at least `back_ms` old and satisfies `fits`.
     fn snapshot(
         &self,
         node: NodeIx,
@@ -130,11 +131,11 @@ impl World {
         Some(snapshot.clone())
     }
 
-    /// With a snapshot, or with an empty disk.
+    /// Replaces a node's disk with a snapshot, or with an empty disk if there is none.
     fn replace_disk(&self, node: NodeIx, snapshot: Option<&VolumeSnapshot>) {
         self.volume(node)
             .restore(snapshot.unwrap_or(&VolumeSnapshot::default()));
-        // Those of the life that has ended would take the node back once more.
+        // Snapshots of the previous incarnation would roll the node back a second time.
         self.process(node).snapshots.clear();
         self.disk_put_back.update(|before| before || snapshot.is_some());
         let mut oracle = self.oracle();
@@ -142,7 +143,7 @@ impl World {
         let facts = &mut oracle.nodes[node];
         facts.read_view();
         (facts.unwhole, facts.old) = (true, snapshot.is_some());
-        // Its next start sets the time.
+        // The node's next start replaces this placeholder with the actual time.
         facts.unaware_since_ms = snapshot.map(|_| u64::MAX);
     }
 }

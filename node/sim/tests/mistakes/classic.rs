@@ -1,4 +1,4 @@
-//! Plans for mistakes that stores of this kind are known for.
+//! Fault plans that detect well-known bugs of Dynamo-style stores.
 
 use dynamo_sim::knobs::Mix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
@@ -8,7 +8,7 @@ use crate::support::{
     ANNOUNCED_MS, all_gossip, cluster, deleting, job, one_answer, strict, three_quick, walking,
 };
 
-/// In that cluster: all holders change.
+/// A membership change that replaces all three members of the `walking` cluster.
 const OTHERS: Fault = Fault::Members(0, 0b11_1000);
 
 pub(crate) fn crashes(seed: u64) -> Job {
@@ -79,7 +79,7 @@ pub(crate) fn retries(seed: u64) -> Job {
     )
 }
 
-/// Names leave their coordinator, whose power fails before it has them itself.
+/// A coordinator sends new dots to replicas, then loses power before it has synced them itself.
 pub(crate) fn names_lost(seed: u64) -> Job {
     let plan: FaultPlan = (0..6)
         .map(|round| (500 + 600 * round, Fault::Power(round as usize % 3, 100)))
@@ -102,7 +102,8 @@ pub(crate) fn names_lost(seed: u64) -> Job {
     )
 }
 
-/// n3 stands in for n0, in its zone, and is away until all others could have reaped what its hints hold.
+/// n3 is the fallback for n0 in its zone, and stays down until the others could have garbage collected the
+/// keys in its hints.
 pub(crate) fn hint_holder_away(seed: u64) -> Job {
     let knobs = deleting(seed, 17_000);
     job(
@@ -143,7 +144,7 @@ pub(crate) fn addresses(seed: u64) -> Job {
     )
 }
 
-/// It has greeted its peers, and does not hear their answer about the ring.
+/// A dead member returns and completes the handshake with its peers, but does not receive their current ring.
 pub(crate) fn dead_comes_back(seed: u64) -> Job {
     let mix = Mix {
         blind: 1,
@@ -171,7 +172,7 @@ pub(crate) fn dead_comes_back(seed: u64) -> Job {
     )
 }
 
-/// What was begun for the base ring alone arrives where it has been pulled already.
+/// Writes addressed only to the base ring arrive after the new holders have already pulled the data.
 pub(crate) fn slow_writes(seed: u64) -> Job {
     job(
         &Knobs {
@@ -185,12 +186,12 @@ pub(crate) fn slow_writes(seed: u64) -> Job {
     )
 }
 
-/// Somebody has not heard of the next ring and goes on writing to the base alone.
+/// One member has not learned of the next ring and keeps writing only to the base ring.
 pub(crate) fn one_hears_late(seed: u64) -> Job {
     job(&walking(seed), &[(950, Fault::Deafen(1, 1200)), (1000, OTHERS)])
 }
 
-/// Somebody does not hear that all have pulled, and goes on reading from the base.
+/// One member does not learn that all members have pulled their data, and keeps reading from the base ring.
 pub(crate) fn deaf_in_the_middle(seed: u64) -> Job {
     job(
         &walking(seed),
@@ -198,7 +199,8 @@ pub(crate) fn deaf_in_the_middle(seed: u64) -> Job {
     )
 }
 
-/// The same one is asked for another ring, while others read from the one that it supersedes.
+/// The lagging member of `deaf_in_the_middle` proposes another ring while others already read from the ring
+/// that it supersedes.
 pub(crate) fn change_of_mind(seed: u64) -> Job {
     let mut job = deaf_in_the_middle(seed);
     job.plan.push((1350 + 100 * (seed % 4), Fault::Members(1, 0b111)));
@@ -233,7 +235,7 @@ pub(crate) fn emptied_source(seed: u64) -> Job {
     )
 }
 
-/// n0 acknowledges a write and loses its disk, while the write has reached neither of the others' stores.
+/// n0 acknowledges a write and loses its disk before either of the other nodes has stored the write.
 pub(crate) fn write_under_way(seed: u64) -> Job {
     let mix = Mix {
         blind: 1,
@@ -256,8 +258,8 @@ pub(crate) fn write_under_way(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// n0 reads from the next ring, does not hear that the base is retired, and is asked for another ring. n2 is the last to take
-/// that step, since it hears late that the slow n3 has its data.
+/// n0 reads from the next ring, does not learn that the base ring is retired, and is asked to propose another
+/// ring. n2 is the last to read from the next ring, because it learns late that the slow n3 has its data.
 pub(crate) fn asked_while_it_reads(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 4,
@@ -278,8 +280,8 @@ pub(crate) fn asked_while_it_reads(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// n0 is put back to before a ring was proposed, when n3 has pulled all for that ring. It greets its peers, and does not hear
-/// their answer about the ring.
+/// After n3 has pulled all data for a proposed ring, n0 is rolled back to before the proposal. n0 completes
+/// the handshake with its peers, but does not receive their current ring.
 pub(crate) fn ring_forgotten(seed: u64) -> Job {
     let at_ms = ANNOUNCED_MS;
     let knobs = Knobs {
@@ -301,7 +303,8 @@ pub(crate) fn ring_forgotten(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// n1 is put back. n0 hears of its new life, and passes only that on to the emptied n2, which is then the only one that n1 reaches.
+/// n1 is rolled back. n0 learns of n1's new incarnation and passes only that incarnation to the wiped n2,
+/// which is then the only peer that n1 can reach.
 pub(crate) fn put_back_beside_emptied(seed: u64) -> Job {
     let at_ms = ANNOUNCED_MS;
     let plan = [

@@ -1,4 +1,4 @@
-//! Plans for bugs that seeds once found.
+//! Fault plans that reproduce bugs found by random seeds.
 
 use dynamo_sim::knobs::Mix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
@@ -26,7 +26,7 @@ pub(crate) fn emptied_and_stopped(seed: u64) -> Job {
     )
 }
 
-/// It takes writes alone before anybody can tell it that it is old.
+/// A rolled-back node accepts writes alone before any peer can detect the rollback.
 pub(crate) fn put_back_alone(seed: u64) -> Job {
     let knobs = Knobs {
         r: 1,
@@ -47,7 +47,7 @@ pub(crate) fn put_back_alone(seed: u64) -> Job {
     )
 }
 
-/// It is started twice before anybody can tell it that it is old.
+/// A rolled-back node starts twice before any peer can detect the rollback.
 pub(crate) fn put_back_and_restarted(seed: u64) -> Job {
     let mut plan = vec![
         (14_000, Fault::OldDisk(1, 9000, 100)),
@@ -103,7 +103,8 @@ pub(crate) fn damaged(seed: u64) -> Job {
     )
 }
 
-/// n3 dies with hints for n0, comes back when what they hold has been deleted and reaped, and is made a member again.
+/// n3 dies with hints for n0, returns after the hinted values have been deleted and garbage collected, and
+/// rejoins the ring.
 pub(crate) fn dead_joins_again(seed: u64) -> Job {
     let knobs = deleting(seed, 20_000);
     job(
@@ -116,7 +117,7 @@ pub(crate) fn dead_joins_again(seed: u64) -> Job {
     )
 }
 
-/// Two are emptied, and hear of each other before they hear from those who remember them.
+/// Two wiped nodes contact each other before they reach a peer that remembers their earlier incarnations.
 pub(crate) fn two_emptied(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 3 + seed as usize % 2,
@@ -144,7 +145,8 @@ pub(crate) fn emptied_meets_put_back(seed: u64) -> Job {
     )
 }
 
-/// Its peers hear of two new lives before it can ask them what they remember of the one that it has lost.
+/// The peers of a rolled-back node learn of two new incarnations before the node can query what they remember
+/// of the lost incarnation.
 pub(crate) fn put_back_and_heard_twice(seed: u64) -> Job {
     let at_ms = ANNOUNCED_MS;
     let mut plan = vec![
@@ -171,7 +173,7 @@ pub(crate) fn leaves_and_returns(seed: u64) -> Job {
     )
 }
 
-/// A coordinator hears of a later write between two attempts at its own.
+/// A coordinator receives a later write between two attempts of its own write.
 pub(crate) fn last_write_is_retried(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 3,
@@ -215,7 +217,7 @@ fn one_copy(seed: u64) -> Knobs {
     }
 }
 
-/// The new holder of its partitions has some of them when n1 dies, and the next ring does not list that one.
+/// n1 dies after a new holder has pulled some of its partitions, and the next ring omits that new holder.
 pub(crate) fn dies_in_a_change(seed: u64) -> Job {
     let at_ms = 2300 + 100 * (seed % 8);
     let plan = [
@@ -226,7 +228,7 @@ pub(crate) fn dies_in_a_change(seed: u64) -> Job {
     job(&one_copy(seed), &plan)
 }
 
-/// n4 leaves, and n1, which gets a part of its data, dies when all others read from the next ring.
+/// n4 leaves. n1, which takes over some of its data, dies when all other members read from the next ring.
 pub(crate) fn successor_dies(seed: u64) -> Job {
     let at_ms = 2400 + 40 * (seed % 16);
     let plan = [

@@ -1,7 +1,8 @@
-//! The mutation check: each mistake that `.ci/mistakes.patch` puts into the node is noticed. `.ci/mistakes` runs it.
+//! Mutation tests, run by `.ci/mistakes`. The simulator must detect every bug that `.ci/mistakes.patch`
+//! injects into the node.
 //!
-//! The number beside a mistake is the seed that noticed it last. A seed is the same run only on the same code, so the next
-//! ones are tried after it.
+//! The number after each mutant is the seed that last detected it. A seed reproduces a run only on identical
+//! code, so the following seeds are tried too.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 #[allow(dead_code, reason = "shared with the other runs")]
@@ -19,7 +20,7 @@ use support::program;
 
 const SEEDS_MAX: u64 = 12;
 
-/// What is wrong with a run: an invariant, or what scripted runs ask for beside them.
+/// Returns a run's failures: violated invariants, and the additional conditions that scripted runs check.
 fn findings(report: &Report) -> Vec<&str> {
     let broken = report.violations.iter().map(|one| one.invariant.as_str());
     let stats = report.stats;

@@ -1,4 +1,5 @@
-//! Copies of members' disks that are started beside the cluster, before it or after it: they harm nothing.
+//! Nodes that run on copies of members' disks do not harm the cluster, whether they start before or after the
+//! originals.
 
 use dynamo_history::explored;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
@@ -10,7 +11,7 @@ const ALL: u32 = 0b1_1111;
 /// Longer than any run.
 const FOR_EVER: u64 = 1_000_000;
 
-/// No store was set aside or emptied: each node went on with what it had.
+/// Asserts that no store was quarantined or had to recover.
 fn unharmed(report: &Report) {
     let stats = &report.stats;
     assert_eq!((stats.recovered, stats.set_aside), (0, 0), "{stats:?}");
@@ -31,7 +32,7 @@ fn copies_beside_a_running_cluster_wait() {
     }
 }
 
-/// All nodes are restarted, one after the other and all at once, while the copies run.
+/// Restarts all nodes, first one by one and then all at once, while the copies run.
 #[test]
 fn copies_that_wait_stay_copies_whoever_is_down() {
     for seed in 1..=explored(5, 1) {
@@ -39,14 +40,14 @@ fn copies_that_wait_stay_copies_whoever_is_down() {
         plan.extend((0..5).map(|node| (3000 + 700 * node as u64, Fault::Stop(node, 400))));
         plan.push((8300, Fault::PowerAll(800)));
         let report = holds(&cluster(seed), &plan);
-        // What was not synced is gone with the power, and nothing else.
+        // The power failure loses only unsynced writes, so no store needs recovery.
         assert_eq!(report.stats.recovered, 0, "{:?}", report.stats);
         assert_eq!(report.stats.copies_wait, 5);
     }
 }
 
-/// The whole cluster is down when its copies start: they find each other, and take it that all have moved.
-/// Then the originals are back, and whoever of them goes down later is not replaced by a copy.
+/// The copies start while the whole cluster is down, find each other, and assume that all members have moved.
+/// The originals then return, and an original that fails later is not replaced by its copy.
 #[test]
 fn copies_that_were_there_first_do_not_reach_into_the_cluster() {
     for seed in 1..=explored(5, 1) {
@@ -61,8 +62,8 @@ fn copies_that_were_there_first_do_not_reach_into_the_cluster() {
     }
 }
 
-/// A member's copy starts while the member is down: it looks as if that had moved. When the original is back
-/// it waits, and goes on once the copy is taken away; the others have everything.
+/// A member's copy starts while the member is down, so the member appears to have moved. The original waits
+/// when it returns, and resumes once the copy is gone. The other members have all the data.
 #[test]
 fn a_copy_that_takes_the_place_of_one_member_costs_no_data() {
     for seed in 1..=explored(5, 1) {

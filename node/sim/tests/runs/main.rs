@@ -1,5 +1,5 @@
-//! Runs of the simulator: fixed seeds, and scripted plans of faults. Every run ends with all invariants checked: nothing
-//! acknowledged is lost, all replicas are equal, and no hint is left.
+//! Simulator runs with fixed seeds and scripted fault plans. Every run checks all invariants: no acknowledged
+//! write is lost, all replicas converge, and no hint remains.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod plans;

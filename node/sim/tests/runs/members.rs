@@ -1,5 +1,5 @@
-//! Scripted runs in which members join, leave and are declared dead while others fail: scenarios 18 to 21 and
-//! guarantees 14 and 15 of `scenarios.rs`, and D64 (a dead member is replaced).
+//! Scripted runs in which members join, leave, and are declared dead and replaced while other members fail.
+//! Covers scenarios 18 to 21 and guarantees 14 and 15 of `scenarios.rs`.
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::{explored, is_whole};
@@ -13,7 +13,8 @@ use crate::support::{DELETES, cluster, holds, lone, six};
 const FIVE: u32 = 0b1_1111;
 const SIX: u32 = FIVE | 1 << 5;
 
-/// The receiver is killed when half of what moves has arrived: it goes on, and no read misses anything meanwhile (I15).
+/// The joining node is killed halfway through the handoff. The handoff resumes, and no read misses a write
+/// (I15).
 #[test]
 fn c1_18_receiver_killed_at_half_of_the_handoff() {
     for seed in 1..=explored(5, 1) {
@@ -39,12 +40,13 @@ fn c1_18_receiver_killed_at_half_of_the_handoff() {
     }
 }
 
-/// The time of the plan from which on the counts fit.
+/// Returns the first time in the plan at which the statistics satisfy `fits`.
 fn first(report: &Report, fits: impl Fn(&Stats) -> bool) -> u64 {
     report.timeline.iter().position(fits).unwrap() as u64 * Report::TIMELINE_MS
 }
 
-/// One member is down and another one cut off: the third that is to leave waits, and keeps what it has.
+/// While one member is down and another is partitioned, the decommissioning of a third waits and that member
+/// keeps its data.
 #[test]
 fn c1_19_decommission_while_one_is_down_and_one_cut_off() {
     for seed in 1..=explored(5, 1) {
@@ -70,8 +72,9 @@ fn c1_19_decommission_while_one_is_down_and_one_cut_off() {
     }
 }
 
-/// Two nodes are to join and one to leave, asked of three members in one moment: one ring wins, and the others are asked for
-/// again. How little moves: `d20_moves_are_close_to_the_minimum_with_a_zone_for_each_replica` (core).
+/// Two joins and one leave are requested simultaneously at three members. One ring wins, and the other
+/// changes are requested again. The amount of data moved is tested in the core by
+/// `d20_moves_are_close_to_the_minimum_with_a_zone_for_each_replica`.
 #[test]
 fn c1_20_two_joins_and_one_leave_at_once() {
     for seed in 1..=explored(5, 1) {
@@ -97,7 +100,7 @@ fn c1_20_two_joins_and_one_leave_at_once() {
     }
 }
 
-/// One zone dark, one disk of another zone gone.
+/// One zone loses power, and a disk in another zone is wiped.
 #[test]
 fn c1_21_zone_and_disk_lost() {
     let plan = vec![
@@ -109,8 +112,8 @@ fn c1_21_zone_and_disk_lost() {
     assert!(report.stats.hints_kept > 0, "{:?}", report.stats);
 }
 
-/// The same, and the disk's member is declared dead. Every acknowledged write is in two zones, so none is lost; where one
-/// replica is enough for a read, reads go on.
+/// One zone loses power, and a member in another zone is declared dead. Every acknowledged write is in two
+/// zones, so none is lost. With R = 1, reads continue.
 #[test]
 fn c1_21_zone_dark_and_a_member_of_another_zone_gone_for_good() {
     for seed in 1..=explored(5, 1) {
@@ -137,14 +140,14 @@ fn c1_21_zone_dark_and_a_member_of_another_zone_gone_for_good() {
     }
 }
 
-/// So many members died, and nothing that was acknowledged with them.
+/// Asserts that `dead` members died and that no acknowledged write was lost with them.
 fn nothing_forfeited(report: &Report, dead: u64) {
     let stats = &report.stats;
     assert_eq!((stats.dead, stats.forfeited), (dead, 0), "{stats:?}");
 }
 
-/// Row 14: a member comes, goes, is replaced, or two changes are asked for at once, while each kind of fault meets those that
-/// take part.
+/// A member joins, leaves or is replaced, or two changes are requested at once, while each kind of fault hits
+/// the nodes involved.
 #[test]
 fn row_14_members_change_under_faults() {
     let changes: [&[Fault]; 4] = [
@@ -179,8 +182,9 @@ fn row_14_members_change_under_faults() {
     }
 }
 
-/// Row 15: a whole zone is cut off, or is gone with its disks and declared dead. What is acknowledged is in two zones; the others
-/// take writes all the time, and everything once they hold what the zone held.
+/// A whole zone is partitioned, or is lost with its disks and declared dead. Acknowledged writes are in two
+/// zones. The other zones accept writes throughout, and serve all requests once they have taken over the
+/// zone's data.
 #[test]
 fn row_15_a_zone_is_lost_with_its_disks() {
     for seed in 1..=explored(5, 1) {
@@ -199,7 +203,7 @@ fn row_15_a_zone_is_lost_with_its_disks() {
             assert!(end.acked > begin.acked + 50, "{begin:?} {end:?}");
             assert_eq!(report.stats.forfeited, 0, "{:?}", report.stats);
         }
-        // Two primaries in two zones have every acknowledged write.
+        // With strict quorums, every acknowledged write is on two primaries in different zones.
         let strict = six(seed);
         let gone = vec![
             (3000, Fault::Bury(0, seed, 30_000)),
@@ -215,7 +219,7 @@ fn row_15_a_zone_is_lost_with_its_disks() {
     }
 }
 
-/// D64: nobody waits for a member that is declared dead, and its place is taken, long before it could be back.
+/// The cluster replaces a member that is declared dead without waiting for it to return.
 #[test]
 fn d64_a_dead_member_is_not_waited_for() {
     for seed in 1..=explored(10, 1) {
@@ -228,8 +232,8 @@ fn d64_a_dead_member_is_not_waited_for() {
     }
 }
 
-/// Another one is suspect when the member dies, and had counted on it for its recovery: it recovers from those that are left, and
-/// so do the new holders.
+/// A member dies while a suspect store relies on it for recovery. The suspect store and the new holders
+/// recover from the remaining members.
 #[test]
 fn d64_a_suspect_store_does_not_wait_for_the_dead() {
     for seed in 1..=explored(10, 1) {
@@ -244,8 +248,8 @@ fn d64_a_suspect_store_does_not_wait_for_the_dead() {
     }
 }
 
-/// Records are damaged while a member is gone for good: they are fetched anew from the primaries that are left, or the new holders
-/// would wait for ever for what cannot be read.
+/// Records are corrupted while a member is permanently lost. They must be refetched from the remaining
+/// primaries, or the new holders would wait forever for unreadable records.
 #[test]
 fn d64_a_damaged_record_does_not_wait_for_the_dead() {
     let mut refetched = 0;
@@ -265,8 +269,8 @@ fn d64_a_damaged_record_does_not_wait_for_the_dead() {
     assert!(refetched > explored(10, 1), "{refetched}");
 }
 
-/// Two primaries take a write that the third one misses, and one of the two dies. Whoever takes its place pulls from both of the
-/// others: from either alone it may not get what was acknowledged.
+/// Two primaries accept a write that the third misses, and one of the two dies. Its replacement must pull
+/// from both survivors, because either one alone may lack acknowledged writes.
 #[test]
 fn d64_new_holders_pull_from_all_that_are_left() {
     for seed in 1..=explored(10, 1) {
@@ -282,8 +286,8 @@ fn d64_new_holders_pull_from_all_that_are_left() {
     }
 }
 
-/// A member dies that was the only one of a partition's primaries, but a new holder has the partition already. Another ring takes the
-/// place of the one that lists the new holder: whoever is to hold the partition now gets it from there.
+/// A partition's only primary dies after a new holder has pulled the partition. A ring without that holder
+/// then supersedes the proposal, and the partition's next owner must still fetch the data from that holder.
 #[test]
 fn d64_what_a_holder_by_a_superseded_ring_has_is_not_lost() {
     let mut superseded = 0;
@@ -301,15 +305,16 @@ fn d64_what_a_holder_by_a_superseded_ring_has_is_not_lost() {
     assert!(superseded > explored(2, 0), "{superseded}");
 }
 
-/// One leaves, and who gets a part of what it has dies when all others read from the ring that says so: that ring serves, and the one that
-/// leaves stays, with everything, until another ring serves.
+/// A member leaves, and one of its successors dies when all others read from the next ring. That ring takes
+/// effect, but the leaving member keeps all its data until yet another ring serves.
 #[test]
 fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
     for seed in 1..=explored(3, 1) {
         let knobs = lone(seed);
         let leaves = (2000, Fault::Members(0, FIVE & !(1 << 4)));
         let serves_ms = first(&holds(&knobs, &[leaves]), |stats| stats.transitions == 1);
-        // It tells that it has everything, and hears no more that all have.
+        // Find a timing in which the successor reports that it is synced, but does not learn that all members
+        // are.
         let met = (serves_ms.saturating_sub(400).max(2000)..serves_ms)
             .rev()
             .step_by(10)
@@ -324,7 +329,7 @@ fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
                     ],
                 );
                 assert!(!report.members.contains(&1), "{:?}", report.members);
-                // Had it taken the last step, the one that leaves would rightly be let go.
+                // If the successor had taken the last step, releasing the leaving member would be correct.
                 report.stats.lost_while_reading == 0
                     && report.at(dies_ms).transitions == 0
                     && report.stats.transitions > 1
@@ -336,7 +341,7 @@ fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
     }
 }
 
-/// One that takes writes alone, and dies: these are lost by the administrator's word, and everything else is there.
+/// A partitioned member accepts writes alone and is then declared dead. Only those writes are lost.
 #[test]
 fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
     let mut forfeited = 0;
@@ -344,7 +349,7 @@ fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
         let knobs = Knobs {
             r: 3,
             w: 1,
-            // What is read before it is written needs the others.
+            // Use mostly blind writes, because a read-modify-write would need the other replicas.
             mix: Mix {
                 blind: 20,
                 ..cluster(seed).mix
@@ -362,8 +367,8 @@ fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
     assert!(forfeited > explored(20, 1), "{forfeited}");
 }
 
-/// A dead member comes back with its old disk, full of hints and of what was deleted and removed meanwhile: it is heard by nobody,
-/// erases what it has, and may join as one that is new.
+/// A dead member returns with its old disk, which has hints and values that have since been deleted and
+/// garbage collected. All peers reject it. It quarantines its data and may then join as a new member.
 #[test]
 fn d64_a_dead_member_that_comes_back_has_no_part() {
     for seed in 1..=explored(5, 1) {

@@ -1,4 +1,4 @@
-//! What people do to a cluster that random plans leave out, since it may cost data or needs a person.
+//! Operational scenarios that random plans omit, because they may lose data or need an administrator.
 
 use dynamo_history::explored;
 use dynamo_sim::{Job, Report};
@@ -10,7 +10,7 @@ fn runs(plan: fn(u64) -> Job, seeds: impl Iterator<Item = u64>) -> Vec<Report> {
     seeds.map(plan).map(|job| holds(&job.knobs, &job.plan)).collect()
 }
 
-/// The stores that wait for each other say so, and one word ends it.
+/// Stores whose recoveries wait for each other report the deadlock, and one `AcceptLoss` request resolves it.
 #[test]
 fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
     let mut accepted = 0;
@@ -118,7 +118,7 @@ fn a_backup_is_complete_although_a_ring_is_retired_meanwhile() {
     assert!(reports.iter().any(|report| report.stats.backed_up > 0));
 }
 
-/// Each kind of fault has three seeds in a row.
+/// Each kind of fault covers three consecutive seeds.
 #[test]
 fn a_restore_is_finished_given_up_or_replaced_whatever_fails() {
     let plans = [
@@ -131,7 +131,8 @@ fn a_restore_is_finished_given_up_or_replaced_whatever_fails() {
         let sum = |of: &dyn Fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
         assert_eq!(sum(&|report| report.stats.accepted_losses), 0);
         assert!(sum(&|report| report.stats.restores_repeated) > 0 || backup != 1);
-        // It is too late for another backup once the first one is whole.
+        // A restore cannot be replaced once it is complete, so only a majority of the runs must end with this
+        // backup.
         assert!(2 * sum(&|report| u64::from(report.stats.restored == backup)) > reports.len() as u64);
     }
 }

@@ -1,4 +1,5 @@
-//! Plans that must hold as the node is (`people.rs`), and must fail with a mend taken out (`tests/mistakes`).
+//! Fault plans that must pass with the unmodified node (`people.rs`) and fail with a bug fix reverted
+//! (`tests/mistakes`).
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::explored;
@@ -8,7 +9,7 @@ use dynamo_sim::{Job, Knobs, Report};
 
 use crate::support::{ANNOUNCED_MS, DELETES, cluster, job, one_answer, strict, three_quick};
 
-/// N = 3 on three nodes, all of which hold everything, or on five.
+/// Returns settings with N = 3 on three nodes, where every node holds all keys, or on five nodes.
 fn shape(seed: u64) -> Knobs {
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     Knobs {
@@ -19,7 +20,7 @@ fn shape(seed: u64) -> Knobs {
     }
 }
 
-/// The second disk goes while the first one is filled again, slowly in every other seed.
+/// A second disk is lost while the first is being rebuilt. The rebuild is slow in half of the seeds.
 pub(crate) fn second_disk_lost(seed: u64) -> Job {
     let knobs = Knobs {
         mix: if seed % 5 == 4 { DELETES } else { cluster(seed).mix },
@@ -38,8 +39,8 @@ pub(crate) fn second_disk_lost(seed: u64) -> Job {
     )
 }
 
-/// Volumes that were copied one after the other, in every third seed further apart than the grace of deleted keys and than
-/// two announcements.
+/// All volumes are rolled back to snapshots taken one after another. In every third seed, the snapshots are
+/// further apart than both the tombstone grace period and the announcement interval.
 pub(crate) fn all_put_back(seed: u64) -> Job {
     let knobs = shape(seed);
     let apart_ms = if seed.is_multiple_of(3) {
@@ -56,7 +57,8 @@ pub(crate) fn all_put_back(seed: u64) -> Job {
     job(&knobs, &[(at_ms, Fault::OldDisks(apart_ms, 200))])
 }
 
-/// N, R and W of all buckets go down and up again. No exchange or read repair helps the new primaries.
+/// N, R and W of all buckets are lowered and raised again, without anti-entropy or read repair to fill the
+/// new primaries.
 pub(crate) fn replicas_change(seed: u64) -> Job {
     let knobs = Knobs {
         strict: true,
@@ -81,7 +83,7 @@ pub(crate) fn replicas_change(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// One member leaves and joins again and again.
+/// One member repeatedly leaves and rejoins.
 pub(crate) fn scaled_down_and_up(seed: u64) -> Job {
     let changes = explored(20, 4);
     let change = |round: u64| {
@@ -101,7 +103,7 @@ pub(crate) fn scaled_down_and_up(seed: u64) -> Job {
     )
 }
 
-/// A clock is ten years ahead for two seconds, while clients write where the last one wins.
+/// One clock is ten years ahead for two seconds while clients write to the `lww` bucket.
 pub(crate) fn clock_set_right(seed: u64) -> Job {
     const TEN_YEARS_MS: i64 = 315_576_000_000;
     let knobs = Knobs {
@@ -121,7 +123,7 @@ pub(crate) fn clock_set_right(seed: u64) -> Job {
     )
 }
 
-/// A node that starts empty is killed before any peer has answered it.
+/// A wiped node is killed before any peer has responded to it.
 pub(crate) fn emptied_and_killed(seed: u64) -> Job {
     let mix = Mix {
         blind: 1,
@@ -149,7 +151,7 @@ pub(crate) fn emptied_and_killed(seed: u64) -> Job {
     )
 }
 
-/// It is killed while its slow disk writes down what the first peer has told it.
+/// A wiped node is killed while its slow disk is persisting the first peer's response.
 pub(crate) fn emptied_and_killed_soon(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 3,
@@ -166,7 +168,7 @@ pub(crate) fn emptied_and_killed_soon(seed: u64) -> Job {
     )
 }
 
-/// n1 is put back, hears first from n2, which was put back further, and is killed before it meets n0.
+/// n1 is rolled back, first contacts n2, which was rolled back further, and is killed before it contacts n0.
 pub(crate) fn two_put_back(seed: u64) -> Job {
     let at_ms = ANNOUNCED_MS + 9000;
     let plan = [
@@ -184,7 +186,7 @@ pub(crate) fn two_put_back(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// Keys were deleted, and removed for good, between the moments to which the volumes go back.
+/// Volumes are rolled back to times so far apart that keys were deleted and garbage collected in between.
 pub(crate) fn put_back_far_apart(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 3,
@@ -198,7 +200,7 @@ pub(crate) fn put_back_far_apart(seed: u64) -> Job {
     job(&knobs, &[(35_000, Fault::OldDisks(11_000, 200))])
 }
 
-/// Of [`clock_set_right`].
+/// For [`clock_set_right`]: returns true if operations still fail after the clock was corrected.
 pub(crate) fn writes_fail_later(report: &Report) -> bool {
     report.stats.failed > report.at(3500).failed
 }
@@ -218,12 +220,12 @@ pub(crate) fn disks_fill(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// Of [`disks_fill`].
+/// For [`disks_fill`]: returns true if no delete succeeds while the disks are full.
 pub(crate) fn deletes_stop(report: &Report) -> bool {
     report.at(3900).deletes == report.at(2300).deletes
 }
 
-/// The member that is asked lacks nothing itself.
+/// Two members lose their disks, and the status is requested from the third, whose data is intact.
 pub(crate) fn asked_after_two_losses(seed: u64) -> Job {
     let plan = [
         (1000, Fault::Status(2)),
@@ -254,12 +256,12 @@ pub(crate) fn backup_beside_a_rebuild(seed: u64) -> Job {
     )
 }
 
-/// One of a calm cluster takes less than half a second.
+/// Returns true if a backup took over two seconds. On a healthy cluster it takes less than half a second.
 pub(crate) fn backup_is_slow(report: &Report) -> bool {
     report.stats.backup_ms_max > 2000
 }
 
-/// A ring is retired, and its holders erase what they had, between two questions of a backup.
+/// Between two requests of a backup, a ring is retired and its holders erase their data.
 pub(crate) fn backup_beside_a_change(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 6,
@@ -280,7 +282,7 @@ pub(crate) fn backup_beside_a_change(seed: u64) -> Job {
     )
 }
 
-/// Backup 1 is restored for two seconds, in which something fails. Clients write all the time.
+/// A fault occurs during the two-second restore of backup 1, while clients keep writing.
 fn restore(seed: u64, then: Option<Fault>) -> Job {
     let mix = Mix {
         blind: 2,
@@ -322,12 +324,12 @@ pub(crate) fn restore_given_up(seed: u64) -> Job {
     restore(seed, Some(Fault::CancelRestore))
 }
 
-/// The two backups have half of their keys in common.
+/// Backup 7 replaces backup 1 during the restore. The two backups share half of their keys.
 pub(crate) fn restore_replaced(seed: u64) -> Job {
     restore(seed, Some(Fault::Restore(7, 100)))
 }
 
-/// A member goes back before the upgrade is finished, and another one tries it afterwards.
+/// One member is downgraded before the upgrade is finished, and another attempts a downgrade afterwards.
 pub(crate) fn two_releases(seed: u64) -> Job {
     let plan = [
         (500, Fault::OlderRelease(1, 3000)),
@@ -346,7 +348,8 @@ pub(crate) fn two_releases(seed: u64) -> Job {
     )
 }
 
-/// For a while one node does not hear of it, and goes on by an earlier rule.
+/// A bucket's conflict rule changes repeatedly. One node is partitioned for a while and keeps applying an
+/// earlier rule.
 pub(crate) fn rule_changes(seed: u64) -> Job {
     let knobs = Knobs {
         strict: true,
@@ -368,7 +371,7 @@ pub(crate) fn rule_changes(seed: u64) -> Job {
     job(&knobs, &plan)
 }
 
-/// Half of the members leave while clients write as fast as they can, often by a node that has to forward.
+/// Half of the members leave while clients write at full speed, often through a node that has to forward.
 pub(crate) fn scaled_down_under_load(seed: u64) -> Job {
     let mix = Mix {
         blind: 1,
@@ -388,8 +391,8 @@ pub(crate) fn scaled_down_under_load(seed: u64) -> Job {
     job(&knobs, &[(200, Fault::Members(0, 0b111))])
 }
 
-/// The same with reads, and the news reach two members a moment after the others, which refuse them until
-/// then.
+/// Like `scaled_down_under_load`, with reads. Two members learn of the new ring slightly late, and the others
+/// reject their requests until then.
 pub(crate) fn members_hear_late_of_a_change(seed: u64) -> Job {
     let mut job = scaled_down_under_load(seed);
     job.knobs.mix.read = 1;
@@ -401,8 +404,8 @@ pub(crate) fn members_hear_late_of_a_change(seed: u64) -> Job {
     job
 }
 
-/// Of [`scaled_down_under_load`], in which nothing fails. A read can miss a write that has counted a
-/// stand-in.
+/// For [`scaled_down_under_load`], which has no faults: returns true if a write was partial or used a sloppy
+/// quorum. Reads can miss such a write.
 pub(crate) fn writes_are_half_done(report: &Report) -> bool {
     report.stats.partial + report.stats.sloppy > 0
 }

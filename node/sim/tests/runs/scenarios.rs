@@ -1,55 +1,55 @@
-//! Scripted plans of faults.
+//! Scripted failure scenarios.
 //!
-//! The number of a scenario stands in the test's name: `c1_01` here, `c01` in `node/tests/namespaces`, which
-//! runs the same scenario with real node processes. Those in which members change (18 to 21) are in
+//! A test's name includes its scenario number: `c1_01` here, and `c01` in `node/tests/namespaces`, which runs
+//! the same scenario with real processes. The scenarios with membership changes (18 to 21) are in
 //! `members.rs`.
 //!
-//! | | what happens |
+//! | | scenario |
 //! |---|---|
-//! | 01 | a split, two nodes against three, with writes on both sides |
-//! | 02 | a coordinator is cut off with a write that only it has |
-//! | 03 | a node hears nobody |
-//! | 04 | a node comes and goes |
-//! | 05 | replicas are killed between applying a write and answering |
+//! | 01 | a network partition, two nodes against three, with writes on both sides |
+//! | 02 | a coordinator is isolated with a write that only it has |
+//! | 03 | a node receives no inbound traffic |
+//! | 04 | a node is flapping |
+//! | 05 | replicas are killed between applying a write and acknowledging it |
 //! | 06 | all nodes are killed at once under load, 50 times |
 //! | 07 | all nodes lose power |
-//! | 08 | an old copy of a volume is put back |
-//! | 09 | a damaged record is written to |
-//! | 10 | a key is deleted, removed and created again before a late hint arrives |
-//! | 11 | the holder of hints restarts (with real nodes: on Kubernetes, `h_`) |
+//! | 08 | a volume is rolled back to an old snapshot |
+//! | 09 | a corrupt record is written to |
+//! | 10 | a key is deleted, garbage collected and recreated before a late hint arrives |
+//! | 11 | a node with hints restarts (with real nodes: on Kubernetes, `h_`) |
 //! | 12 | the target of hints loses its volume |
-//! | 13 | there is no room for hints |
-//! | 14 | a process stands still |
+//! | 13 | hint storage is full |
+//! | 14 | a process is paused |
 //! | 15 | a disk is full |
 //! | 16 | bits flip in a table, a log or a manifest |
 //! | 17 | a sync fails |
 //! | 18 | a node joins under load, and is killed when it has half of its data |
-//! | 19 | a member is to leave while another is down and a third cut off: it waits |
-//! | 20 | two joins and a leave are asked for at once |
-//! | 21 | a zone is dark, and a disk of another zone is lost, also for good |
-//! | 22 | clocks are wrong |
-//! | 23 | an earlier life of a node runs beside the present one; a removed member comes back |
-//! | 24 | nodes exchange addresses, or another cluster reuses them |
+//! | 19 | decommissioning waits while another member is down and a third is partitioned |
+//! | 20 | two joins and a leave are requested at once |
+//! | 21 | a zone loses power, and another zone loses a disk or, permanently, a member |
+//! | 22 | clocks are skewed |
+//! | 23 | an earlier incarnation of a node runs beside the current one; a removed member returns |
+//! | 24 | nodes swap addresses, or another cluster reuses them |
 //! | 25 | many clients write one key without reading it |
 //!
-//! Guarantees of reliability (`row_14`, `g18`, and "row" in comments of tests):
+//! Reliability guarantees, numbered as in test names such as `row_14` and `g18`:
 //!
-//! | | what holds |
+//! | | guarantee |
 //! |---|---|
-//! | 1 to 8 | Whatever fails, nothing is lost or invented, and all replicas become equal |
+//! | 1 to 8 | Under any fault, no write is lost, no value is invented, and all replicas converge |
 //! | 3 | A record has no more siblings than it has writers |
-//! | 4 | No two writes get one name |
-//! | 5 | Every schedule of a small cluster is right (`node/core/tests/scope.rs`) |
-//! | 6 | Every put is accepted while nodes, zones and disks come and go |
-//! | 7, 8 | All replicas converge soon, and no hint is left |
+//! | 4 | No two writes get the same dot |
+//! | 5 | Every interleaving in a small cluster is correct (`node/core/tests/scope.rs`) |
+//! | 6 | Every put is accepted while nodes, zones and disks fail and recover |
+//! | 7, 8 | All replicas converge quickly, and no hint remains |
 //! | 9 | Scenario 06 |
 //! | 10 to 13 | Disks that lose power, fail, fill up and corrupt data (`node/tests/power`) |
-//! | 14 | Members join, leave and are replaced, also two at once, under each kind of fault |
-//! | 15 | A zone is cut off, or gone for good with its disks |
-//! | 16 | Wrong clocks lose nothing |
-//! | 17 | One slow node does not slow down the slowest requests |
+//! | 14 | Members join, leave and are replaced, even two at once, under each kind of fault |
+//! | 15 | A zone is partitioned, or permanently lost with its disks |
+//! | 16 | Clock skew loses no data |
+//! | 17 | One slow node does not increase tail latency |
 //! | 18, 26 | Overload and floods of HTTP/2 frames do not stop a node (`node/local/tests`) |
-//! | 20 | The same seed is the same run |
+//! | 20 | The same seed produces the same run |
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::explored;
@@ -59,7 +59,7 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 
 use crate::support::{DELETES, cluster, deleting, holds};
 
-/// Both sides of a split accept writes of the same keys; afterwards both are there.
+/// Both sides of a network partition accept writes to the same keys, and all writes survive.
 #[test]
 fn c1_01_split_in_two() {
     let report = holds(&cluster(1), &[(1000, Fault::Split(0b00011, 4000))]);
@@ -97,7 +97,7 @@ fn c1_04_flapping_node() {
     assert!(report.stats.hints_delivered > 0, "{:?}", report.stats);
 }
 
-/// With the request's id a retry is no second value (I5 asks for that).
+/// A retry with the same operation id does not create a second value (I5).
 #[test]
 fn c1_05_kills_between_apply_and_ack() {
     let plan: FaultPlan = (0..30)
@@ -118,7 +118,7 @@ fn c1_06_all_killed_at_once() {
 fn c1_07_power_loss_of_all() {
     let plan: FaultPlan = vec![(3000, Fault::PowerAll(500)), (7000, Fault::PowerAll(100))];
     holds(&cluster(7), &plan);
-    // In this mode the last moments may be lost; nothing may be wrong for that.
+    // With durability `interval`, the most recent writes may be lost, but all other invariants must hold.
     let knobs = Knobs {
         sync_interval_ms: Some(200),
         ..cluster(7)
@@ -138,7 +138,8 @@ fn c1_08_disk_put_back_in_time() {
     assert_eq!((stats.spared, stats.recovered), (0, 1), "{stats:?}");
 }
 
-/// Z3: the disk that is put back held hints, long delivered; what they wrote has been deleted and removed since.
+/// The rolled-back disk has hints that were delivered long ago, for values that have since been deleted and
+/// garbage collected.
 #[test]
 fn c1_08_hints_put_back_in_time() {
     for seed in 1..=explored(20, 1) {
@@ -155,7 +156,7 @@ fn c1_08_hints_put_back_in_time() {
     }
 }
 
-/// riak_kv#679: a damaged record is written through.
+/// riak_kv#679: a write to a key whose record is corrupt.
 #[test]
 fn c1_09_damaged_record_written_through() {
     let knobs = Knobs {
@@ -169,7 +170,7 @@ fn c1_09_damaged_record_written_through() {
     assert!(report.stats.refetched > 2, "{:?}", report.stats);
 }
 
-/// Z1: the "doomstone". A member with old hints comes back after the tombstone would have been old enough.
+/// The "doomstone" problem: a member with old hints returns after the tombstone's grace period has expired.
 #[test]
 fn c1_10_deleted_reaped_created_anew() {
     let mix = Mix {
@@ -197,7 +198,7 @@ fn c1_10_deleted_reaped_created_anew() {
     assert!(report.stats.reaped > 3, "{:?}", report.stats);
 }
 
-/// riak_core#154: the holder of a hint restarts; nobody reads.
+/// riak_core#154: the nodes that hold hints restart, and no client reads.
 #[test]
 fn c1_11_hint_holders_restart() {
     let knobs = Knobs {
@@ -221,7 +222,7 @@ fn c1_11_hint_holders_restart() {
     );
 }
 
-/// The target of hints comes back with an empty disk; the other half (a new node id) needs ring changes.
+/// The target of hints returns with an empty disk. The variant with a new node id would need a ring change.
 #[test]
 fn c1_12_hint_target_replaced() {
     let knobs = Knobs {
@@ -260,7 +261,7 @@ fn c1_14_stopped_for_thirty_seconds() {
     holds(&knobs, &[(3000, Fault::Pause(1, 30_000))]);
 }
 
-/// The full node refuses; clients that ask another one are served.
+/// The node with the full disk rejects writes, and clients that use another node are served.
 #[test]
 fn c1_15_full_disk() {
     let report = holds(&cluster(15), &[(2000, Fault::DiskFull(3, 6000))]);
@@ -299,7 +300,7 @@ fn c1_17_failed_sync() {
     holds(&cluster(17), &plan);
 }
 
-/// Row 16: wall clocks order nothing here, so wrong ones, and one that stands still, make no request fail.
+/// Wall clocks do not order writes in this bucket, so skewed or frozen clocks make no request fail.
 #[test]
 fn c1_22_clocks() {
     let steps = [
@@ -322,8 +323,8 @@ fn c1_22_clocks() {
     holds(&knobs, &plan);
 }
 
-/// A removed member comes back with its old ring, old data and old hints, among them values that were deleted and reaped
-/// meanwhile.
+/// A removed member returns with its old ring, data and hints, including values that have since been deleted
+/// and garbage collected.
 #[test]
 fn c1_23_ghost() {
     let knobs = Knobs {
@@ -348,7 +349,8 @@ fn c1_23_ghost() {
     );
 }
 
-/// Addresses are used again: by two members that swap theirs, and by another cluster's node, which even writes.
+/// Addresses are reused: two members swap theirs, and a node of another cluster takes one over and sends
+/// writes.
 #[test]
 fn c1_24_addresses_are_used_again() {
     let plan = [
@@ -361,7 +363,7 @@ fn c1_24_addresses_are_used_again() {
     assert!(stats.sloppy > 0 && stats.spared == 0, "{stats:?}");
 }
 
-/// Siblings of a hot key are bounded for clients that only add; merging is never refused.
+/// Blind writes to a hot key are rejected at the sibling limit, but merges between replicas never are.
 #[test]
 fn c1_25_hot_key_of_blind_writers() {
     let knobs = Knobs {
@@ -385,8 +387,8 @@ fn c1_25_hot_key_of_blind_writers() {
     assert!(stats.siblings_max <= 5 * 100, "{stats:?}");
 }
 
-/// Row 3: however replicas are away and hints come back, a record never holds more siblings than there are clients that
-/// read before they write.
+/// Despite replica outages and hinted handoff, a record never has more siblings than there are
+/// read-modify-write clients.
 #[test]
 fn row_3_siblings_are_no_more_than_writers() {
     for clients in (2..9).rev().take(explored(7, 1) as usize) {
@@ -415,8 +417,8 @@ fn row_3_siblings_are_no_more_than_writers() {
     }
 }
 
-/// Row 17: one of five nodes is slow, by its network or its disk, or stands still. Clients ask other primaries, as the
-/// client library does.
+/// One of five nodes has a slow network or disk, or is paused. Clients use other primaries, as the client
+/// library does.
 #[test]
 fn row_17_a_slow_node_does_not_move_the_tail() {
     let slow = [

@@ -1,4 +1,4 @@
-//! The fixed set of seeds, and that a seed is a reproduction.
+//! Runs a fixed set of seeds, and checks that runs are reproducible.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,7 +21,7 @@ fn holds(knobs: Knobs, walk: &str) -> Report {
     report
 }
 
-/// Rows 1 to 8 of the guarantees: nothing lost, nothing invented, all equal in the end, whatever fails.
+/// Under any fault, no write is lost, no value is invented, and all replicas converge.
 fn all_hold(first: u64) {
     let count = explored(150, 5);
     let all: Vec<_> = (first..first + count)
@@ -49,7 +49,7 @@ fn fixed_seeds_second_half() {
     all_hold(151);
 }
 
-/// Row 14: members change in each of these, under load and faults, and in half of them some are declared dead.
+/// Every seed changes the membership under load and faults, and half of the seeds declare members dead.
 #[test]
 fn walks() {
     let count = explored(60, 3);
@@ -66,7 +66,7 @@ fn walks() {
     );
 }
 
-/// Row 20 (I14): every segment of the network has the same bytes at the same time, also in a run that is traced.
+/// I14: every network segment has the same bytes and timing in both runs, even if one run is traced.
 #[test]
 fn the_same_seed_is_the_same_run() {
     let mut before = None;
@@ -101,7 +101,8 @@ fn a_failing_plan_is_made_shorter() {
     );
 }
 
-/// `.ci/mistakes` compiles the node again, and so runs seldom. Whoever changes a line that it needs hears of it here.
+/// `.ci/mistakes` recompiles the node and therefore runs rarely. This test fails early if a change breaks its
+/// patch.
 #[test]
 fn the_patch_of_deliberate_mistakes_applies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

@@ -1,4 +1,4 @@
-//! What the scripted runs share.
+//! Shared helpers for the scripted runs.
 
 use std::process::Command;
 
@@ -8,10 +8,11 @@ use dynamo_sim::knobs::{Mix, SEGMENT_LIFE_MS};
 use dynamo_sim::nemesis::Fault;
 use dynamo_sim::{Job, Knobs, Report};
 
-/// By then all nodes have announced a second time how much they have synced, so that a disk which is put back is noticed.
+/// The time by which all nodes have announced their synced position twice, which makes a disk rollback
+/// detectable.
 pub(crate) const ANNOUNCED_MS: u64 = 13_000;
 
-/// Many deletes, so that tombstones come and go.
+/// A delete-heavy mix, so that tombstones are created and garbage collected.
 pub(crate) const DELETES: Mix = Mix {
     register: 2,
     delete: 4,
@@ -32,7 +33,8 @@ pub(crate) fn job(knobs: &Knobs, plan: &[(u64, Fault)]) -> Job {
     }
 }
 
-/// Five nodes in three zones, N = 3, R = W = 2, a quick network, and no liveness phase.
+/// Returns the base settings: five nodes in three zones, N = 3, R = W = 2, a fast network, and no liveness
+/// phase.
 pub(crate) fn cluster(seed: u64) -> Knobs {
     Knobs {
         nodes: 5,
@@ -72,7 +74,7 @@ pub(crate) fn cluster(seed: u64) -> Knobs {
     }
 }
 
-/// Runs a plan that breaks no invariant.
+/// Runs a plan and asserts that no invariant is violated.
 pub(crate) fn holds(knobs: &Knobs, plan: &[(u64, Fault)]) -> Report {
     let report = job(knobs, plan).run(program()).unwrap();
     assert_eq!(report.violations, [], "seed {}, {plan:?}", knobs.seed);
@@ -81,7 +83,7 @@ pub(crate) fn holds(knobs: &Knobs, plan: &[(u64, Fault)]) -> Report {
     report
 }
 
-/// Only primaries count, and nothing is made good by chance.
+/// Returns settings with strict quorums, and without read repair or anti-entropy, which could mask a bug.
 pub(crate) fn strict(seed: u64) -> Knobs {
     Knobs {
         strict: true,
@@ -99,7 +101,7 @@ pub(crate) fn strict(seed: u64) -> Knobs {
     }
 }
 
-/// One answer is enough for a read, so that what one replica lacks shows. Calls may take long.
+/// Returns settings with R = 1, which exposes a single stale replica, and with long timeouts.
 pub(crate) fn one_answer(seed: u64) -> Knobs {
     Knobs {
         r: 1,
@@ -112,7 +114,7 @@ pub(crate) fn one_answer(seed: u64) -> Knobs {
     }
 }
 
-/// Three members and three more nodes.
+/// Returns settings with three members and three spare nodes.
 pub(crate) fn walking(seed: u64) -> Knobs {
     Knobs {
         nodes: 6,
@@ -123,12 +125,13 @@ pub(crate) fn walking(seed: u64) -> Knobs {
     }
 }
 
-/// All of the first so many nodes exchange news.
+/// Returns faults that make each of the first `nodes` nodes gossip at `at_ms`.
 pub(crate) fn all_gossip(at_ms: u64, nodes: usize) -> impl Iterator<Item = (u64, Fault)> {
     (0..nodes).map(move |node| (at_ms, Fault::Gossip(node)))
 }
 
-/// Three nodes that give up calls soon, so that a node which reaches only one of its peers asks that one in time.
+/// Returns settings with three nodes and a short call timeout, so that a node that can reach only one peer
+/// tries that peer in time.
 pub(crate) fn three_quick(seed: u64, safety_ms: u64) -> Knobs {
     Knobs {
         nodes: 3,
@@ -139,7 +142,8 @@ pub(crate) fn three_quick(seed: u64, safety_ms: u64) -> Knobs {
     }
 }
 
-/// Five members and one more node, in three zones; only primaries count, so that a read meets every acknowledged write.
+/// Returns settings with five members and one spare node in three zones. Quorums are strict, so reads include
+/// every acknowledged write.
 pub(crate) fn six(seed: u64) -> Knobs {
     Knobs {
         nodes: 6,
@@ -153,7 +157,7 @@ pub(crate) fn six(seed: u64) -> Knobs {
     }
 }
 
-/// Every partition has one copy, and a new member gets some of each of the others.
+/// Returns settings with N = 1 and enough partitions that a new member takes some from every other member.
 pub(crate) fn lone(seed: u64) -> Knobs {
     Knobs {
         write_ms: 10,
@@ -165,7 +169,7 @@ pub(crate) fn lone(seed: u64) -> Knobs {
     }
 }
 
-/// Few keys, which are deleted and removed for good again and again.
+/// Returns settings with few keys, which are repeatedly deleted and garbage collected.
 pub(crate) fn deleting(seed: u64, safety_ms: u64) -> Knobs {
     Knobs {
         mix: DELETES,

@@ -1,5 +1,5 @@
-//! A client that goes away, with or without closing its connection, or that does not read, leaves nothing
-//! behind: no request in flight, no connection.
+//! A client that disappears, with or without closing its connection, or that stops reading, leaks neither
+//! in-flight requests nor connections.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::harness::{
     Cluster, Shape, World, clear, connect, connections_of, id, obstruct, put, run, until, within,
 };
 
-/// Longer than anything here takes.
+/// A timeout longer than any operation in these tests.
 const PATIENT: Duration = Duration::from_secs(30);
 
-/// Peers are waited for, so that requests stay in flight.
+/// Returns a cluster shape with a long peer timeout, so that requests stay in flight.
 pub(crate) fn patient(nodes: usize) -> Shape {
     Shape {
         configure: |config| config.limits.peer_timeout_ms = 20_000,
@@ -23,7 +23,7 @@ pub(crate) fn patient(nodes: usize) -> Shape {
     }
 }
 
-/// Stops what goes between node 0 and the two others.
+/// Holds all traffic between node 0 and the other two nodes.
 pub(crate) fn hold() {
     obstruct(id(0), id(1), Hold);
     obstruct(id(0), id(2), Hold);
@@ -34,7 +34,7 @@ pub(crate) fn release() {
     clear(id(0), id(2), Hold);
 }
 
-/// A listing of which a client has read nothing yet, and which is far longer than what may be on the way to it.
+/// Starts a listing that is much larger than the flow-control window, and returns it unread.
 pub(crate) async fn unread_listing(
     cluster: &Cluster,
 ) -> tonic::Streaming<dynamo_proto::v1::ListKeysResponse> {
@@ -98,7 +98,7 @@ fn a_client_that_vanishes_without_a_word_keeps_neither_place_nor_connection() {
         let connections = connections_of(0);
         let begun = Instant::now();
         until("it is not", || async { cluster.in_flight(0).await == 0 }).await;
-        // A ping after ten seconds of silence, and ten to wait for its answer.
+        // The node pings after ten idle seconds and waits ten more for the response.
         assert!(begun.elapsed() < Duration::from_secs(21), "{:?}", begun.elapsed());
         until("its connection is gone", || async {
             connections_of(0) < connections
@@ -118,7 +118,7 @@ fn a_listing_that_nobody_reads_gives_its_place_back() {
             assert!(begun.elapsed() < Duration::from_secs(40), "it is still in flight");
             sleep(Duration::from_secs(1)).await;
         }
-        // It ends with an error, and not as if it were complete.
+        // The stream must end with an error, so that it does not look complete.
         let mut ended = listing.message().await;
         while let Ok(Some(page)) = &ended {
             assert!(!page.next_page_token.is_empty());

@@ -1,5 +1,5 @@
-//! A request gets a true answer before its deadline, whether the client named one or not, over a hop or not.
-//! Nothing is begun for a client that has stopped waiting.
+//! A request gets an accurate response before its deadline, whether the deadline is explicit or the default,
+//! and whether or not the request is forwarded. Nodes start no work for a client that has stopped waiting.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ fn a_client_that_names_no_deadline_gets_the_default() {
     });
 }
 
-/// A key of which node 0 is no primary, and the node to which it forwards writes of it.
+/// Returns a key of which node 0 is not a primary, and the node to which node 0 forwards its writes.
 async fn forwarded(cluster: &Cluster) -> (String, usize) {
     let key = cluster.key_with(|primaries| !primaries.contains(&0)).await;
     let written = cluster
@@ -107,7 +107,7 @@ fn a_hop_leaves_its_coordinator_less_time_and_passes_its_truth_on() {
     });
 }
 
-/// The values of a key once its primaries agree.
+/// Waits until a key's primaries agree, and returns its values.
 async fn agreed(cluster: &Cluster, key: &str) -> Vec<String> {
     cluster.all_well().await;
     cluster.equal(key).await;
@@ -125,7 +125,7 @@ fn a_write_that_comes_after_its_client_has_gone_is_not_begun() {
         kv.put(within(TIMEOUT, put("key", "late", 1))).await.unwrap_err();
         sleep(TIMEOUT).await;
         clear("user", id(0), Hold);
-        // Behind it on the same connection.
+        // This get follows the late put on the same connection.
         kv.get(get("key")).await.unwrap();
         assert_eq!(agreed(&cluster, "key").await, ["first"]);
     });
@@ -137,7 +137,7 @@ fn a_write_that_comes_to_its_coordinator_too_late_is_not_begun() {
         let (key, coordinator) = forwarded(&cluster).await;
         obstruct(id(0), id(coordinator), Hold);
         let written = cluster.kv(0).put(within(TIMEOUT, put(&key, "late", 1))).await;
-        // Nobody here can know that it never will be begun.
+        // The forwarding node cannot know that the write will never start.
         assert_eq!(outcome(&written.unwrap_err()).0, State::Partial);
         sleep(TIMEOUT).await;
         clear(id(0), id(coordinator), Hold);

@@ -1,5 +1,6 @@
-//! A node that is asked to stop says so before it refuses anybody. Then it answers what is in flight, refuses
-//! what is new, and ends within its grace. It does not wait for dead clients, nor for streams without an end.
+//! Graceful shutdown. A node reports that it is not ready before it rejects any request. It then completes
+//! requests in flight, rejects new ones, and exits within its grace period. It does not wait for dead clients
+//! or endless streams.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ fn requests_in_flight_are_answered_and_new_ones_refused() {
                 .get(within(Duration::from_secs(1), get("key")))
                 .await
                 .unwrap_err();
-            // Not the node's word: its connections are closing, and it listens no more.
+            // This is a transport error, not a response: the node is closing its connections and no longer
+            // listens.
             assert!(
                 matches!(refused.code(), Code::Unavailable | Code::Cancelled),
                 "{refused}"
@@ -70,7 +72,7 @@ fn a_node_is_not_ready_before_it_refuses_anybody() {
             !cluster.status(0).await.unwrap().not_ready_reason.is_empty()
         })
         .await;
-        // On a connection of its own, as from a client that has not heard of it.
+        // Use a new connection, like a client that is unaware of the shutdown.
         cluster.kv(0).put(put("key", "value", 3)).await.unwrap();
         cluster.stopped(0).await;
         assert!(begun.elapsed() >= Duration::from_secs(3), "{:?}", begun.elapsed());
@@ -114,7 +116,7 @@ fn neither_idle_nor_dead_connections_hold_a_stop_up() {
         while watched.message().await.unwrap().is_some() {}
         assert_eq!(reflected.message().await.unwrap_err().code(), Code::Unavailable);
         cluster.stopped(0).await;
-        // A dead client has five seconds to answer; the grace is ten.
+        // A dead client gets five seconds to respond; the grace period is ten.
         assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
         kv.list_keys(ListKeysRequest::default()).await.unwrap_err();
     });

@@ -1,4 +1,4 @@
-//! Nodes and clients as computers of the simulated host.
+//! A test harness that runs nodes and clients as computers on the simulated host.
 
 use std::{
     cell::{Cell, RefCell},
@@ -37,14 +37,14 @@ mod messages;
 
 pub(crate) use messages::{count, detail, get, values, why};
 
-/// Simulated time in which a condition must come true.
+/// Simulated time within which a condition must become true.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Simulated time after which a run is stuck.
+/// Simulated time after which a run is considered stuck.
 const LONGEST: Duration = Duration::from_mins(5);
-/// These tests measure time-outs closely.
+/// A short sweep interval, because these tests measure timeouts precisely.
 const SWEEP_MS: u64 = 1;
 
-/// What a cluster is to be.
+/// The size and configuration of a cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
     pub(crate) nodes: usize,
@@ -62,26 +62,26 @@ impl Shape {
 
 type ClientProgram = Box<dyn FnOnce(Cluster) -> Pin<Box<dyn Future<Output = ()>>>>;
 
-/// Nodes and clients that are yet to run.
+/// The nodes and clients of a run that has not started yet.
 pub(crate) struct World {
     shape: Shape,
     seed: u64,
     clients: Vec<(&'static str, ClientProgram)>,
 }
 
-/// The nodes, as seen by a client.
+/// A client's handle to the nodes.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     nodes: Rc<Vec<TestNode>>,
 }
 
-/// What of a node outlives its process.
+/// The state of a node that survives restarts.
 struct TestNode {
     volume: Volume,
     config: Config,
-    /// As SIGTERM.
+    /// Simulates SIGTERM.
     stop: Notify,
-    /// How its processes ended that were not killed.
+    /// The exit results of the node's processes, except those that were killed.
     ends: RefCell<Vec<End>>,
 }
 
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// Adds a computer that runs a client; the run ends when all clients have.
+    /// Adds a computer that runs a client. The run ends when all clients have finished.
     pub(crate) fn client<F: Future<Output = ()> + 'static>(
         &mut self,
         name: &'static str,
@@ -133,7 +133,7 @@ impl World {
     }
 }
 
-/// A cluster that has been assigned and serves, with one client on the computer `user`.
+/// Bootstraps a cluster, waits until it serves, and runs `test` on the computer `user`.
 pub(crate) fn run<F: Future<Output = ()> + 'static>(
     shape: Shape,
     seed: u64,
@@ -168,7 +168,7 @@ pub(crate) fn computer(name: impl AsRef<str>) -> ComputerIx {
     net::resolve(name.as_ref()).unwrap()
 }
 
-/// Puts an obstacle into both directions between two computers.
+/// Adds an obstacle in both directions between two computers.
 pub(crate) fn obstruct(one: impl AsRef<str>, other: impl AsRef<str>, obstacle: Obstacle) {
     net::obstruct(computer(&one), computer(&other), obstacle);
     net::obstruct(computer(other), computer(one), obstacle);
@@ -179,12 +179,12 @@ pub(crate) fn clear(one: impl AsRef<str>, other: impl AsRef<str>, obstacle: Obst
     net::clear(computer(other), computer(one), obstacle);
 }
 
-/// That a node has open.
+/// Returns the number of a node's open connections.
 pub(crate) fn connections_of(index: usize) -> usize {
     net::connections(computer(id(index)))
 }
 
-/// Short times of background work.
+/// Shortens the intervals of background tasks.
 fn quick(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 500;
@@ -207,7 +207,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Makes the nodes a cluster and waits until all serve.
+    /// Bootstraps the cluster and waits until all nodes serve requests.
     pub(crate) async fn assign(&self) {
         let member = |index| Member {
             member_id: id(index),
@@ -238,7 +238,7 @@ impl Cluster {
         self.all_well().await;
     }
 
-    /// Waits until all nodes serve, and know and reach each other.
+    /// Waits until all nodes are ready and reach each other.
     pub(crate) async fn all_well(&self) {
         for index in 0..self.len() {
             let what = format!("{} serves and reaches all others", id(index));
@@ -256,7 +256,7 @@ impl Cluster {
         Ok(ready && reached.count() == self.len() - 1)
     }
 
-    /// Waits until connections that are made when they are first needed have been.
+    /// Waits until the nodes have opened their lazily created connections.
     pub(crate) async fn settled(&self) {
         self.all_well().await;
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -275,7 +275,7 @@ impl Cluster {
         Ok(self.admin(index).status(request).await?.into_inner())
     }
 
-    /// Waits until all primaries hold the same record of a key, or none.
+    /// Waits until all primaries have the same record of a key, or all have none.
     pub(crate) async fn equal(&self, key: &str) {
         until(&format!("all primaries hold the same of {key}"), || async {
             let request = InspectRequest {
@@ -298,7 +298,7 @@ impl Cluster {
         .await;
     }
 
-    /// The first key of a series whose primaries fit.
+    /// Returns the first generated key whose primaries satisfy `fits`.
     pub(crate) async fn key_with(&self, fits: impl Fn(&[usize]) -> bool) -> String {
         for number in 0..1000 {
             let key = format!("key-{number}");
@@ -320,7 +320,7 @@ impl Cluster {
         panic!("no key fits");
     }
 
-    /// The sum of all series of a metric.
+    /// Returns the sum of all series of a metric.
     pub(crate) async fn metric(&self, index: usize, name: &str) -> u64 {
         let mut stream = net::connect_to(computer(id(index)), 9700).await.unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
@@ -339,17 +339,17 @@ impl Cluster {
         self.metric(index, "dynamo_requests_in_flight").await
     }
 
-    /// Asks a node to stop, as SIGTERM does.
+    /// Starts a graceful shutdown of a node, like SIGTERM.
     pub(crate) fn stop(&self, index: usize) {
         self.nodes[index].stop.notify_one();
     }
 
-    /// Whether it has stopped.
+    /// Returns true if the node has exited without being killed.
     pub(crate) fn has_stopped(&self, index: usize) -> bool {
         !self.nodes[index].ends.borrow().is_empty()
     }
 
-    /// Waits until a node that was asked to stop has ended well.
+    /// Waits for a node's shutdown, and asserts that it was clean.
     pub(crate) async fn stopped(&self, index: usize) {
         until(&format!("{} has stopped", id(index)), || async {
             self.has_stopped(index)
@@ -358,12 +358,12 @@ impl Cluster {
         assert_eq!(self.nodes[index].ends.take(), [End::Stopped]);
     }
 
-    /// Ends a node's process at once.
+    /// Kills a node's process.
     pub(crate) fn kill(&self, index: usize) {
         host::kill(computer(id(index)));
     }
 
-    /// Starts a node that does not run, on what it kept.
+    /// Starts a stopped node on its existing volume.
     pub(crate) fn start(&self, index: usize) {
         let nodes = Rc::clone(&self.nodes);
         host::start(computer(id(index)), async move {
@@ -374,14 +374,14 @@ impl Cluster {
     }
 }
 
-/// A put or get that a client waits for until a moment, which the request tells the node.
+/// Wraps a message in a request with a gRPC timeout.
 pub(crate) fn within<T>(timeout: Duration, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request
 }
 
-/// A blind put that w replicas must accept.
+/// Returns a blind put with the write quorum `w`.
 pub(crate) fn put(key: &str, value: &str, w: u32) -> v1::PutRequest {
     v1::PutRequest {
         w: count(w),
@@ -389,7 +389,7 @@ pub(crate) fn put(key: &str, value: &str, w: u32) -> v1::PutRequest {
     }
 }
 
-/// Waits for a condition; fails with its name after the deadline.
+/// Waits for a condition. Panics with the description `what` after `DEADLINE`.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let begun = Instant::now();
     while !condition().await {
@@ -398,7 +398,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(what: &str, mut condition: i
     }
 }
 
-/// A channel to a port of a node that notices when it is dead.
+/// Returns a channel to a node's port, with keepalives that detect a dead connection.
 pub(crate) fn channel(index: usize, port: u16) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}:{port}", id(index))).unwrap();
     connect(

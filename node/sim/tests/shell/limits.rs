@@ -1,5 +1,5 @@
-//! Beyond a bound on requests, streams or connections a client is refused at once, with an error that it
-//! understands, and the others are still served.
+//! A client that exceeds a limit on requests, streams or connections is rejected immediately with a
+//! recognizable error, and other clients are still served.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn d16_requests_beyond_the_bound_are_refused_at_once_and_the_others_answered() {
                 tokio::spawn(async move { kv.put(within(PATIENT, put)).await })
             })
             .collect();
-        // A few messages' time.
+        // Wait for a few round trips.
         sleep(Duration::from_millis(200)).await;
         let (refused, waiting): (Vec<_>, Vec<_>) = requests
             .into_iter()

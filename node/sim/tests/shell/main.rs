@@ -1,5 +1,4 @@
-//! What nodes do with connections, deadlines and stops, on the simulated host. No test on loopback can wait for an hour;
-//! here an hour of silence costs nothing.
+//! Tests of connections, deadlines and shutdown on the simulated host, where long timeouts take no real time.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod harness;

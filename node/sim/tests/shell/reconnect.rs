@@ -1,5 +1,5 @@
-//! Connections that a split has killed are replaced within seconds once it has healed, whether they were in
-//! use or idle. A short stall costs nothing.
+//! Connections killed by a network partition, whether busy or idle, are replaced within seconds after it
+//! heals. A short stall has no effect.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::harness::{
     Cluster, Shape, clear, computer, connections_of, get, id, obstruct, put, run, until, within,
 };
 
-/// A probe on a new connection goes out once a second, and may wait as long as four calls; then what was given up meanwhile is made
-/// anew.
+/// Time limit for recovery. A node probes on a new connection once per second, a probe may take four call
+/// timeouts, and the abandoned connections must then be reopened.
 const BACK: Duration = Duration::from_secs(6);
 
-/// A write on all three of three nodes, each taking it itself.
+/// Writes to all three nodes, and asserts that no fallback was counted.
 async fn write_everywhere(cluster: &Cluster, coordinator: usize) -> Result<(), Status> {
     let put = within(Duration::from_secs(1), put("key", "value", 3));
     let written = cluster.kv(coordinator).put(put).await?.into_inner();
@@ -64,7 +64,7 @@ fn dead_connections_are_given_up_by_both_ends_also_while_idle() {
         cluster.settled().await;
         let connections = connections_of(0);
         obstruct("user", id(0), Cut);
-        // Nobody asks for anything meanwhile. The node pings after 10 s, and waits as long for an answer.
+        // Stay idle. The node sends a ping after 10 s and waits another 10 s for the response.
         sleep(Duration::from_secs(21)).await;
         assert!(connections_of(0) < connections);
         clear("user", id(0), Cut);
@@ -72,7 +72,8 @@ fn dead_connections_are_given_up_by_both_ends_also_while_idle() {
     });
 }
 
-/// TCP needs both directions, so both ends of a one-way cut see each other down, and nobody else sees anything.
+/// TCP needs both directions, so both ends of a one-way cut consider each other down. Other nodes are
+/// unaffected.
 #[test]
 fn f_a_link_that_is_cut_one_way_concerns_its_two_ends() {
     run(Shape::new(4), 6, |cluster| async move {

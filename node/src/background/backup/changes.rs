@@ -1,4 +1,4 @@
-//! Sends the records that a backup does not know yet.
+//! Streams the records that an incremental backup does not contain yet.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -24,20 +24,20 @@ use crate::{
 
 /// Maximum number of records in one request (2 MiB). `dynamoctl` splits its requests at half this number.
 const KNOWN_MAX: usize = 128 << 10;
-/// Messages that wait for the caller.
+/// Number of messages buffered for the caller.
 const AHEAD: usize = 2;
-/// Small enough that nobody waits for a message to be encoded.
+/// Small enough that encoding a message does not delay other work.
 const PAGE: ScanLimit = ScanLimit {
     entries: usize::MAX,
     bytes: 64 << 10,
 };
 
-/// So much is looked at in a row at most, in operations of background work.
+/// Maximum cost of one store read, in background throttle operations.
 const OPERATIONS_MAX: usize = 100;
 
 type ChangesSender = mpsc::Sender<Result<ChangesResponse, Status>>;
 
-/// Begins to send them; it ends early if nobody reads them any more.
+/// Starts to stream the changed records. Dropping the returned receiver cancels the task.
 pub(crate) fn start(
     node: &Arc<Node>,
     request: ChangesRequest,
@@ -59,13 +59,13 @@ pub(crate) fn start(
             ended = run(&node, &request, known, &answers_in) => ended,
             () = answers_in.closed() => return,
         };
-        // Who does not listen any more has no use for the reason either.
+        // A send error means that the caller has disconnected and no longer needs the result.
         let _ = answers_in.send(ended).await;
     });
     Ok(answers)
 }
 
-/// Gives the last message.
+/// Streams the changed records, and returns the final message.
 async fn run(
     node: &Arc<Node>,
     request: &ChangesRequest,
@@ -81,7 +81,7 @@ async fn run(
         .ranges
         .first()
         .map_or((1, 1), |hash| sources(node, KeyHash(*hash)));
-    // Members that stand in for another one give faster, so that a backup takes no longer without it.
+    // Charge less when this node covers for an unavailable primary, so that the backup takes no longer.
     let charged = |cost: usize| (cost * sources).div_ceil(primaries);
     while !left.is_empty() {
         let page = page(node, left, known).await?;
@@ -95,7 +95,7 @@ async fn run(
                 records: page.new,
                 ..ChangesResponse::default()
             };
-            // If nobody listens, this task ends by itself.
+            // If the caller has disconnected, the `select!` in `start` ends this task.
             let _ = answers.send(Ok(message)).await;
         }
         (known, left) = (page.known, page.left);
@@ -110,7 +110,8 @@ async fn run(
     })
 }
 
-/// How many primaries of a key can give it to a backup, as far as this node has just seen, and how many it has.
+/// Returns the number of a key's primaries that currently appear usable as backup sources, and the total
+/// number.
 fn sources(node: &Node, hash: KeyHash) -> (usize, usize) {
     let Some(in_use) = node.rings.in_use() else {
         return (1, 1);
@@ -130,22 +131,23 @@ fn sources(node: &Node, hash: KeyHash) -> (usize, usize) {
     (1 + whole.count(), 1 + others().count())
 }
 
-/// Hashes of keys and of their records.
+/// Pairs of key hash and record hash.
 type KnownHashes = HashSet<(u64, u64)>;
-/// What is still to be looked through.
+/// The hash ranges that remain to be scanned.
 type Ranges = VecDeque<HashRange>;
 
-/// What one look at the store has found.
+/// The result of one store read.
 struct ChangesPage {
-    /// What the backup does not know, also what is marked to be removed.
+    /// Records that the backup lacks, including those marked for garbage collection.
     new: Vec<StoredRecord>,
     operations: usize,
-    /// What the backup knows and was not found so far.
+    /// The backup's records that the scan has not found so far.
     known: KnownHashes,
     left: Ranges,
 }
 
-/// Looks at the next records: of many ranges at a time, as most have few. The inner error is a damaged record.
+/// Scans the next records, across several ranges because most ranges are small. The inner error identifies a
+/// corrupt record.
 fn read(
     store: &dyn Store,
     mut left: Ranges,
@@ -161,7 +163,7 @@ fn read(
             let last = DataKey::parse(last.clone()).map_err(|error| damaged(&error))?;
             left.push_front(range.after(&last));
         }
-        // To find the first one costs as much as to read some more.
+        // Charge one extra operation for the seek.
         operations += 1 + page.entries.len() / RECORDS_PER_OPERATION;
         for (position, state) in page.entries {
             bytes += position.len() + state.len();
@@ -182,7 +184,7 @@ fn read(
     }))
 }
 
-/// Reads the next page; a damaged record is repaired, and ends this.
+/// Reads the next page. A corrupt record is queued for repair and fails the stream.
 async fn page(node: &Node, left: Ranges, known: KnownHashes) -> Result<ChangesPage, Status> {
     let store = &node.records.store;
     let page = look(store, "reading records for a backup", |store| {
@@ -191,10 +193,10 @@ async fn page(node: &Node, left: Ranges, known: KnownHashes) -> Result<ChangesPa
     .await;
     match page.map_err(|error| broken(&error))? {
         Ok(page) => Ok(page),
-        // It is never given out, but got from another member instead.
+        // Never send a corrupt record. It is fetched from another member instead.
         Err((position, error)) => {
             if let Ok(key) = DataKey::parse(position) {
-                // Whoever meets damage has it repaired.
+                // Loading a corrupt record queues it for repair.
                 let _ = node.records.load(&key).await;
             }
             Err(Status::data_loss(format!("a record is damaged: {error}")))

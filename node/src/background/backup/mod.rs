@@ -1,9 +1,9 @@
-//! Gives records to backups, and takes them back. `dynamoctl` drives both.
+//! The node's side of backup and restore. `dynamoctl` drives both.
 //!
-//! For each part of the hash space it asks all members for their hints, *then* one primary for everything that the other
-//! primaries hold. A write that W members have acknowledged is in W places: on the disk of a primary, or as a hint for
-//! one. A hint goes only once its owner has the write on its disk. So a write is missing only if somebody was silent for
-//! each of these W places.
+//! For each hash range, `dynamoctl` first has all members hand over their hints, and *then* has one primary
+//! pull the data of the other primaries. A write that W members acknowledged exists in W locations, each a
+//! primary's disk or a hint. A hint is removed only once its owner has the write on disk. The backup
+//! therefore misses a write only if a member failed to respond for each of these W locations.
 
 pub(crate) mod changes;
 
@@ -41,18 +41,18 @@ use crate::{
     },
 };
 
-/// Hints on their way at a time.
+/// Limit on the hints that are sent concurrently.
 const HINTS: ScanLimit = ScanLimit {
     entries: 64,
     bytes: 4 << 20,
 };
-/// Marks that are looked at at a time.
+/// Number of garbage collection marks read per page.
 const MARKS: usize = 256;
-/// A peer lets one exchange of a partition in at a time, and answers others a little later.
+/// Maximum attempts of an exchange. A peer admits one exchange per partition at a time, so others must retry.
 const TRIES: u32 = 40;
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Who may hold records.
+/// Returns the members that may hold records, and the primaries of each partition.
 pub(crate) fn holders(node: &Node) -> Result<HoldersResponse, Status> {
     let in_use = node.serving()?;
     let dead = in_use.layouts().dead();
@@ -88,14 +88,14 @@ pub(crate) fn holders(node: &Node) -> Result<HoldersResponse, Status> {
     })
 }
 
-/// Brings hints to a primary of their keys, whoever their owner is.
+/// Copies all hints in a hash range to the requested primary, regardless of their owner.
 pub(crate) async fn hand_hints(
     node: &Arc<Node>,
     request: HandHintsRequest,
 ) -> Result<HandHintsResponse, Status> {
     let in_use = node.serving()?;
     if node.trust.is_doubtful() {
-        // Those of an old volume may hold what was removed everywhere since.
+        // The hints of a rolled-back volume may hold records that have since been garbage-collected.
         return Err(Status::unavailable("no peer has compared its disk yet"));
     }
     let target =
@@ -105,7 +105,8 @@ pub(crate) async fn hand_hints(
     for owner in node.records.hints.owners().into_keys() {
         let mut after = None;
         loop {
-            // Before they are read: what waited could bring back a key that was removed meanwhile.
+            // Throttle before reading: a hint that was read and then delayed could resurrect a key that was
+            // garbage-collected in the meantime.
             node.upkeep.wait_turn(Task::Backup, 1, 0).await;
             let (_operation, in_use) = &node.rings.begin(&in_use);
             let (page, next) = page_of_hints(node, &owner, &hashes, after).await?;
@@ -186,7 +187,8 @@ async fn hand(
     }
 }
 
-/// Pulls what all other primaries of a partition hold, and says what this node holds then.
+/// Pulls a partition from all its other primaries. Returns the resulting leaf hashes and the members that
+/// could not be pulled from.
 pub(crate) async fn gather(node: &Arc<Node>, request: GatherRequest) -> Result<GatherResponse, Status> {
     let in_use = node.serving()?;
     let partition = PartitionId(request.partition);
@@ -254,10 +256,10 @@ async fn catch_up_from(
     Err("it could not be compared in time")
 }
 
-/// The sums of the leaves that make up a range of hashes.
+/// Returns the hashes of the Merkle tree leaves that cover a hash range.
 async fn sums(node: &Node, partition: PartitionId, hashes: RangeInclusive<u64>) -> Result<Vec<u64>, Status> {
     let trees = Arc::clone(&node.records.trees);
-    // On the writer's thread: records and trees say the same there.
+    // Run on the writer thread, where records and trees are consistent.
     let sums = node
         .records
         .writer
@@ -269,8 +271,9 @@ async fn sums(node: &Node, partition: PartitionId, hashes: RangeInclusive<u64>) 
         .ok_or_else(|| Status::unavailable("its hash tree is being made"))
 }
 
-/// Records that are marked to be removed are no part of the trees. For a backup they are there: their removal may yet be
-/// called off, and some are only to lose a part of their history.
+/// Returns the leaf hashes, including records that are marked for garbage collection. The trees exclude those
+/// records, but a backup needs them: their removal may still be aborted, and some are marked only for version
+/// vector truncation.
 fn sums_now(
     store: &dyn Store,
     trees: &PartitionTrees,
@@ -315,13 +318,15 @@ fn moment(node: &Node, in_use: &RingsInUse) -> Moment {
         incarnation_id: node.membership.incarnation().id,
         ring_epoch: ring.epoch,
         ring_hash: ring.hash,
-        // When a ring is retired, the newest one stays the same, and others hold the data.
+        // Include the base ring: when it is retired, data moves to other members although the newest ring
+        // stays the same.
         base_epoch: base.epoch(),
         base_hash: base.hash(),
     }
 }
 
-/// What was gathered is still here, and still all that there was.
+/// Fails if the incarnation or the rings have changed since `before`, because the gathered data may then be
+/// missing or incomplete.
 fn is_still(node: &Node, before: &Moment) -> Result<(), Status> {
     let in_use = node.serving()?;
     if is_same(&moment(node, &in_use), before) {
@@ -332,7 +337,8 @@ fn is_still(node: &Node, before: &Moment) -> Result<(), Status> {
     ))
 }
 
-/// An earlier `dynamoctl` passes on no base ring.
+/// Compares two moments. Ignores the base ring if `before` has none, because older `dynamoctl` releases do
+/// not send it.
 fn is_same(now: &Moment, before: &Moment) -> bool {
     let knows_base = before.base_epoch != 0;
     let base = |moment: &Moment| (moment.base_epoch, moment.base_hash);
@@ -355,7 +361,7 @@ fn damaged(error: &dyn std::error::Error) -> StoreError {
 mod tests {
     use super::*;
 
-    /// When a ring is retired, the newest one stays, and others hold the data.
+    /// When the base ring is retired, data moves to other members although the newest ring stays the same.
     #[test]
     fn what_was_gathered_counts_no_more_once_another_ring_is_the_base() {
         let before = Moment {

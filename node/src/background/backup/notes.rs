@@ -1,4 +1,5 @@
-//! What a node notes of a restore, beside its part in the recovery: the store has it, so that a restart changes nothing.
+//! Restore metadata that is not part of the recovery state. It is persisted, so that a restore survives
+//! restarts.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +14,40 @@ use crate::{
     storage::{Batch, Space, Store, StoreError, format},
 };
 
-/// Of [`Space::Meta`].
+/// Key of the restore metadata in [`Space::Meta`].
 const KEY: &[u8] = b"restore";
 const FORMAT: u8 = 1;
 
-/// What is known of the last restore. In the store, format 1:
+/// Metadata of the most recent restore. Stored format, version 1:
 /// ```text
-/// 8 bytes  id of the restore
-/// varint   length, and the backup as people name it
-/// varint   stage, 1 byte: lost, number of lives; then 8 bytes for each life
+/// 8 bytes  restore ID
+/// varint   length, followed by the backup's display name
+/// varint   stage
+/// 1 byte   lost
+/// varint   number of incarnations, followed by 8 bytes for each
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Note {
-    /// Of the restore; 0: there was none.
+    /// The restore ID; 0 if there has been no restore.
     pub(crate) id: u64,
     pub(crate) backup: String,
     pub(crate) stage: Stage,
-    /// This node had lost its data when it joined: it may lack what clients have written before.
+    /// True if this node had lost its data when it joined the restore, so it may lack earlier client writes.
     pub(crate) lost: bool,
-    /// Who has written what the backup brought, by incarnation. All of them were nodes of other clusters.
+    /// The incarnations that wrote the restored versions. All belong to other clusters.
     pub(crate) lives: BTreeSet<u64>,
 }
 
-/// The note, and who may change it: whoever takes records in holds it meanwhile.
+/// The restore metadata and its locks. A task holds the read lock while it merges restored records.
 pub(crate) struct Notes {
     note: RwLock<Note>,
-    /// Held while what a backup has brought is removed.
+    /// Held while the data of a cancelled restore is removed.
     pub(super) taking_back: Mutex<()>,
 }
 
 impl Notes {
-    /// What an earlier process has noted. One that cannot be read only makes it impossible to take back what was brought.
+    /// Loads the restore metadata. Unreadable metadata is logged and ignored, which only prevents the removal
+    /// of restored data on cancellation.
     pub(crate) fn of(store: &dyn Store) -> Self {
         let note = read(store).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read which backup was restored here");
@@ -59,7 +63,7 @@ impl Notes {
         self.note.read().await
     }
 
-    /// Changes the note durably.
+    /// Updates the metadata durably.
     pub(crate) async fn change(&self, node: &Node, change: impl FnOnce(&mut Note)) -> Result<(), Status> {
         let mut note = self.note.write().await;
         let mut changed = note.clone();
@@ -74,7 +78,8 @@ impl Notes {
         Ok(())
     }
 
-    /// Notes who has written records before they are taken in. The restore is not called off while the answer is held.
+    /// Persists the incarnations that wrote a batch of records, before the batch is merged. The restore
+    /// cannot be cancelled while the returned guard is held.
     pub(crate) async fn take_in(
         &self,
         node: &Node,
@@ -93,7 +98,7 @@ impl Notes {
             }
             drop(note);
             self.change(node, |note| {
-                // Begun by an earlier release, which noted nothing.
+                // An earlier release started this restore and stored no metadata.
                 if note.id != restore {
                     *note = Note {
                         id: restore,

@@ -1,5 +1,7 @@
-//! Takes records of a backup in. Only a cluster without data does: merged into another one, old states would delete what was
-//! written since, or come back once a deleted key has been removed.
+//! Restores backup records into this node.
+//!
+//! Only an empty cluster accepts a restore. Merged into existing data, old states could delete newer writes
+//! or resurrect keys whose tombstones were garbage-collected.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,13 +22,13 @@ use crate::{
     storage::{DataKey, keys::HashRange, look, records},
 };
 
-/// Records that wait for the writer at a time.
+/// Maximum number of records queued for the writer at once.
 const AT_ONCE: usize = 256;
-/// How long a cancelled restore waits for hints.
+/// How long the cancellation of a restore waits for hints to be delivered.
 const HINTS_WAIT: Duration = Duration::from_secs(10);
 const HINTS_PAUSE: Duration = Duration::from_millis(100);
 
-/// Makes this node part of a restore.
+/// Enrolls this node in a restore. The node rejects reads until the restore is complete.
 pub(crate) async fn begin(
     node: &Arc<Node>,
     notes: &Notes,
@@ -36,14 +38,14 @@ pub(crate) async fn begin(
     let recovery = node
         .trust
         .recovery(|recovery| (recovery.restore(), recovery.is_whole()));
-    // Right after another restore has ended, nothing is missing, and that is about to be noted.
+    // Ignore a recovery that is complete but not yet cleared, as happens right after a restore.
     let recovery = recovery.filter(|(_, whole)| !whole).map(|(restore, _)| restore);
     let (stage, lost) = {
         let note = notes.get().await;
         (note.stage, note.lost)
     };
     match recovery {
-        // It goes from one restore to the next, and answers no reads in between.
+        // The node moves from a cancelled restore directly to the next, and serves no reads in between.
         Some(Some(restore))
             if stage == Stage::CalledOff && request.joins && restore.id != request.restore_id => {}
         Some(Some(_)) if stage == Stage::CalledOff => {
@@ -78,7 +80,7 @@ pub(crate) async fn begin(
         if began_with(node).await? == Some(request.restore_id) {
             return Ok(over);
         }
-        // A peer has to say first whether this member has lived, and written, before.
+        // A peer must first confirm whether an earlier incarnation of this member accepted writes.
         if node.trust.counts(false) {
             return Err(Status::unavailable("no peer has compared its disk yet"));
         }
@@ -125,7 +127,7 @@ pub(crate) async fn begin(
     Ok(RestoreResponse::default())
 }
 
-/// The restore that the store began with, once that is over.
+/// Returns the ID of the completed restore that initialized the store.
 async fn began_with(node: &Node) -> Result<Option<u64>, Status> {
     let began = look(&node.records.store, "looking for an earlier restore", |store| {
         Ok(durable::restored_in(store))
@@ -133,7 +135,7 @@ async fn began_with(node: &Node) -> Result<Option<u64>, Status> {
     Ok(began.await.map_err(|error| broken(&error))?.ok().flatten())
 }
 
-/// Which restore this node is part of, or began with.
+/// Returns the restore in progress on this node, or else the restore that initialized the store.
 pub(crate) async fn told(node: &Arc<Node>, notes: &Notes) -> Result<RestoringResponse, Status> {
     let running = node.trust.recovery(|recovery| recovery.restore()).flatten();
     let began = began_with(node).await?;
@@ -156,7 +158,7 @@ pub(crate) async fn told(node: &Arc<Node>, notes: &Notes) -> Result<RestoringRes
     })
 }
 
-/// Merges records as they are.
+/// Durably merges backup records without modifying them. Returns the sum of their hashes.
 pub(crate) async fn take_in(
     node: &Arc<Node>,
     notes: &Notes,
@@ -188,7 +190,8 @@ pub(crate) async fn take_in(
         lives.extend(decoded.seen().actors().map(|actor| actor.incarnation));
         taken.push((key, decoded));
     }
-    // Of this very cluster, all of whose data are gone: by these names its members go on writing, and clients' writes have to stay.
+    // A backup of this same cluster may contain current incarnations. Members still write under those, so a
+    // cancellation must not remove their writes.
     for member in node.membership.entries() {
         lives.remove(&member.incarnation.id);
     }
@@ -207,14 +210,14 @@ pub(crate) async fn take_in(
     Ok(response)
 }
 
-/// Everything is here, and on all other members.
+/// Completes a restore after all members have received all records.
 pub(crate) async fn end(
     node: &Arc<Node>,
     notes: &Notes,
     request: RestoredRequest,
 ) -> Result<RestoredResponse, Status> {
     if request.everywhere && !node.trust.is_suspect_anywhere() {
-        // It was told before.
+        // A retry: the restore is already complete.
         return Ok(RestoredResponse {});
     }
     is_part(node, request.restore_id)?;
@@ -243,7 +246,8 @@ pub(crate) async fn end(
     Ok(RestoredResponse {})
 }
 
-/// Ends a restore before everything is here. What is under way goes on if the caller does not wait for it.
+/// Cancels an incomplete restore. Runs in its own task, so that the cancellation continues if the caller
+/// disconnects.
 pub(crate) async fn call_off(
     node: &Arc<Node>,
     notes: &Arc<Notes>,
@@ -255,7 +259,7 @@ pub(crate) async fn call_off(
 }
 
 async fn end_early(node: &Arc<Node>, notes: &Notes, everywhere: bool) -> Result<CallOffResponse, Status> {
-    // One at a time: who asks again waits for the same work.
+    // Serialize cancellations, so that a retry waits for the one in progress.
     let _one = notes.taking_back.lock().await;
     let Some(restore) = node.trust.recovery(|recovery| recovery.restore()).flatten() else {
         return Ok(CallOffResponse::default());
@@ -263,7 +267,7 @@ async fn end_early(node: &Arc<Node>, notes: &Notes, everywhere: bool) -> Result<
     notes
         .change(node, |note| {
             if note.id != restore.id {
-                // Begun by an earlier release: what it brought cannot be told apart.
+                // An earlier release started this restore, so its records cannot be identified.
                 *note = Note {
                     id: restore.id,
                     ..Note::default()
@@ -277,7 +281,8 @@ async fn end_early(node: &Arc<Node>, notes: &Notes, everywhere: bool) -> Result<
         let note = notes.get().await;
         (note.lives.clone(), note.lost)
     };
-    // Also the second time: until all others had done it, they may have sent some of it with clients' writes.
+    // Also needed on the second call: members that had not yet cleaned up may have replicated restored
+    // versions along with client writes.
     let records = take_back::all(node, &lives).await?;
     if everywhere {
         if !lost {
@@ -296,8 +301,8 @@ async fn end_early(node: &Arc<Node>, notes: &Notes, everywhere: bool) -> Result<
     })
 }
 
-/// Hints have what clients wrote together with what the backup had brought, and are not looked through. They go within seconds,
-/// unless their owner is away.
+/// Waits up to `HINTS_WAIT` for the hint store to drain. Hints can contain restored versions merged with
+/// client writes, and the cleanup does not scan them. Delivery takes seconds unless the owner is unreachable.
 async fn hints_are_delivered(node: &Node) {
     let began = Instant::now();
     while !node.records.hints.is_empty() && began.elapsed() < HINTS_WAIT {
@@ -305,8 +310,8 @@ async fn hints_are_delivered(node: &Node) {
     }
 }
 
-/// The node answers reads, and forgets the restore once all others do. One that had `lost` its data gets back from them what
-/// clients have written meanwhile.
+/// Resumes serving reads, and clears the restore state once all members do (`everywhere`). A node that had
+/// `lost` its data instead recovers the intervening client writes from the other members.
 async fn goes_on(node: &Arc<Node>, everywhere: bool, lost: bool) -> Result<(), Status> {
     if everywhere && lost {
         recover(node, &*node.serving()?);
@@ -322,7 +327,7 @@ async fn goes_on(node: &Arc<Node>, everywhere: bool, lost: bool) -> Result<(), S
     keep(node).await
 }
 
-/// As after the loss of a disk.
+/// Starts a full recovery, as after a disk loss.
 fn recover(node: &Node, in_use: &RingsInUse) {
     let delay_ms = node.config.background.recovery_delay_ms;
     node.trust

@@ -1,4 +1,5 @@
-//! Removes what a backup has brought. Its records bear the names of nodes that are none of this cluster's.
+//! Removes the data of a cancelled restore. Restored versions are identified by their dots, whose
+//! incarnations do not belong to this cluster.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,10 +17,11 @@ use crate::{
     },
 };
 
-/// Records that wait for the writer at a time.
+/// Maximum number of records queued for the writer at once.
 const AT_ONCE: usize = 256;
 
-/// What is left of a record without the writes of some lives; `None`: nothing of theirs is in it.
+/// Returns `state` without the writes of the incarnations in `lives`, or `None` if it contains no such
+/// writes.
 fn without(state: &KeyState, lives: &BTreeSet<u64>) -> Option<KeyState> {
     let foreign = |dot: &Dot| lives.contains(&dot.actor.incarnation);
     if !state
@@ -35,7 +37,7 @@ fn without(state: &KeyState, lives: &BTreeSet<u64>) -> Option<KeyState> {
         .filter(|entry| !lives.contains(&entry.actor.incarnation));
     let own: Seen = own.flat_map(|entry| dots(&entry)).collect();
     let siblings = || state.siblings().iter().filter(|(dot, _)| !foreign(dot));
-    // What was overwritten stays known, so that it does not come back with a hint.
+    // Keep overwritten dots in the causal history, so that a hint cannot resurrect them.
     let overwritten = own.without(&siblings().map(|(dot, _)| *dot).collect());
     let mut left = KeyState::new();
     for (dot, sibling) in siblings() {
@@ -54,7 +56,7 @@ fn dots(entry: &SeenEntry<'_>) -> impl Iterator<Item = Dot> + use<> {
     counters.map(move |counter| Dot { actor, counter })
 }
 
-/// Looks through all records, and gives the number of those that have changed.
+/// Removes the writes of the incarnations in `lives` from all records. Returns the number of changed records.
 pub(super) async fn all(node: &Arc<Node>, lives: &BTreeSet<u64>) -> Result<u64, Status> {
     let (mut changed, mut after) = (0, None);
     loop {
@@ -69,7 +71,7 @@ pub(super) async fn all(node: &Arc<Node>, lives: &BTreeSet<u64>) -> Result<u64, 
             .wait_turn(Task::Backup, operations as u32, bytes as u64)
             .await;
         for records in page.records.chunks(AT_ONCE) {
-            // Damaged records are got from others anyway.
+            // Skip corrupt records, which are refetched from other replicas anyway.
             let keys = records.iter().filter_map(|(position, state)| {
                 let state = KeyState::decode(state.clone()).ok()?;
                 without(&state, lives)?;
@@ -92,7 +94,8 @@ pub(super) async fn all(node: &Arc<Node>, lives: &BTreeSet<u64>) -> Result<u64, 
     Ok(changed)
 }
 
-/// Clients may write to it meanwhile.
+/// Removes the restored writes from one record. Retries with compare-and-swap, because clients may write
+/// concurrently.
 async fn record(node: &Node, key: DataKey, lives: &BTreeSet<u64>) -> Result<(), WriteError> {
     while let Ok(Some(state)) = node.records.load(&key).await
         && let Some(left) = without(&state, lives)
@@ -144,7 +147,7 @@ mod tests {
         KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
     }
 
-    /// The backup's nodes are 1 and 2, those of the cluster 8 and 9.
+    /// Incarnations 1 and 2 belong to the backup, 8 and 9 to this cluster.
     #[test]
     fn what_clients_wrote_stays_as_if_no_backup_had_been_there() {
         let lives = BTreeSet::from([1, 2]);
@@ -159,7 +162,7 @@ mod tests {
         both.merge(&written);
         assert_eq!(without(&both, &lives), Some(written));
 
-        // Last write wins: the client's write has taken the place of what the backup had.
+        // Last write wins: the client's write has replaced the restored values.
         let over = write(&[dot(1, 2), dot(2, 1)], dot(8, 1));
         let mut both = brought;
         both.merge(&over);

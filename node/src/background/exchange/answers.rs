@@ -1,4 +1,5 @@
-//! The peer's side of an exchange: serves hashes, keys and records of this node's partitions. Paper: §4.7.
+//! The responder side of anti-entropy: serves the hashes, keys and records of this node's partitions. Paper:
+//! §4.7.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -56,7 +57,8 @@ pub(crate) fn tree_hashes(node: &Node, request: &TreeHashesRequest) -> Result<Tr
     })
 }
 
-/// The peer looks below the root, so something differs.
+/// Returns true if the schedule admits the sender's exchange. Called for requests below the root, which imply
+/// that the trees differ.
 fn lets_in(node: &Node, request: &TreeHashesRequest, partition: PartitionId) -> bool {
     let sender = request
         .header
@@ -106,7 +108,8 @@ pub(crate) async fn tree_keys(
     })
 }
 
-/// Which records are others here. One that cannot be read is not among them: nothing here would come of a repair.
+/// Returns the indexes of the records whose local digest differs. Omits unreadable records, which read repair
+/// could not fix.
 pub(crate) async fn compare(node: &Arc<Node>, request: CompareRequest) -> Result<CompareResponse, Failure> {
     at_most("records", request.records.len(), RECORDS_PER_TRANSFER)?;
     let mut differing = Vec::new();
@@ -121,7 +124,7 @@ pub(crate) async fn compare(node: &Arc<Node>, request: CompareRequest) -> Result
     Ok(CompareResponse { differing })
 }
 
-/// Records for one who lacks something of them; as many as fit into a message.
+/// Returns the requested records that contain versions the requester lacks, as many as fit in one message.
 pub(crate) async fn fetch(node: &Arc<Node>, request: FetchRequest) -> Result<FetchResponse, Failure> {
     at_most("keys", request.keys.len(), RECORDS_PER_TRANSFER)?;
     let mut response = FetchResponse::default();
@@ -153,13 +156,13 @@ async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<F
     let encoded = state.encode();
     let is_same = || asked.known_hash == record_hash(place.as_bytes(), &encoded);
     Ok(match known {
-        // It may have become the same since the requester compared hashes.
+        // The records may have converged since the requester compared hashes.
         Some(known) if is_same() || !has_news_for(&state, &known) => FetchResult::NoNews(true),
         _ => FetchResult::State(encoded),
     })
 }
 
-/// The next records of a partition, as they are stored: the receiver checks them.
+/// Returns the next page of a partition's records in their stored encoding. The receiver validates them.
 pub(crate) async fn page(node: &Arc<Node>, request: PageRequest) -> Result<PageResponse, Failure> {
     let after = if request.after.is_empty() {
         None
@@ -177,7 +180,7 @@ pub(crate) async fn page(node: &Arc<Node>, request: PageRequest) -> Result<PageR
     })
 }
 
-/// Merges what the sender has; answers once all of it is on the disk.
+/// Merges the sender's records, and responds once all are on disk.
 pub(crate) async fn store(node: &Arc<Node>, request: StoreRequest) -> Result<StoreResponse, Failure> {
     at_most("states", request.states.len(), RECORDS_PER_TRANSFER)?;
     let mut merges = Vec::with_capacity(request.states.len());

@@ -1,5 +1,5 @@
-//! Finds deleted keys that come back with an older copy of the data: once all replicas have removed a key for good, nothing shows
-//! that it was there.
+//! Detects deleted keys that an older copy of the data resurrects. Once all replicas have garbage-collected a
+//! tombstone, no trace of the deletion remains.
 
 use std::sync::Arc;
 
@@ -11,11 +11,12 @@ use dynamo_proto::peer::{Copy, TreeHashesResponse};
 
 use crate::{clock, limit::Limit, node::Node, storage::DataKey};
 
-/// The log names at most this many keys.
+/// Maximum number of resurrected keys to log individually.
 const NAMED_MAX: usize = 100;
 
-/// The moment of a peer's data, if this node's are so much older that deleted keys can come back with them; and that of this
-/// node's, if it is the other way round; else 0. Of two whole copies neither is older, unless they have just begun a cluster.
+/// Returns the peer's and the local snapshot timestamp. Each is 0 unless the other side's data is older by
+/// enough to resurrect deleted keys. Two intact replicas are never treated as differing in age, unless they
+/// are clones that have just formed a new cluster.
 pub(super) fn moments(node: &Node, peer: &TreeHashesResponse) -> (u64, u64) {
     let grace_ms = node.config.background.reap_grace_ms;
     let newer = |older_ms, newer_ms| {
@@ -45,7 +46,8 @@ pub(super) fn moments(node: &Node, peer: &TreeHashesResponse) -> (u64, u64) {
     }
 }
 
-/// Counts those of an older copy's keys that a newer one of that moment lacked, and names them.
+/// Counts and logs the possibly resurrected keys among `lacked`: the keys that an older copy has and the copy
+/// from `newer_ms` lacks.
 pub(super) async fn count(node: &Arc<Node>, lacked: &[Position], newer_ms: u64) {
     if newer_ms == 0 {
         return;

@@ -1,4 +1,5 @@
-//! The peer's side of the removal of tombstones: answers the questions of a round, and removes.
+//! The replica side of tombstone garbage collection: votes on the steps of a round, and marks and removes
+//! records.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use crate::{
     },
 };
 
-/// Which question of a round.
+/// A step of a garbage collection round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReapStep {
     Agree,
@@ -33,7 +34,7 @@ pub(crate) enum ReapStep {
     Commit,
 }
 
-/// A question; its header is the caller's to set.
+/// Builds the request for one step. The caller sets the header.
 pub(crate) fn request(
     partition: PartitionId,
     round: Round,
@@ -55,10 +56,11 @@ pub(crate) fn request(
     }
 }
 
-/// Answers a question of a round, and does what it asks for.
+/// Executes one step of a round and returns this node's votes.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for what no node asks; a store that fails is an empty answer, which stops the round.
+/// INVALID_ARGUMENT for a malformed request. A storage failure instead yields an empty vote, which stops the
+/// round.
 pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<ReapResponse, Failure> {
     let round = Round {
         epoch: request.epoch,
@@ -77,7 +79,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
             "a round has at most {ROUND_KEYS_MAX} keys"
         )));
     }
-    // The step `known` of a change of the ring waits for what is marked by the rings before it.
+    // The `known` step of a ring transition must wait for marks that are being written under earlier rings.
     let _operation = node.rings.in_use().map(|in_use| node.rings.begin(&in_use));
     let opinions = answer_keys(node, round, step, keys).await.into_iter();
     Ok(ReapResponse {
@@ -211,7 +213,7 @@ fn swap_of(removal: Removal, state: Bytes) -> Option<Swap> {
     }
 }
 
-/// What an answer on the wire means.
+/// Converts a vote from its protobuf form.
 pub(crate) fn opinion(opinion: ReapOpinion) -> Opinion {
     Opinion::Refuses(match opinion {
         ReapOpinion::Yes => return Opinion::Holds { marked: false },

@@ -1,3 +1,5 @@
+//! Tests of the byte budget, the size limits and the upload deadline of requests.
+
 use std::{
     convert::Infallible,
     sync::atomic::{AtomicUsize, Ordering::SeqCst},
@@ -18,7 +20,7 @@ const OTHERS: SpecialMethods = SpecialMethods {
     streams: &[("/stream", 1000)],
 };
 
-/// A message of so many bytes, its head cut after `head` of them.
+/// Returns a message with a payload of `bytes` bytes, split into two frames after the first `head` bytes.
 fn message(bytes: usize, head: usize) -> Body {
     let mut all = vec![0];
     all.extend((bytes as u32).to_be_bytes());
@@ -32,7 +34,8 @@ fn request(path: &str, body: Body) -> http::Request<Body> {
     http::Request::builder().uri(path).body(body).unwrap()
 }
 
-/// How many requests of these are read by a service that answers none of them before it is told to; then all are answered.
+/// Returns how many of the requests are admitted while the service withholds all responses. Then checks that
+/// all requests complete and release their budget.
 async fn read_at_once(bytes_max: usize, requests: Vec<http::Request<Body>>) -> usize {
     let (release, released) = watch::channel(false);
     let read = Arc::new(AtomicUsize::new(0));
@@ -64,7 +67,7 @@ async fn large_requests_wait_for_room_until_others_are_answered() {
     let large = |count| (0..count).map(|_| request("/", message(MIB, 5))).collect();
     assert_eq!(read_at_once(3 * MIB, large(3)).await, 3);
     assert_eq!(read_at_once(3 * MIB, large(10)).await, 3);
-    // One that is larger than all of the room has it alone.
+    // A request that is larger than the whole budget is admitted alone.
     assert_eq!(read_at_once(MIB / 2, large(4)).await, 1);
 }
 
@@ -76,7 +79,7 @@ async fn small_and_exempt_requests_do_not_wait() {
     ];
     requests.extend((0..20).map(|_| request("/", message(SMALL_BYTES as usize - 1, 5))));
     requests.extend((0..20).map(|_| request("/exempt", message(MIB, 5))));
-    // Longer than the service takes: it refuses them itself.
+    // Oversized requests need no budget, because the service itself rejects them.
     requests.extend((0..20).map(|_| of_tonic(request("/", message(4 * MIB + 1, 5)))));
     assert_eq!(read_at_once(3 * MIB, requests).await, 61);
 }
@@ -173,7 +176,8 @@ async fn steady_upload_succeeds_but_a_trickle_or_a_stall_times_out() {
     assert_eq!(upload(512 << 10, 5100).await, Err(tonic::Code::DeadlineExceeded));
 }
 
-/// What a stream's messages become if they arrive in parts of so many bytes.
+/// Streams messages of the given sizes in frames of `part` bytes. Returns the number of bytes that the
+/// service read, or the error.
 async fn streamed(messages: &[usize], part: usize) -> Result<usize, Status> {
     let service = service_fn(|request: http::Request<Body>| async move {
         let read = request.into_body().collect().await;

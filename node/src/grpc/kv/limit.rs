@@ -1,14 +1,16 @@
-//! How large a reply a client takes.
+//! Determines a client's reply size limit.
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::grpc::is_rust;
 
-/// What gRPC's libraries take in one message unless they are told otherwise.
-/// <https://github.com/grpc/grpc/blob/master/include/grpc/impl/channel_arg_names.h> (`GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH`)
+/// The default limit of gRPC libraries on the size of a received message.
+/// <https://github.com/grpc/grpc/blob/master/include/grpc/impl/channel_arg_names.h>
+/// (`GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH`)
 const DEFAULT_BYTES: u32 = 4 << 20;
 
-/// What a client takes in one message; 0: whatever comes. Released Rust clients take 64 MiB, and name no limit.
+/// Returns the client's reply size limit in bytes, or 0 for no limit. `asked` is the request's
+/// `reply_bytes_max`. Released Rust clients accept 64 MiB and do not set that field.
 pub(super) fn of(asked: u32, metadata: &MetadataMap) -> u32 {
     let agent = metadata.get("user-agent").map(MetadataValue::as_bytes);
     match asked {

@@ -35,7 +35,7 @@ mod limit;
 
 mod stream;
 
-/// Keys of a batch that are read at a time where the reply may become full.
+/// Number of keys of a batch that are read concurrently if the reply has a size limit.
 const BATCH_READS: usize = 16;
 
 pub(crate) struct KvService {
@@ -61,14 +61,15 @@ impl KvService {
         watch::open(&self.node, request, requester, connection, encoding).await
     }
 
-    /// Wraps the result of a read, unless the memory budget for responses is spent.
+    /// Wraps the result of a read, unless the memory budget for responses is exhausted.
     fn respond<T: Message>(&self, message: T) -> Result<Response<T>, Status> {
         self.node.admit_response(message.encoded_len())?;
         Ok(Response::new(message))
     }
 }
 
-/// Refuses requests that name another cluster: their client has an address that was another node's.
+/// Rejects requests that are addressed to another cluster. This happens when a client uses an address that
+/// previously belonged to another node.
 #[derive(Clone)]
 pub(crate) struct TargetCheck(pub(crate) Arc<Node>);
 
@@ -222,7 +223,7 @@ impl KeyValue for KvService {
                 read::serve(&self.node, one, deadline).await
             }
         });
-        // What is read and has no room is read in vain.
+        // Limit the concurrency, because reads that do not fit in the reply are wasted.
         let at_a_time = if limit == 0 { BATCH_KEYS_MAX } else { BATCH_READS };
         let mut reads = futures::stream::iter(reads).buffered(at_a_time);
         let mut reply = fit::ReplyFiller::new(limit);
@@ -348,7 +349,7 @@ impl KvService {
         let write =
             write.ok_or_else(|| Failure::invalid("the request must say what to write").not_applied())?;
         let (bucket, _) = write.bucket().map_err(Failure::not_applied)?;
-        // A refusal shows what is there.
+        // A failed condition returns the current value, so the caller also needs read access.
         for right in [Right::Write, Right::Read] {
             authorize(&self.node, requester, right, bucket).map_err(Failure::not_applied)?;
         }
@@ -367,7 +368,7 @@ impl KvService {
     }
 }
 
-/// An update that returns the value is a read, too.
+/// Requires read access if the update returns the resulting value.
 fn may_see_value(node: &Node, requester: &Requester, update: &v1::UpdateRequest) -> Result<(), Failure> {
     if !update.return_value {
         return Ok(());
@@ -375,7 +376,7 @@ fn may_see_value(node: &Node, requester: &Requester, update: &v1::UpdateRequest)
     authorize(node, requester, Right::Read, &update.bucket).map_err(Failure::not_applied)
 }
 
-/// Refuses a request about a bucket that its sender may not make.
+/// Checks that the requester has `right` on the bucket. Always succeeds if security is disabled.
 pub(crate) fn authorize(
     node: &Node,
     requester: &Requester,

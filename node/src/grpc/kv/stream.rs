@@ -1,4 +1,5 @@
-//! Serves requests that one client sends on one stream. Each is served like the single call of the same name.
+//! Serves the requests that a client multiplexes on one stream. Each request behaves like the unary call of
+//! the same name.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,13 +22,13 @@ use crate::{
     telemetry::traces,
 };
 
-/// Of one client's requests.
+/// Limits on the in-flight requests of one client stream.
 pub(super) const BOUNDS: Bounds = Bounds {
     requests: 1024,
     bytes: 1 << 20,
 };
 
-/// Serves one client.
+/// The request handler of one client stream.
 pub(super) struct ClientStream {
     pub(super) node: Arc<Node>,
     pub(super) requester: Arc<Requester>,
@@ -117,7 +118,7 @@ fn charge(node: &Node, connection: &ConnectionInfo, response: &mut ResponseKind)
     Ok(())
 }
 
-/// As a single call would be named.
+/// Returns the method name of the equivalent unary call.
 fn method(asked: &RequestKind) -> &'static str {
     match asked {
         RequestKind::Get(_) => "dynamo.v1.KeyValue/Get",
@@ -128,7 +129,7 @@ fn method(asked: &RequestKind) -> &'static str {
     }
 }
 
-/// Which right a request needs, and for which bucket.
+/// Returns the right that a request requires, and its bucket.
 fn needs(asked: &RequestKind) -> (Right, &str) {
     match asked {
         RequestKind::Get(get) => (Right::Read, &get.bucket),

@@ -9,15 +9,16 @@ pub(crate) enum MemoryLimit {
     Limited(usize),
     /// There is no limit, and the machine has this many bytes.
     Machine(usize),
-    /// There is no limit, and the machine's size is no guide. In a pod, for example, Kubernetes first evicts
-    /// the pods that use much more than they have requested.
+    /// There is no limit, and the machine's memory is unknown or not a useful guide. For example, Kubernetes
+    /// first evicts the pods that use much more than they have requested.
     Unknown,
 }
 
 impl MemoryLimit {
     /// Classifies the process, given the limit that its host reports.
     pub(crate) fn new(limit: Option<usize>) -> Self {
-        // Every container has it: https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/
+        // Kubernetes sets this variable in every container:
+        // https://kubernetes.io/docs/tasks/run-application/access-api-from-pod/
         let in_pod = env::var_os("KUBERNETES_SERVICE_HOST").is_some();
         match (limit, machine_bytes()) {
             (Some(limit), _) => Self::Limited(limit),
@@ -39,7 +40,7 @@ fn machine_bytes() -> Option<usize> {
     total_of(&fs::read_to_string("/proc/meminfo").ok()?)
 }
 
-/// The line is `MemTotal:  24601512 kB`: proc_meminfo(5).
+/// Parses the total memory in bytes from a line such as `MemTotal: 24601512 kB`; see proc_meminfo(5).
 fn total_of(meminfo: &str) -> Option<usize> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: usize = line.split_whitespace().next()?.parse().ok()?;
@@ -96,7 +97,7 @@ mod tests {
         // In a container.
         set("memory.max", "700\n");
         assert_eq!(found("0::/kubepods/pod/container\n"), Some(700));
-        // Version 1.
+        // cgroup v1.
         set("memory/memory.limit_in_bytes", "900\n");
         set("memory/docker/container/memory.limit_in_bytes", "300\n");
         assert_eq!(found("7:cpu,cpuacct:/\n4:memory:/docker/container\n"), Some(300));

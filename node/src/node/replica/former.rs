@@ -1,8 +1,9 @@
-//! Reads after a bucket's numbers of replicas have changed. Until this node's copy of a partition has been compared
-//! with the primaries that took writes by the former numbers, it asks them for each key that it is asked for.
+//! Keeps reads consistent after a bucket's replica counts (N, R, W) change. Until anti-entropy has compared a
+//! local partition with the primaries that accepted writes under the former counts, the replica fetches each
+//! requested key from those primaries.
 //!
-//! So R + W > N holds from the first read on, whatever coordinates it: also nodes of an older release, and
-//! clients. The rule is the core's ([`dynamo_core::bucket::former`]).
+//! R + W > N therefore holds from the first read on, for any coordinator, including clients and nodes of an
+//! older release. The rule is in [`dynamo_core::bucket::former`].
 
 use std::{
     collections::BTreeSet,
@@ -33,27 +34,28 @@ use crate::{
     storage::{Batch, DataKey, Space, Store, format},
 };
 
-/// Where they are kept. An older release does not look there.
+/// Metadata key of the former policies. Older releases ignore this key.
 const PLACE: &[u8] = b"former-policies";
 const RECORD_FORMAT: u8 = 1;
-/// Time between two looks whether they still matter.
+/// Minimum interval between attempts to prune former policies.
 const LOOK_EVERY_MS: u64 = 10_000;
 
-/// The former policies that still matter to this node's copies.
+/// The former bucket policies that still affect reads of local replicas.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Former {
     policies: OnceLock<Mutex<FormerPolicies>>,
-    /// Asked by every read, and nearly always false.
+    /// True if any former policy exists. Checked on every read, and almost always false.
     any: AtomicBool,
-    /// When it was last looked whether they still matter.
+    /// Monotonic time of the last pruning attempt.
     looked_ms: AtomicU64,
 }
 
-/// What a copy may lack.
+/// Describes the writes that a local replica may have missed under former policies.
 struct PossibleGap {
-    /// Numbers by which it was written.
+    /// Each former quorum, with the preference list positions of the primaries whose writes this node already
+    /// has.
     former: Vec<(Quorum, BTreeSet<usize>)>,
-    /// Other primaries that may have it.
+    /// The other reachable primaries that may have the writes, with their preference list positions.
     others: Vec<(usize, MemberId)>,
 }
 
@@ -77,7 +79,7 @@ impl Former {
 }
 
 impl Node {
-    /// The former policies; none if none matters.
+    /// Returns the former policies, loading them on first use. Returns `None` if there are none.
     fn former(&self) -> Option<&Mutex<FormerPolicies>> {
         let former = &self.upkeep.checks.former;
         let policies = former.policies.get_or_init(|| {
@@ -91,7 +93,7 @@ impl Node {
         former.any.load(Relaxed).then_some(policies)
     }
 
-    /// When the last request has ended that went by a policy which gives way now.
+    /// Returns the monotonic time by which all requests under a policy that is replaced now will have ended.
     fn no_longer_written_ms(&self) -> u64 {
         clock::monotonic_ms() + self.config.background.recovery_delay_ms
     }
@@ -138,14 +140,15 @@ impl Node {
         }
     }
 
-    /// Whether this node's copy of a key may lack what was written by former numbers of replicas.
+    /// Returns true if the local replica of `key` may lack writes that were made under former replica counts.
     pub(super) fn may_lack(&self, key: &DataKey) -> bool {
         self.rings
             .in_use()
             .is_some_and(|in_use| self.lack(&in_use, key).is_some())
     }
 
-    /// Gets what this node's copy of a key lacks of that. False if too few of those answer that may have it.
+    /// Fetches the writes to `key` that the local replica may have missed under former replica counts.
+    /// Returns false if too few of the relevant primaries respond.
     pub(super) async fn complete(&self, key: &DataKey) -> bool {
         let Some(in_use) = self.rings.in_use() else {
             return true;
@@ -184,7 +187,7 @@ impl Node {
         let primaries: Vec<&MemberId> = in_use.primaries_of(partition).collect();
         let own = primaries.iter().position(|member| *member == in_use.me())?;
         if own >= now.n as usize {
-            // Reads do not count on it.
+            // This node is not among the bucket's first N primaries, so reads do not rely on it.
             return None;
         }
         let dead = in_use.layouts().dead();
@@ -219,7 +222,8 @@ impl Node {
         })
     }
 
-    /// Merges what another primary itself has of a key. False if that is not known.
+    /// Fetches another primary's own record of `key` and merges it. Returns false if that fails or the
+    /// primary is suspect.
     async fn take_from(&self, in_use: &RingsInUse, key: &DataKey, member: &MemberId) -> bool {
         let Some(to) = self.membership.to(member).map(|to| in_use.stamped(to)) else {
             return false;
@@ -247,7 +251,8 @@ impl Node {
         let (Ok(state), Ok(own)) = (KeyState::decode(state), self.records.load(key).await) else {
             return false;
         };
-        // No record reads like a tombstone, which may be about to be removed everywhere.
+        // A missing record reads the same as a tombstone. Do not copy the tombstone, which may be about to be
+        // garbage-collected.
         let says_nothing = own.is_none() && state.is_reapable(clock::wall_ms());
         if says_nothing || own.as_ref() == Some(&state) {
             return true;
@@ -255,7 +260,8 @@ impl Node {
         self.records.merge(key.clone(), state, false).await.is_ok()
     }
 
-    /// Forgets the former policies since whose end every partition of this node has been compared with all others.
+    /// Prunes a former policy once every local partition has been compared with all its other primaries since
+    /// that policy ended.
     async fn forget_former(&self) {
         let (former, now_ms) = (&self.upkeep.checks.former, clock::monotonic_ms());
         let Some(policies) = self.former() else { return };

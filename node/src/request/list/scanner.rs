@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::{config::PAGE_KEYS_MAX, node::Node};
 
-/// Keys that one page from every member adds up to. Bounds the memory of a listing in a large cluster.
+/// The total number of keys in one page from each member. Bounds the memory of a listing in a large cluster.
 const BUFFERED_KEYS: usize = 4000;
 /// The smallest page that is requested from a replica, in keys.
 const SCAN_KEYS_MIN: usize = 100;

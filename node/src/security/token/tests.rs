@@ -7,12 +7,12 @@ use issuer::Issuer;
 
 use super::*;
 
-/// The public half of a key that was thrown away once it had signed [`RS256`].
+/// The modulus of the RSA public key for [`RS256`]. The private key was discarded after signing.
 const N: &str = "1i5y5MR2ldsOf4S59wx94a_wbvHlWTVmxNQv-RUc4fXPQW3Xcurxhnr4iLXOD1QMqyqtbungypuP5Ltsz4H2x2VD9kZWGg-wMmaf\
      erTce31A3LvwlwWBJYDr3PTtA8oaxWYMSgTIu8u59t1VvHNkXzrid0gRYFsltCHbKK-7shFgi6fOaF0BoCYz6wyAZlYskkoKPifL\
      ZkhOhODo4_BBQ-kC1QmWCsQMeMs76vWnIyMMpDUhqX19nfTNmMsgM2-GBNcmB3ek5ZiVsU_LPedj0UWuReRMnwZJBHPwklr0dXmN\
      bvlb5d1PczBPPn2roz9uJykmCvOZnp1ZyHeaulZLKQ";
-/// A token of service account shop/cart, good from second 1000 to second 2000.
+/// A token for the service account shop/cart, valid from Unix time 1000 to 2000.
 const RS256: &str = "eyJhbGciOiAiUlMyNTYiLCAia2lkIjogImZpcnN0In0.eyJpc3MiOiAiaHR0cHM6Ly9pc3N1ZXIiLCAiYXVkIjogWyJkeW5hbW8u\
      cnMvc2hvcC9kZW1vIl0sICJleHAiOiAyMDAwLCAiaWF0IjogMTAwMCwgIm5iZiI6IDEwMDAsICJzdWIiOiAic3lzdGVtOnNlcnZp\
      Y2VhY2NvdW50OnNob3A6Y2FydCJ9.oqkGk3SmdC8w54rqF1IkhRt7F4thg_p_PcO7QLNLfBp-9mII8bDG7AyowFoorA3WTK0wp1N\

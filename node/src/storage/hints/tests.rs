@@ -61,7 +61,7 @@ fn update(value: &str) -> Update {
     }
 }
 
-/// One write of another node.
+/// Returns the delta of a write that another node coordinated.
 fn delta(id: u64) -> KeyState {
     let made = replica::coordinate(None, None, &mut minter(id), update("value"), SiblingCaps::NONE);
     made.unwrap().delta
@@ -75,7 +75,7 @@ fn merged(states: &[&KeyState]) -> KeyState {
     merged
 }
 
-/// D36: what came for one owner and key is one hint; a read finds those of all owners.
+/// Writes for the same owner and key merge into one hint. A read merges the hints of all owners.
 #[tokio::test]
 async fn hints_are_merged_per_owner_and_read_together() {
     let hints = in_memory(&MemoryStore::new());
@@ -138,7 +138,7 @@ async fn an_owners_hints_are_paged_in_order_and_nobody_elses() {
     assert!(found.iter().all(|hint| hint.state == delta(7)));
 }
 
-/// D36: a hint is deleted when its owner has acknowledged exactly what it was, and then for good.
+/// A hint is deleted only if its owner acknowledged its current state, and the deletion is durable.
 #[tokio::test]
 async fn a_hint_that_grew_since_its_delivery_stays() {
     let store = MemoryStore::new();
@@ -175,7 +175,7 @@ async fn a_hint_that_grew_since_its_delivery_stays() {
     assert!(hints.owners().is_empty());
 }
 
-/// D33: what a member answers when a partition is to be reaped.
+/// Tombstone garbage collection uses this to check that a member has no hints for a partition.
 #[tokio::test]
 async fn hints_of_a_partition_are_found_whoever_owns_them() {
     let hints = in_memory(&MemoryStore::new());
@@ -195,7 +195,7 @@ async fn hints_of_a_partition_are_found_whoever_owns_them() {
     }
 }
 
-/// D36: hints have a budget; beyond it they are declined, and what is delivered makes room.
+/// Hints beyond the size limit are declined, and delivering hints frees space.
 #[tokio::test]
 async fn beyond_the_budget_hints_are_declined_and_counted() {
     let hints = start(Arc::new(MemoryStore::new()), &Mint::new(minter(1)), 2000);
@@ -225,7 +225,8 @@ async fn beyond_the_budget_hints_are_declined_and_counted() {
         .unwrap();
 }
 
-/// D36: a fallback coordinates a write itself; its dots are no other's, neither of its own data nor after a delivery.
+/// When a fallback node coordinates writes, its dots never collide with those of its own data or of delivered
+/// hints.
 #[tokio::test]
 async fn a_fallback_coordinates_under_dots_of_its_own() {
     let mint = Mint::new(minter(1));

@@ -53,7 +53,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
         .block_on(work)
 }
 
-/// All keys that are found in pages of so many.
+/// Lists all matching keys, in pages of `entries` keys.
 fn list(store: &dyn Store, wanted: &IndexQuery, entries: usize, index: bool) -> Vec<DataKey> {
     let mut wanted = wanted.clone();
     let mut keys = Vec::new();
@@ -71,13 +71,13 @@ fn list(store: &dyn Store, wanted: &IndexQuery, entries: usize, index: bool) -> 
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// By the writer.
+    /// A change through the writer.
     Put(DataKey),
     Remove(DataKey),
-    /// By a release that does not know the index.
+    /// A change by a release that does not maintain the index.
     OldPut(DataKey),
     OldRemove(DataKey),
-    /// The next page of the index is made.
+    /// Builds the next page of the index.
     Build,
 }
 
@@ -123,8 +123,8 @@ async fn take(step: Step, store: &Arc<dyn Store>, writer: &Writer, index: &Index
 }
 
 proptest! {
-    /// Whatever was there before the index, and whatever happens while it is made: once it is whole, it finds what a walk over all
-    /// records finds, in the same order, also from another bucket's position on.
+    /// A complete index returns the same keys in the same order as a full scan, for any earlier data and any
+    /// changes during the build. This includes listings that resume from another bucket's position.
     #[test]
     fn a_whole_index_finds_what_a_walk_finds(
         before in prop::collection::vec(old_step(), 0..40),
@@ -159,7 +159,7 @@ proptest! {
     }
 }
 
-/// One entry for each record, none for a hint; overwriting writes none.
+/// Each record has one index entry, and hints have none. Overwriting a record writes no entry.
 #[test]
 fn the_writer_keeps_one_entry_for_each_record() {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::immediate());

@@ -1,7 +1,7 @@
-//! Finds damage in manifests and logs that RocksDB (11.8) does not report.
+//! Detects corruption in manifests and write-ahead logs that RocksDB (11.8) does not report.
 //!
-//! Both kinds of file consist of blocks, and blocks of records. A record has a header: checksum (4 bytes),
-//! length (2), kind (1). The checksum covers the kind and what follows, but not the length.
+//! Both file types consist of blocks that contain records. A record header has a checksum (4 bytes), a length
+//! (2) and a type (1). The checksum covers the type and the payload, but not the length.
 
 use std::{
     fs::{self, File},
@@ -11,12 +11,13 @@ use std::{
 
 use super::OpenError;
 
-/// No record crosses the end of a block.
+/// Block size of the log format. A record never crosses a block boundary.
 const BLOCK_BYTES: usize = 32 << 10;
-/// Of records in a file that is used again. Ours never are.
+/// Record types that occur only in recycled log files. This store never recycles logs.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// Refuses a store with such damage. What else is wrong with its files, RocksDB says itself.
+/// Fails if the manifest or a log has corruption that RocksDB would miss. RocksDB reports other corruption
+/// itself.
 pub(super) fn refuse(path: &Path) -> Result<(), OpenError> {
     let current = fs::read_to_string(path.join("CURRENT")).unwrap_or_default();
     let manifest = current.trim_end();
@@ -56,19 +57,20 @@ fn find_in_file(path: &Path, is_manifest: bool) -> Option<String> {
 
 fn find(mut block: &[u8], is_manifest: bool) -> Option<String> {
     while let [s0, s1, s2, s3, low, high, kind, rest @ ..] = block {
-        // RocksDB reads it again and again, and never returns.
+        // RocksDB would reread this record in an infinite loop.
         if RECYCLED.contains(kind) {
             return Some(format!("a record of kind {kind}"));
         }
         let sum = u32::from_le_bytes([*s0, *s1, *s2, *s3]);
         let length = usize::from(u16::from_le_bytes([*low, *high]));
         let Some(next) = rest.get(length..) else {
-            // In a manifest, RocksDB takes a record that goes on after the end of the file for one that was being written
-            // as the process died, and leaves out all that it hides: tables whose writes no log holds any more.
+            // RocksDB treats a manifest record that extends past the end of the file as a torn write. It
+            // would silently drop the records behind it, and thus tables whose writes are no longer in any
+            // log.
             return (is_manifest && is_whole_with_less(sum, *kind, rest))
                 .then(|| format!("a record that claims {length} bytes and has fewer"));
         };
-        // RocksDB reports this one itself. Where the next record begins, a torn log does not say.
+        // RocksDB handles checksum mismatches itself. In a torn log, the start of the next record is unknown.
         if masked(crc32c::crc32c_append(crc32c::crc32c(&[*kind]), &rest[..length])) != sum {
             return None;
         }
@@ -77,7 +79,8 @@ fn find(mut block: &[u8], is_manifest: bool) -> Option<String> {
     None
 }
 
-/// Whether the checksum of a record is right for fewer bytes than are left of its block.
+/// Returns true if the record's checksum matches a prefix of `rest`, which means that only its length is
+/// corrupt.
 fn is_whole_with_less(expected: u32, kind: u8, rest: &[u8]) -> bool {
     let mut sum = crc32c::crc32c(&[kind]);
     rest.iter().any(|byte| {
@@ -86,7 +89,7 @@ fn is_whole_with_less(expected: u32, kind: u8, rest: &[u8]) -> bool {
     })
 }
 
-/// How RocksDB stores a checksum, so that checksums over stored ones stay good.
+/// Masks a checksum as RocksDB does, so that checksums over data with embedded checksums remain effective.
 fn masked(sum: u32) -> u32 {
     sum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
@@ -96,7 +99,7 @@ mod tests {
     use super::*;
     use crate::storage::conformance::open;
 
-    /// A manifest as RocksDB writes it.
+    /// Returns a manifest written by RocksDB.
     fn manifest() -> Vec<u8> {
         let directory = tempfile::tempdir().unwrap();
         for _ in 0..3 {
@@ -106,7 +109,7 @@ mod tests {
         fs::read(directory.path().join(current.trim_end())).unwrap()
     }
 
-    /// Where its records begin.
+    /// Returns the offsets of the manifest's records.
     fn records(manifest: &[u8]) -> Vec<usize> {
         let mut starts = vec![0];
         loop {

@@ -1,6 +1,6 @@
-//! A cache of the digests of records. Of the three replicas that a get involves, two only say whether their
-//! copy equals the coordinator's. A digest takes 20 bytes, so they can say it for far more records than they
-//! could keep whole. See docs/adr/0018.
+//! A cache of record digests. Two of the three replicas in a get only report whether their copy equals the
+//! coordinator's. A digest takes 20 bytes, so this cache covers far more records than the record cache. See
+//! docs/adr/0018.
 
 use std::collections::HashMap;
 
@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 
 use crate::storage::records;
 
-/// A `HashMap` has an entry and a control byte for each slot. It doubles its slots when seven eighths are taken
-/// (`bucket_mask_to_capacity` of hashbrown).
+/// Bytes per `HashMap` slot: an entry and a control byte. The map doubles its slots when seven eighths are
+/// used (`bucket_mask_to_capacity` in hashbrown).
 const SLOT_BYTES: usize = 17;
-/// A full shard is emptied, and a growing one is copied; so each is a small part of the whole.
+/// Keeps shards small, because a full shard is cleared and a growing shard is copied.
 const SHARDS_MIN: usize = 32;
 
 pub(super) struct DigestCache {
@@ -20,8 +20,8 @@ pub(super) struct DigestCache {
 }
 
 struct Shard {
-    /// By the hash of the key; 0 for a record that was removed. Two keys with one hash replace each other's
-    /// digest, which then equals nobody's copy.
+    /// Digests by key hash, with 0 for a deleted record. Keys with colliding hashes overwrite each other's
+    /// digest, which then matches no replica's copy.
     digests: HashMap<u64, u64>,
     entries_max: usize,
     writes: u64,
@@ -30,7 +30,7 @@ struct Shard {
 impl Shard {
     fn insert(&mut self, hash: u64, digest: u64) {
         if self.digests.len() == self.entries_max && !self.digests.contains_key(&hash) {
-            // Each key that is still in use returns with its next read.
+            // Keys that are still in use are cached again on their next read.
             self.digests.clear();
         }
         self.digests.insert(hash, digest);
@@ -38,7 +38,7 @@ impl Shard {
 }
 
 impl DigestCache {
-    /// It grows to `bytes` as records come.
+    /// Creates a cache that grows on demand, up to `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
         let slots = 1 << (bytes / SLOT_BYTES / SHARDS_MIN).max(8).ilog2();
         let shard = |_| {
@@ -64,7 +64,7 @@ impl DigestCache {
         digest.filter(|digest| *digest != 0)
     }
 
-    /// Reads a record with `read`, and keeps its digest unless the record may have been written meanwhile.
+    /// Calls `read` and caches the record's digest, unless the record may have been written concurrently.
     pub(super) fn read<T: AsRef<[u8]>, E>(
         &self,
         key: &[u8],
@@ -83,7 +83,7 @@ impl DigestCache {
         Ok(found)
     }
 
-    /// The store has taken this record, or removed it.
+    /// Updates the cache after the store has written the record, or deleted it (`None`).
     pub(super) fn written(&self, key: &[u8], record: Option<&[u8]>) {
         let digest = record.map(records::digest);
         let (shard, hash) = self.shard(key);
@@ -91,7 +91,7 @@ impl DigestCache {
         shard.writes += 1;
         match digest {
             Some(digest) => shard.insert(hash, digest),
-            // `remove` leaves a mark in its slot, for which a full table would double its size.
+            // `remove` would leave a tombstone in the slot, which could make a full table double its size.
             None => drop(shard.digests.get_mut(&hash).map(std::mem::take)),
         }
     }

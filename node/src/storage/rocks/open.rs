@@ -1,4 +1,5 @@
-//! Checks a directory before it becomes a store, and explains what is wrong with it.
+//! Validates a directory before it is opened as a store, and classifies the errors. Also provides read-only
+//! access to quarantined stores.
 
 use std::{
     fs, io,
@@ -16,70 +17,70 @@ use crate::storage::{
     keys::meta,
 };
 
-/// Why a store could not be opened.
+/// An error while opening a store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process holds the store's lock.
     #[error(
         "opening the store in {path}: another process has it open; stop that one first (two nodes cannot share a data \
          directory)"
     )]
     Locked {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
     },
-    /// The operating system forbids it.
+    /// Access to the directory is denied, or its file system is read-only.
     #[error("opening the store in {path}: {reason}; the data directory must be writable by user id {user}")]
     Permission {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
-        /// In the words of the operating system.
+        /// The operating system's error message.
         reason: String,
-        /// Who runs this process.
+        /// The user id of this process.
         user: u32,
     },
-    /// The path is something else than a directory.
+    /// The path exists but is not a directory.
     #[error("opening the store in {path}: it is not a directory; set --data-dir to one")]
     NotADirectory {
-        /// The path.
+        /// The configured path.
         path: PathBuf,
     },
-    /// Files of a store without those that tell what belongs to it.
+    /// The directory has table or log files but no `CURRENT` file, which points to the manifest.
     #[error(
         "opening the store in {path}: it holds {file} but no CURRENT file, so parts of the store are missing; restore \
          the directory, or empty it to start with nothing and let the other replicas fill it"
     )]
     Incomplete {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
         /// One of the files that would have been orphaned.
         file: String,
     },
-    /// It is not ours, or of a newer release.
+    /// The store is not a Dynamo store, or was written by a newer release.
     #[error("opening the store in {path}: {source}")]
     Format {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
-        /// What was found.
+        /// The failed format check.
         source: FormatError,
     },
-    /// Its files are damaged.
+    /// The store's files are corrupt.
     #[error(
         "opening the store in {path}: its files are damaged ({reason}); restore the directory, or empty it to start \
          with nothing and let the other replicas fill it"
     )]
     Damaged {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
-        /// In the words of RocksDB.
+        /// A description of the corruption, usually from RocksDB.
         reason: String,
     },
-    /// Anything else.
+    /// Any other error.
     #[error("opening the store in {path}: {reason}")]
     Io {
-        /// The directory.
+        /// The store's directory.
         path: PathBuf,
-        /// In the words of RocksDB or of the operating system.
+        /// The error message from RocksDB or the operating system.
         reason: String,
     },
 }
@@ -101,7 +102,7 @@ pub(super) fn prepare_directory(path: &Path) -> Result<(), OpenError> {
             orphan = Some(name);
         }
     }
-    // RocksDB would start an empty store here, and delete them.
+    // RocksDB would create an empty store here and delete the orphaned files.
     orphan.map_or(Ok(()), |file| {
         Err(OpenError::Incomplete {
             path: path.to_owned(),
@@ -110,7 +111,8 @@ pub(super) fn prepare_directory(path: &Path) -> Result<(), OpenError> {
     })
 }
 
-/// A directory is there after a loss of power only if the one above it was synced.
+/// Creates a directory and its missing ancestors. Syncs each parent, because a new directory survives a power
+/// failure only after that.
 fn make_directory(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|path| !path.exists()).count();
     fs::create_dir_all(path)?;
@@ -139,7 +141,7 @@ pub(super) fn directory_error(path: &Path, error: &io::Error) -> OpenError {
     }
 }
 
-/// Shown where the system does not say: the id of nobody.
+/// The uid of the `nobody` user, reported if the process's uid is unavailable.
 const UNKNOWN_USER: u32 = 65_534;
 
 fn permission(path: PathBuf, reason: String) -> OpenError {
@@ -147,7 +149,8 @@ fn permission(path: PathBuf, reason: String) -> OpenError {
     OpenError::Permission { path, reason, user }
 }
 
-/// A database with other column families cannot be opened with ours, and RocksDB's message does not say whose it is.
+/// Rejects a database with unknown column families. RocksDB would reject it too, but its error does not
+/// distinguish a newer release from another application.
 pub(super) fn refuse_unknown_spaces(path: &Path, database: &Options) -> Result<(), OpenError> {
     if !path.join("CURRENT").exists() {
         return Ok(());
@@ -163,7 +166,7 @@ pub(super) fn refuse_unknown_spaces(path: &Path, database: &Options) -> Result<(
     })
 }
 
-/// What the format marker says of a database whose families we do not know.
+/// Classifies a database with unknown column families as newer or foreign, from its format marker.
 fn marker_alone(path: &Path) -> FormatError {
     let options = read_only_options();
     let Ok(db) = DB::open_cf_for_read_only(&options, path, [family_name(Space::Meta)], false) else {
@@ -180,29 +183,30 @@ fn marker_alone(path: &Path) -> FormatError {
     }
 }
 
-/// RocksDB crashes, instead of failing, when it opens a store to read it without this option that was written with it
-/// (`DBImpl::Recover` of 11.8 then wants to write the manifest).
+/// Returns the options for a read-only open. If a store was written with WAL tracking and is opened read-only
+/// without it, RocksDB crashes instead of returning an error (`DBImpl::Recover` in 11.8 tries to write the
+/// manifest).
 fn read_only_options() -> Options {
     let mut options = Options::default();
     options.set_track_and_verify_wals_in_manifest(true);
     options
 }
 
-/// A store that is no longer used, to read what can be read of it.
+/// A best-effort, read-only handle to a quarantined or damaged store.
 #[derive(Debug)]
 pub struct Remains {
     db: DB,
 }
 
 impl Remains {
-    /// Opens some of its spaces. Changes nothing.
+    /// Opens the given key spaces read-only.
     ///
     /// # Errors
-    /// If not even these can be opened.
+    /// Fails if these key spaces cannot be opened.
     pub fn open(path: &Path, spaces: &[Space]) -> Result<Self, OpenError> {
         damage::refuse(path)?;
         let mut options = read_only_options();
-        // What cannot be read is left out, instead of keeping the rest from being read.
+        // Skip unreadable data instead of failing to open the store.
         options.set_paranoid_checks(false);
         let families = spaces.iter().map(|space| family_name(*space));
         let db = DB::open_cf_for_read_only(&options, path, families, false)
@@ -210,13 +214,13 @@ impl Remains {
         Ok(Self { db })
     }
 
-    /// The value of a named record, if it is there and can be read.
+    /// Returns a metadata record, or `None` if it is missing or unreadable.
     pub fn named(&self, key: &[u8]) -> Option<Bytes> {
         self.db.get(key).ok().flatten().map(Bytes::from)
     }
 
-    /// Records of the data from a key on, as they are stored. It ends with the first error: nothing is known then of what
-    /// follows in the same block.
+    /// Iterates over the encoded data records, starting at `first`. The iteration ends at the first error,
+    /// and the rest of that block is unknown.
     pub fn data_from<'a>(
         &'a self,
         first: &[u8],

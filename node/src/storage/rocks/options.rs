@@ -1,5 +1,5 @@
-//! The options of RocksDB that differ from its defaults, and why. They keep memory predictable (a node with
-//! little data stays far below 128 MiB), and recovery, too.
+//! The RocksDB options that differ from the defaults, with reasons. They keep memory usage and crash recovery
+//! predictable. A node with little data stays far below 128 MiB.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType,
@@ -8,18 +8,18 @@ use rocksdb::{
 
 use crate::storage::Space;
 
-/// The sizes of a store that a deployment may set.
+/// The configurable resource limits of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// Whole records and digests held in memory, in bytes.
+    /// Size of the cache of records and digests, in bytes.
     pub record_cache_bytes: usize,
-    /// Blocks, indexes and filters held in memory, in bytes.
+    /// Size of the cache of blocks, indexes and filters, in bytes.
     pub block_cache_bytes: usize,
-    /// Writes held in memory before they are flushed to a file, all spaces together, in bytes.
+    /// Total size of the memtables of all key spaces, in bytes.
     pub write_buffer_bytes: usize,
-    /// Flushes and compactions at once.
+    /// Maximum number of concurrent flushes and compactions.
     pub background_jobs: i32,
-    /// Files that are kept open.
+    /// Maximum number of open files.
     pub open_files_max: i32,
 }
 
@@ -36,8 +36,9 @@ impl Default for RocksOptions {
 }
 
 impl RocksOptions {
-    /// On a small disk, buffers are smaller: their log is made as large as they are (`DBImpl::GetWalPreallocateBlockSize`), also
-    /// when the disk is full and only deletes are taken. `reserve`: bytes that writes leave free.
+    /// Shrinks the write buffers on a small disk. The write-ahead log is preallocated to their size
+    /// (`DBImpl::GetWalPreallocateBlockSize`), even when the disk is full and only deletes are accepted.
+    /// `reserve` is the disk space that writes leave free, in bytes.
     pub(super) fn within(self, reserve: u64) -> Self {
         let buffers = usize::try_from(reserve / 8).unwrap_or(usize::MAX);
         Self {
@@ -52,32 +53,35 @@ pub(super) fn family_name(space: Space) -> &'static str {
         Space::Data => "data",
         Space::Epochs => "epochs",
         Space::Marks => "marks",
-        // Every database has this one; nothing else would use it.
+        // Every database has the default column family, which would otherwise be unused.
         Space::Meta => "default",
     }
 }
 
-/// Log files together: beyond it the oldest buffers are flushed, which bounds the replay at a start.
+/// Maximum total size of the write-ahead logs. Above it the oldest memtables are flushed, which bounds the
+/// replay at startup.
 const LOG_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes of table files, by the room that writes leave free (`reserve`).
+/// SST file and compaction sizes in bytes, derived from the disk space that writes leave free (`reserve`).
 ///
-/// A compaction writes its files before it deletes those that it read, and one that finds no room ends the process
-/// ([`Health::background_errors`](crate::storage::Health)). So each has to fit into half of the reserve; deletes may take the rest.
+/// A compaction writes its output before it deletes its input, and running out of space ends the process
+/// ([`Health::background_errors`](crate::storage::Health)). Each compaction must therefore fit into half of
+/// the reserve. Deletes may use the other half.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
-    /// Of one file.
+    /// Target size of one SST file.
     file: u64,
-    /// Of the first level that has no overlaps. Compactions of what was flushed read all of it.
+    /// Target size of the base level, the first level without overlapping files. An L0 compaction reads all
+    /// of it.
     level: u64,
-    /// Of one further compaction, by which files of the levels above end.
+    /// Maximum size of any other compaction. It also limits where the files of higher levels are split.
     pub(super) compaction: u64,
 }
 
 impl Sizes {
     pub(super) fn of(reserve: u64) -> Self {
         if reserve >= 1 << 30 {
-            // RocksDB's own but for the last one, which is 25 files there.
+            // RocksDB's defaults, except for `compaction`, which defaults to 25 files.
             return Self {
                 file: 64 << 20,
                 level: 256 << 20,
@@ -92,32 +96,32 @@ impl Sizes {
     }
 }
 
-/// `reserve`: bytes that writes leave free on the disk.
+/// Returns the database-wide options. `reserve` is the disk space that writes leave free, in bytes.
 pub(super) fn database_options(options: RocksOptions, reserve: u64) -> Options {
     let mut database = Options::default();
     database.create_if_missing(true);
     database.create_missing_column_families(true);
-    // Recovery stops at the first torn record of the log, which leaves a prefix of what was written. What it replays it
-    // writes to synced files before the database is open (RocksDB's default). Log files are not recycled: in a recycled
-    // one, a damaged record in the middle looks like the end.
+    // Recovery stops at the first torn log record, which leaves a prefix of the writes. RocksDB flushes the
+    // replayed writes to synced files before the database opens (its default). Log files are not recycled,
+    // because in a recycled log a corrupt record in the middle looks like the end.
     database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     database.set_recycle_log_file_num(0);
     database.set_track_and_verify_wals_in_manifest(true);
     database.set_paranoid_checks(true);
-    // Kept off: with it a killed process would lose acknowledged writes.
+    // With manual flushing, a killed process would lose acknowledged writes.
     database.set_manual_wal_flush(false);
     database.set_max_total_wal_size(LOG_BYTES_MAX.min(reserve / 2));
-    // The kernel begins to write early, so that a sync finds little left to do.
+    // Start kernel writeback early, so that a sync has little left to write.
     database.set_wal_bytes_per_sync(512 << 10);
     database.set_bytes_per_sync(1 << 20);
     database.set_db_write_buffer_size(options.write_buffer_bytes);
     database.set_max_background_jobs(options.background_jobs);
     database.set_max_open_files(options.open_files_max);
-    // RocksDB's own diary: warnings only, two files of 1 MiB.
+    // RocksDB's info log: warnings only, two files of 1 MiB.
     database.set_log_level(LogLevel::Warn);
     database.set_max_log_file_size(1 << 20);
     database.set_keep_log_file_num(2);
-    // Counters only: what takes time to measure stays off.
+    // Collect counters only, because histograms and timers are expensive.
     database.enable_statistics();
     database.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     database.set_stats_dump_period_sec(0);
@@ -125,12 +129,15 @@ pub(super) fn database_options(options: RocksOptions, reserve: u64) -> Options {
     database
 }
 
-/// What is flushed stays in the block cache. It was written last, and often is read next: without it every flush would send reads
-/// to the disk, which other threads have to make. Not so for compactions: what a large one writes would push out what gets use.
+/// Adds flushed blocks to the block cache. Recently written data is often read next, so each flush would
+/// otherwise cause disk reads, which must be handed to another thread. Compaction output is not cached,
+/// because a large compaction would evict hot blocks.
 const KEEP_FLUSHED: &str = "block_based_table_factory={prepopulate_block_cache=kFlushOnly}";
 
+/// Returns the column family options for a key space.
+///
 /// # Errors
-/// If RocksDB does not know what it is told.
+/// Fails if RocksDB does not recognize an option.
 pub(super) fn family_options(
     space: Space,
     options: RocksOptions,
@@ -139,17 +146,18 @@ pub(super) fn family_options(
 ) -> Result<Options, Error> {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
-    // 6: a block's checksum also covers its place in the file.
+    // In format 6, a block's checksum also covers its offset in the file.
     table.set_format_version(6);
-    // Every put asks first whether an older version is there, and for a new key the answer is no: filters cover all
-    // levels, the last one too, and whole keys.
-    // The index of listings is only ever read in ranges.
+    // Every put first looks up the existing version, which is a miss for a new key. Bloom filters therefore
+    // cover whole keys on all levels, including the last. The listing index needs no filter, because it is
+    // only read by range.
     if space != Space::Meta {
         table.set_bloom_filter(10.0, false);
         table.set_whole_key_filtering(true);
     }
-    // Index and filter of a file are half a megabyte. Once those of all files outgrow the cache, each get would read them whole;
-    // in parts it reads 4 KiB of each (https://github.com/facebook/rocksdb/wiki/Partitioned-Index-Filters).
+    // A file's index and filter take half a megabyte. Once those of all files exceed the cache, each get
+    // would read them in full. With partitioning it reads 4 KiB of each
+    // (https://github.com/facebook/rocksdb/wiki/Partitioned-Index-Filters).
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_cache_index_and_filter_blocks(true);
@@ -172,13 +180,13 @@ pub(super) fn family_options(
     family.set_max_bytes_for_level_base(sizes.level);
     family.set_target_file_size_base(sizes.file);
     family.set_max_compaction_bytes(sizes.compaction);
-    // Files of the first level are soon rewritten: compressing them costs more than it saves.
+    // L0 files are rewritten soon, so compressing them costs more than it saves.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     family.set_compression_per_level(&[none, lz4, lz4, lz4, lz4, lz4, lz4]);
     if space == Space::Meta {
         return Ok(family);
     }
-    // The binding has no setter for it.
+    // The Rust binding has no setter for this option.
     family.get_options_from_string(KEEP_FLUSHED)
 }
 
@@ -188,7 +196,7 @@ pub(super) fn write_options(sync: bool) -> WriteOptions {
     options
 }
 
-/// Fails where a write would have to wait for flushes or compactions.
+/// Returns write options that fail instead of stalling on flushes or compactions.
 pub(super) fn without_waiting() -> WriteOptions {
     let mut options = write_options(false);
     options.set_no_slowdown(true);

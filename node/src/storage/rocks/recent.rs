@@ -1,6 +1,5 @@
-//! A cache of whole records that were read or written lately. A look-up in RocksDB costs several times as
-//! much: it searches a write buffer and a block, and each step reads memory that is in no cache of the
-//! processor.
+//! A cache of recently read or written records. A RocksDB lookup costs several times as much, because it
+//! searches a memtable and a block, with CPU cache misses at each step.
 
 use std::time::Duration;
 
@@ -13,14 +12,15 @@ use quick_cache::{
 use super::digests::DigestCache;
 use crate::storage::{Batch, Space};
 
-/// What an entry takes beside its key and value, roughly.
+/// Approximate overhead of a cache entry, excluding its key and value.
 const ENTRY_BYTES: usize = 192;
-/// Of a usual record, to begin with.
+/// Assumed size of a typical record, for the initial sizing of the cache.
 const USUAL_BYTES: usize = 1024;
-/// Entries that have their place from the start, at most: a large cache takes no memory for data that never come.
+/// Maximum number of preallocated entries, so that a large but unused cache takes little memory.
 const RESERVED_MAX: usize = 1 << 16;
 
-/// The values of [`Space::Data`] and [`Space::Epochs`] that are used most. What is not in it may yet be in the store.
+/// A cache of the most used values of [`Space::Data`] and [`Space::Epochs`]. A miss does not mean that the
+/// key is absent from the store.
 pub(super) struct RecordCache {
     values: Cache<CacheKey, Bytes, Weight>,
     digests: DigestCache,
@@ -29,7 +29,7 @@ pub(super) struct RecordCache {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct CacheKey(Space, Bytes);
 
-/// A [`CacheKey`] that nobody has made yet.
+/// A borrowed [`CacheKey`], for lookups without allocation.
 #[derive(Hash)]
 struct CacheKeyRef<'a>(Space, &'a [u8]);
 
@@ -49,12 +49,12 @@ impl Weighter<CacheKey, Bytes> for Weight {
 }
 
 impl RecordCache {
-    /// A sixth of `bytes` is for digests.
+    /// Creates a cache of `bytes` bytes, of which one sixth is for digests.
     pub(super) fn new(bytes: usize) -> Self {
         let digests = DigestCache::new(bytes / 6);
         let bytes = bytes - bytes / 6;
         let values = Cache::with_weighter(bytes / USUAL_BYTES, bytes as u64, Weight);
-        // Or some writes would wait until it has grown.
+        // Preallocate, so that writes do not stall while the table grows.
         values.reserve((bytes / USUAL_BYTES).min(RESERVED_MAX));
         Self { values, digests }
     }
@@ -63,7 +63,8 @@ impl RecordCache {
         self.digests.get(key)
     }
 
-    /// A value: the one that is here, or what `look` finds, which is then kept, unless the key is written meanwhile.
+    /// Returns the cached value, or calls `look` on a miss. Caches the result unless the key is written
+    /// concurrently.
     pub(super) fn get<E>(
         &self,
         space: Space,
@@ -77,7 +78,7 @@ impl RecordCache {
             return Ok(Some(value));
         }
         let key = CacheKey(space, Bytes::copy_from_slice(key));
-        // Whoever else looks for it now does not wait for this one, nor this one for him.
+        // With a zero timeout, concurrent readers of the same key never wait for each other.
         let place = match self.values.get_value_or_guard(&key, Some(Duration::ZERO)) {
             GuardResult::Value(value) => return Ok(Some(value)),
             GuardResult::Guard(place) => Some(place),
@@ -88,13 +89,13 @@ impl RecordCache {
             _ => look()?,
         };
         if let (Some(place), Some(value)) = (place, &found) {
-            // Refused if the key has been written since.
+            // The insert fails if the key was written after the guard was taken.
             let _ = place.insert(value.clone());
         }
         Ok(found)
     }
 
-    /// Has the store take a batch, and keeps what it puts.
+    /// Calls `write` to write the batch to the store, then applies the batch to the cache.
     pub(super) fn write<E>(&self, batch: &Batch, write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         let _removed = self.hold_removed(batch);
         write()?;
@@ -102,8 +103,9 @@ impl RecordCache {
         Ok(())
     }
 
-    /// Before the store takes a batch: what it removes is asked of the store alone until this is dropped. A record and its mark go
-    /// together; who no longer found the mark, and then the record here, would take it for one that is to stay.
+    /// Evicts the keys that `batch` deletes, and keeps them uncached until the returned guards are dropped. A
+    /// record and its garbage collection mark are deleted atomically. A reader that found no mark and then a
+    /// cached record would mistake the record for a live one.
     fn hold_removed(&self, batch: &Batch) -> Vec<impl Sized> {
         let removed = batch.changes().iter().filter(|change| change.value.is_none());
         let keys = removed.map(|change| CacheKey(change.space, change.key.clone()));
@@ -114,7 +116,7 @@ impl RecordCache {
 
     fn hold<'a>(&'a self, key: &CacheKey) -> impl Sized + use<'a> {
         loop {
-            // Also what somebody is about to put here.
+            // This also invalidates the guard of a reader that is about to insert the key.
             self.values.remove(key);
             if let GuardResult::Guard(place) = self.values.get_value_or_guard(key, Some(Duration::ZERO)) {
                 return place;
@@ -122,7 +124,7 @@ impl RecordCache {
         }
     }
 
-    /// The store has taken a batch.
+    /// Applies a batch that the store has written to the cache.
     fn written(&self, batch: &Batch) {
         for change in batch.changes().iter().filter(|change| keeps(change.space)) {
             let key = CacheKey(change.space, change.key.clone());
@@ -136,13 +138,14 @@ impl RecordCache {
         }
     }
 
-    /// Bytes that it holds.
+    /// Returns the cache's memory usage in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.values.weight() + self.digests.bytes()
     }
 }
 
-/// Marks are few, and named records are read once.
+/// Returns true if values of this key space are cached. Marks are rare, and metadata records are read only
+/// once.
 fn keeps(space: Space) -> bool {
     matches!(space, Space::Data | Space::Epochs)
 }
@@ -166,7 +169,7 @@ mod tests {
         batch
     }
 
-    /// What a read finds where the store has this.
+    /// Reads the test key through the cache, with `stored` as the store's value.
     fn read(recent: &RecordCache, stored: Option<&'static str>) -> Option<Bytes> {
         let look = || Ok::<_, Infallible>(stored.map(Bytes::from));
         recent.get(Space::Data, b"k", look).unwrap()

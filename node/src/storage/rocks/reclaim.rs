@@ -1,4 +1,4 @@
-//! Frees the room of deleted values: compactions of the whole store, a part at a time.
+//! Reclaims the disk space of deleted values by compacting the whole store, one key range at a time.
 
 use rocksdb::{FlushOptions, LiveFile, properties};
 
@@ -8,8 +8,9 @@ use crate::storage::{Space, Store as _, StoreError};
 const ATTEMPTED: &str = "freeing the room of deleted values";
 
 impl RocksStore {
-    /// Flushes, which frees the logs, and compacts range after range of every space. Nothing is begun that may not fit on the disk:
-    /// RocksDB counts a failed flush or compaction as a failure of the store.
+    /// Flushes the memtables, which frees the write-ahead logs, then compacts every key space range by range.
+    /// A step starts only if its output is sure to fit on the disk, because RocksDB treats a failed flush or
+    /// compaction as a failure of the store.
     pub(super) fn reclaim(&self, goes_on: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         let failed = |error: &rocksdb::Error| store_error(ATTEMPTED.to_owned(), error);
         let families: Result<Vec<_>, _> = Space::ALL.into_iter().map(|space| self.family(space)).collect();
@@ -28,7 +29,8 @@ impl RocksStore {
                 if !goes_on() {
                     return Ok(false);
                 }
-                // Ranges meet, so that nothing between them is left out; the outer ones have no ends.
+                // Adjacent ranges share a boundary and the outer ranges are unbounded, so every key is
+                // covered.
                 let start = (index > 0).then(|| range.start_key.clone()).flatten();
                 let end = ranges.get(index + 1).and_then(|next| next.start_key.clone());
                 let files = self.files(space).map_err(|error| failed(&error))?;
@@ -46,7 +48,8 @@ impl RocksStore {
         Ok(true)
     }
 
-    /// Whether the disk has so many bytes, and some for the log that clients' deletes go to meanwhile.
+    /// Fails unless the disk has `bytes` free, plus space for the write-ahead log of concurrent client
+    /// deletes.
     fn needs(&self, bytes: u64) -> Result<(), StoreError> {
         let free = self.health()?.disk.map_or(u64::MAX, |disk| disk.free_bytes);
         let needed = bytes + self.buffers_bytes;
@@ -68,8 +71,9 @@ impl RocksStore {
     }
 }
 
-/// What the largest compaction of a range writes at most. What was flushed goes to the level `base`, all at once; further ones are
-/// limited, but for one file and those that it overlaps (`CompactionPicker::CompactRange` of 11.8).
+/// Returns an upper bound on the bytes written by the largest single compaction of a range. All L0 files are
+/// compacted into level `base` at once. Later compactions are capped at `limit`, but always include one file
+/// and the files that it overlaps (`CompactionPicker::CompactRange` in 11.8).
 fn largest_compaction(
     files: &[LiveFile],
     base: i32,

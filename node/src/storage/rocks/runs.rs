@@ -1,4 +1,4 @@
-//! Sorted runs on RocksDB: table files that are written beside the database, and then ingested.
+//! Sorted runs for RocksDB: SST files that are written outside the database and then ingested.
 
 use std::{
     fs, io,
@@ -17,7 +17,7 @@ use crate::storage::{
     run::{KEPT_MAX, SortedRun},
 };
 
-/// Where the files are, and how they are written: as the database writes its own.
+/// Writes sorted runs to a staging directory, with the same table options as the database.
 pub(super) struct RunFiles {
     directory: PathBuf,
     options: Options,
@@ -25,7 +25,7 @@ pub(super) struct RunFiles {
 }
 
 impl RunFiles {
-    /// Removes what an earlier process has left.
+    /// Deletes any staged files left by an earlier process.
     pub(super) fn open(store: &Path, options: Options) -> io::Result<Self> {
         let directory = store.join("incoming");
         match fs::remove_dir_all(&directory) {
@@ -39,7 +39,7 @@ impl RunFiles {
         })
     }
 
-    /// Records, and their entries.
+    /// Writes the records to one file, and their listing index entries to a second file.
     pub(super) fn write(
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
@@ -64,7 +64,7 @@ impl RunFiles {
         })?;
         let number = self.next.fetch_add(1, Relaxed);
         let path = self.directory.join(format!("{number}.sst"));
-        // From here on the file goes with it.
+        // From here on, dropping `run` deletes the file.
         let mut run = SortedRun::new(path, first.clone(), &value);
         let mut writer = SstFileWriter::create(&self.options);
         writer.open(run.path()).map_err(|error| failed(&error))?;
@@ -83,7 +83,8 @@ fn failed(error: &rocksdb::Error) -> StoreError {
 }
 
 impl RocksStore {
-    /// What is between the run's ends is written to a second run, which is newer than the first: RocksDB takes in both or none.
+    /// Ingests a run without overwriting existing records. The existing records in the run's key range are
+    /// written to a second, newer run, and RocksDB ingests both runs atomically.
     pub(super) fn ingest(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         let (first, last) = run.ends();
         let between = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
@@ -93,13 +94,13 @@ impl RocksStore {
         }
         let keys = kept.entries.iter().map(|(key, _)| key.clone()).collect();
         let kept = self.runs.write_file(&mut kept.entries.into_iter())?;
-        // The index may name what is not there, never the other way round.
+        // Ingest the index first: it may refer to missing records, but must never lack a record.
         self.take_in_files(Space::Meta, &[run.entries()])?;
         self.take_in_files(Space::Data, &[Some(run), kept.as_ref()])?;
         Ok(Some(keys))
     }
 
-    /// All of them or none, durably.
+    /// Ingests the files atomically and durably.
     fn take_in_files(&self, space: Space, files: &[Option<&SortedRun>]) -> Result<(), StoreError> {
         let files: Vec<_> = files.iter().flatten().map(|file| file.path()).collect();
         let mut options = IngestExternalFileOptions::default();

@@ -1,4 +1,4 @@
-//! Tests of what only RocksDB can get wrong. The tests for all stores are in `conformance`.
+//! RocksDB-specific tests. The tests for all stores are in `conformance`.
 
 use std::{
     fs::{self, OpenOptions},
@@ -57,7 +57,7 @@ fn a_path_that_is_no_directory_is_named() {
 
 #[test]
 fn a_forbidden_directory_names_who_must_own_it() {
-    // Tests may run as root, whom nothing is forbidden: so only the message.
+    // Tests may run as root, which bypasses permissions, so check only the message.
     let error = directory_error(Path::new("/data"), &io::ErrorKind::PermissionDenied.into());
     let text = error.to_string();
     assert!(
@@ -134,7 +134,7 @@ fn a_newer_store_is_named_even_with_spaces_unknown_here() {
     newer(refusal(directory.path()));
 }
 
-/// What the loss of power may leave: the log up to somewhere within an unsynced record.
+/// A power failure may truncate the log in the middle of an unsynced record.
 #[test]
 fn a_torn_log_leaves_a_prefix() {
     let directory = tempfile::tempdir().unwrap();
@@ -174,7 +174,8 @@ fn a_torn_log_leaves_a_prefix() {
     );
 }
 
-/// Rule 5: what an open store shows is synced, although the process that wrote it was killed before its sync.
+/// Rule 5 of [`Store`]: everything in a reopened store is durable, even if the writing process was killed
+/// before its sync.
 #[test]
 fn what_was_replayed_no_longer_needs_the_log() {
     let directory = tempfile::tempdir().unwrap();
@@ -240,7 +241,7 @@ fn an_errors_words_name_the_record_by_its_hash_alone() {
     );
 }
 
-/// RocksDB would read such a file for ever.
+/// RocksDB would loop forever on such a file.
 #[test]
 fn a_file_whose_record_has_become_one_of_a_recycled_file_is_damaged() {
     for name in ["MANIFEST", ".log"] {
@@ -256,7 +257,7 @@ fn a_file_whose_record_has_become_one_of_a_recycled_file_is_damaged() {
             .find(|path| path.file_name().unwrap().to_str().unwrap().contains(name))
             .unwrap();
         let mut bytes = fs::read(&path).unwrap();
-        // The kind of the second record; the first one says by its length where that begins.
+        // Corrupt the type of the second record, whose offset follows from the first record's length.
         let second = 7 + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
         assert_eq!(bytes[second + 6], 1, "{name}");
         bytes[second + 6] ^= 4;
@@ -269,7 +270,7 @@ fn a_file_whose_record_has_become_one_of_a_recycled_file_is_damaged() {
     }
 }
 
-/// Or every flush would send the reads of what was just written to the disk.
+/// Otherwise every flush would cause disk reads for recently written data.
 #[test]
 fn what_has_been_flushed_is_still_in_memory() {
     let directory = tempfile::tempdir().unwrap();
@@ -285,11 +286,11 @@ fn what_has_been_flushed_is_still_in_memory() {
     assert_eq!(found, Cached::Known(Some(Bytes::from_static(b"v"))));
 }
 
-/// Also fails if RocksDB reads by other functions than those that `without_disk.c` replaces.
+/// Also fails if RocksDB reads through functions that `without_disk.c` does not override.
 #[test]
 fn what_the_kernel_has_is_read_at_once_and_nothing_from_the_disk() {
     const KEYS: u32 = 64;
-    // Temporary folders may be in memory, from where nothing can be evicted.
+    // The default temporary directory may be in memory, where pages cannot be evicted.
     let directory = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let store = open(directory.path());
     let stored = |key: u32| Bytes::from(key.to_be_bytes().repeat(16 << 10));
@@ -297,7 +298,7 @@ fn what_the_kernel_has_is_read_at_once_and_nothing_from_the_disk() {
         put(&store, &place(key), &stored(key), false);
     }
     drop(store);
-    // What it replays it writes to a table.
+    // Reopening flushes the replayed log to a table file.
     drop(open(directory.path()));
     let [table] = &files(directory.path(), "sst")
         .into_iter()
@@ -328,14 +329,15 @@ fn what_the_kernel_has_is_read_at_once_and_nothing_from_the_disk() {
 
     let store = open(directory.path());
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    // Not all: a read that fails may make the kernel fetch the page, and a quick disk may be there in time.
+    // Some keys may still hit: a failed read can trigger a kernel fetch, which a fast disk may complete in
+    // time.
     assert!(on_disk(&store) > 0);
     for key in 0..KEYS {
         assert_eq!(value(&store, key), Some(stored(key)));
     }
 }
 
-/// A data key, but for its hash, which is the number.
+/// Returns a data key that has `key` in place of the real hash.
 fn place(key: u32) -> Bytes {
     [&u64::from(key).to_be_bytes()[..], b"\x01b"].concat().into()
 }
@@ -351,8 +353,8 @@ fn value(store: &RocksStore, key: u32) -> Option<Bytes> {
     store.get(Space::Data, &place(key)).unwrap()
 }
 
-/// In the buffer, in a file, or written between the run and its arrival: what a store has stays, also when the process
-/// ends at once.
+/// Existing records are preserved, whether they are in the memtable, in a table file, or written after the
+/// run was created. This also holds after an immediate crash.
 #[test]
 fn a_run_adds_records_and_replaces_none() {
     let directory = tempfile::tempdir().unwrap();
@@ -395,7 +397,7 @@ fn a_run_adds_records_and_replaces_none() {
             assert_eq!(value(store, key).as_deref(), expected.map(str::as_bytes), "{key}");
         }
     }
-    // What is written later counts, whatever the run had.
+    // A later write overrides the run's record.
     put(&store, &place(8), b"later", true);
     assert_eq!(value(&store, 8).unwrap(), "later");
     assert_eq!(value(&open(copy(directory.path()).path()), 8).unwrap(), "later");
@@ -434,7 +436,7 @@ fn what_a_crash_leaves_of_a_run_goes_with_the_next_opening() {
     assert_eq!(value(&store, 1), None);
 }
 
-/// Small records hide large ones, which no compaction of RocksDB's own would look for.
+/// Small records shadow large ones, which would not trigger RocksDB's automatic compactions.
 #[test]
 fn the_room_of_deleted_values_is_freed_on_demand() {
     let directory = tempfile::tempdir().unwrap();
@@ -444,7 +446,7 @@ fn the_room_of_deleted_values_is_freed_on_demand() {
     };
     let store = RocksStore::open(directory.path(), options).unwrap();
     let key = |number: u32| number.to_be_bytes();
-    // Not compressible, or it would take no room.
+    // The values must be incompressible to take up disk space.
     let value = |number: u32| -> Vec<u8> {
         let words =
             (0..2500u32).map(|place| dynamo_core::types::digest_u64(&[key(number), key(place)].concat()));

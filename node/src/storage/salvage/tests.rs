@@ -12,7 +12,7 @@ fn cluster() -> ClusterId {
     ClusterId(*b"0123456789abcdef")
 }
 
-/// A closed store with records of an empty state under many keys, in files.
+/// Creates a closed store with many empty-state records, flushed to table files.
 fn store() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let store = RocksStore::open(directory.path(), RocksOptions::default()).unwrap();
@@ -28,12 +28,12 @@ fn store() -> tempfile::TempDir {
     }
     store.write(batch, true).unwrap();
     drop(store);
-    // What is replayed from the log at a start is in files before the store is open.
+    // Reopening flushes the replayed log to table files.
     drop(RocksStore::open(directory.path(), RocksOptions::default()).unwrap());
     directory
 }
 
-/// Everything that can be read: keys, damaged records, gaps.
+/// Reads the whole store. Returns the keys, the number of corrupt records, and the number of gaps.
 fn read(salvage: &mut Salvage) -> (Vec<Bytes>, u64, u64) {
     let (mut keys, mut damaged, mut gaps, mut percent) = (Vec::new(), 0, 0, 0);
     while let Some(portion) = salvage.portion() {
@@ -55,7 +55,7 @@ fn everything_is_read_once_and_in_order() {
     assert_eq!(salvage.cluster(), Some(cluster()));
     let (keys, damaged, gaps) = read(&mut salvage);
     assert_eq!((keys.len(), damaged, gaps), (RECORDS, 0, 0));
-    // It was only read.
+    // Salvaging is read-only, so the store still opens normally.
     RocksStore::open(directory.path(), RocksOptions::default()).unwrap();
 }
 
@@ -70,7 +70,7 @@ fn what_follows_a_damaged_place_is_read_too() {
         .max_by_key(|path| fs::metadata(path).unwrap().len())
         .unwrap();
     let mut bytes = fs::read(&table).unwrap();
-    // Within the data blocks, which come first.
+    // Corrupt a data block. The data blocks come first in the file.
     let place = bytes.len() / 4;
     bytes[place] ^= 1;
     fs::write(&table, bytes).unwrap();

@@ -1,9 +1,10 @@
-//! The stores that were set aside: which there are, and why; and when the oldest gives way.
+//! Lists quarantined ("set aside") stores with their reasons, and implements their retention policy.
 //!
 //! ```text
-//!   set-aside-1/       a store of data, as it was            hints-set-aside-1/   the same of hints
-//!   set-aside-1.txt    when and why; stays for a while if the node deletes the store by itself
-//!   *.erased           about to be deleted: the next start goes on with that
+//!   set-aside-1/        a quarantined data store, unmodified
+//!   hints-set-aside-1/  a quarantined hint store
+//!   set-aside-1.txt     note with time and reason; retained for a while after an automatic deletion
+//!   *.erased            being deleted; the next start finishes the deletion
 //! ```
 
 use std::{
@@ -15,38 +16,39 @@ use std::{
 use super::{REQUEST, sync_directory};
 use crate::{clock, storage::Disk};
 
-/// What the names of directories and files end with that are about to be deleted.
+/// Name suffix of directories and files that are being deleted.
 pub(super) const ERASED: &str = ".erased";
-/// What the names of stores begin with.
+/// Name prefixes of quarantined stores.
 const PREFIXES: [&str; 2] = ["set-aside-", "hints-set-aside-"];
-/// Stores that a node keeps, unless its disk has no room for that many.
+/// Maximum number of quarantined stores. Fewer are retained if disk space is low.
 const STORES_MAX: usize = 3;
-/// The part of the disk that they may take all together, but for the newest one.
+/// Quarantined stores may together use `1 / DISK_PARTS` of the disk. The newest store is exempt.
 const DISK_PARTS: u64 = 4;
-/// Notes of stores that the node has deleted by itself.
+/// Maximum number of notes retained for automatically deleted stores.
 const DELETED_MAX: usize = 8;
-/// Between a request and the start that grants it; Kubernetes waits up to five minutes.
+/// Maximum time between a quarantine request and the start that handles it. Kubernetes delays a restart by up
+/// to five minutes.
 const RESTART_MS_MAX: u64 = 10 * 60 * 1000;
 
-/// A store that was set aside, or what is known of it after its end.
+/// A quarantined store, or the note that remains after its deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptStore {
-    /// Its directory in the node's data directory.
+    /// The store's directory name within the node's data directory.
     pub name: String,
-    /// What it takes; 0 once it is deleted.
+    /// Size on disk, or 0 after deletion.
     pub bytes: u64,
-    /// Why it was set aside; or why it was deleted. Empty if that is not known.
+    /// The reason for the quarantine or deletion. Empty if unknown.
     pub reason: String,
-    /// When that was, in milliseconds since 1970.
+    /// Time of the quarantine or deletion, in Unix milliseconds.
     pub at_ms: u64,
-    /// False once it is deleted.
+    /// False if the store was deleted.
     pub is_there: bool,
 }
 
-/// All of them, oldest first.
+/// Returns all quarantined stores, including deleted stores that still have a note, oldest first.
 ///
 /// # Errors
-/// If a directory cannot be read.
+/// Fails if a directory cannot be read.
 pub fn kept(data_dir: &Path) -> io::Result<Vec<KeptStore>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(data_dir)? {
@@ -86,10 +88,11 @@ fn number(name: &str) -> Option<u32> {
         .find_map(|prefix| name.strip_prefix(prefix)?.parse().ok())
 }
 
-/// Deletes a store. `why`: the node does so by itself, and people are to find out.
+/// Deletes a quarantined store. `why` is the reason for an automatic deletion, and is recorded in the store's
+/// note for administrators. With `None`, the note is deleted too.
 ///
 /// # Errors
-/// If something cannot be deleted.
+/// Fails if the store or its note cannot be deleted, or the note cannot be written.
 pub fn delete(data_dir: &Path, name: &str, why: Option<&str>) -> io::Result<()> {
     let erase_it = || {
         if data_dir.join(name).try_exists()? {
@@ -108,13 +111,13 @@ pub fn delete(data_dir: &Path, name: &str, why: Option<&str>) -> io::Result<()> 
     let noted = note(data_dir, name, &reason);
     erase_it()?;
     if noted.is_err() {
-        // The disk may have had no room even for that.
+        // The disk may have been too full for the note, so retry now that space is free.
         note(data_dir, name, &reason)?;
     }
     forget_oldest(data_dir)
 }
 
-/// Deletes a directory so that no half of it is left under its name, whenever the process ends.
+/// Renames a directory and then deletes it, so that a crash never leaves a partial store under its name.
 pub(super) fn erase(data_dir: &Path, name: &str) -> io::Result<()> {
     let erased = data_dir.join(format!("{name}{ERASED}"));
     if erased.try_exists()? {
@@ -125,7 +128,7 @@ pub(super) fn erase(data_dir: &Path, name: &str) -> io::Result<()> {
     fs::remove_dir_all(&erased)
 }
 
-/// Deletes what an earlier process was about to delete.
+/// Finishes the deletions that an earlier process started.
 pub(super) fn finish_erasing(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
@@ -136,7 +139,7 @@ pub(super) fn finish_erasing(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Notes why a store is not in use any more, and that this was now.
+/// Writes a store's note: the current time, and the reason for its quarantine or deletion.
 pub(super) fn note(data_dir: &Path, name: &str, reason: &str) -> io::Result<()> {
     let reason = reason.replace('\n', " ");
     let path = data_dir.join(format!("{name}.txt"));
@@ -151,8 +154,8 @@ fn note_of(data_dir: &Path, name: &str) -> Option<(u64, String)> {
     Some((at_ms.parse().ok()?, reason.trim().to_owned()))
 }
 
-/// The reason that older releases have left, which keep that of the last request alone; if the store was set
-/// aside soon after it.
+/// Returns the reason for a store that an older release quarantined. Those releases keep only the last
+/// request's reason, so it applies only if `at_ms` is shortly after that request.
 fn granted(data_dir: &Path, at_ms: u64) -> Option<String> {
     let path = data_dir.join(REQUEST).with_extension("granted");
     let asked_ms = modified_ms(&path).ok()?;
@@ -177,8 +180,9 @@ fn remove_file(data_dir: &Path, name: &str) -> io::Result<()> {
     }
 }
 
-/// The store that is to be deleted next, and why, if the node has everything that it needs, or others can give it: the oldest, if
-/// the disk is about to refuse data, or if there are too many or too large ones. `free_bytes_min`: what writes leave free.
+/// Returns the quarantined store to delete next (the oldest) and the reason, if the disk is close to
+/// rejecting writes or the stores are too many or too large. Call this only if the node has all the data it
+/// needs, or can recover it from peers. `free_bytes_min` is the disk reserve that writes leave free.
 pub fn gives_way(kept: &[KeptStore], disk: Disk, free_bytes_min: u64) -> Option<(&KeptStore, &'static str)> {
     let mut there = kept.iter().filter(|kept| kept.is_there);
     let oldest = there.clone().next()?;

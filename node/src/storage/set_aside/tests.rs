@@ -22,7 +22,7 @@ fn key() -> DataKey {
     DataKey::new("bucket", b"key").unwrap()
 }
 
-/// A node's data directory with some data in it, stopped cleanly.
+/// Creates the data directory of a cleanly stopped node with some data.
 fn used() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let (store, aside) = open(directory.path(), StoreKind::Data, RocksOptions::default()).unwrap();
@@ -74,7 +74,7 @@ fn assert_goes_on_suspect(started: &Started) {
     assert_eq!(started.incarnation, Incarnation { generation: 2, id: 8 });
 }
 
-/// D32: the node keeps its name, knows what it lacks, and nothing is deleted.
+/// The node keeps its identity, its new store is suspect, and nothing is deleted.
 #[test]
 fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
     let directory = used();
@@ -108,7 +108,7 @@ fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
 fn a_damaged_store_is_set_aside_with_what_can_still_be_read() {
     let directory = used();
     let data = directory.path().join("data");
-    // A table file that the manifest names, cut: RocksDB checks the sizes at open.
+    // Truncate a table file that the manifest lists. RocksDB checks file sizes on open.
     let tables = || {
         fs::read_dir(&data)
             .unwrap()
@@ -139,7 +139,8 @@ fn a_damaged_store_is_set_aside_with_what_can_still_be_read() {
     assert_eq!(started.suspect.as_deref(), Some(&b""[..]));
 }
 
-/// A damaged manifest leaves nothing to read: an unassigned node, that still knows that it is suspect.
+/// With a corrupt manifest no metadata is readable. The node loses its identity, but its store is still
+/// marked suspect.
 #[test]
 fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
     let directory = used();
@@ -158,7 +159,7 @@ fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
     assert_eq!(started.suspect.as_deref(), Some(&b""[..]));
 }
 
-/// The end of the process at each step: the next start finishes, or begins again, and nothing is lost.
+/// After a crash at any step, the next start completes or restarts the replacement, and nothing is lost.
 #[test]
 fn an_interrupted_change_goes_on_at_the_next_start() {
     let after_the_first_rename = used();
@@ -228,7 +229,8 @@ fn damaged_hints_are_set_aside_alone() {
     assert_eq!(durable::start(&store, 8, "").unwrap().life, LifeOrigin::Kept);
 }
 
-/// What a member held that has left is deleted, wherever the process ends meanwhile, and the node keeps its name.
+/// The store of a member that left the ring is deleted despite a crash at any step, and the node keeps its
+/// identity.
 #[test]
 fn what_was_handed_over_is_erased_at_the_next_start() {
     let steps: [fn(&Paths); 4] = [
@@ -266,7 +268,7 @@ fn prepare(paths: &Paths) {
         .unwrap();
 }
 
-/// Also those of an older release, which noted no reason.
+/// Includes stores that an older release quarantined without writing a note.
 #[test]
 fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
     let directory = used();
@@ -326,7 +328,7 @@ fn the_oldest_gives_way_to_data_and_to_newer_ones() {
         free_bytes,
         total_bytes: 100 * GIB,
     };
-    // Sizes, free bytes, which one gives way.
+    // Store sizes, free bytes, and the store expected to be deleted.
     let cases: [(&[u64], u64, Option<&str>); 8] = [
         (&[], 0, None),
         (&[60 * GIB], 30 * GIB, None),

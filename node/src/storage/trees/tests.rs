@@ -62,7 +62,7 @@ async fn fold_all(trees: &Arc<PartitionTrees>, writer: &Writer) {
     while trees.fold_next(writer, PAGE).await.unwrap().is_some() {}
 }
 
-/// The trees of what is in the store, from nothing.
+/// Computes the expected trees from scratch, from the store's records.
 fn expected(store: &MemoryStore, q: u32) -> BTreeMap<PartitionId, Tree> {
     let shape = TreeShape::for_partitions(q);
     let mut trees: BTreeMap<_, _> = (0..q).map(|p| (PartitionId(p), Tree::new(shape))).collect();
@@ -135,8 +135,8 @@ async fn take(step: Step, store: &MemoryStore, writer: &Writer, trees: &Arc<Part
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// D38: whatever is written, marked and deleted before, between and after the pages of the folds, a tree that is ready
-    /// is that of the records.
+    /// A ready tree always matches the records, for any writes, marks and deletes before, during and after
+    /// its build.
     #[test]
     fn trees_follow_the_records(
         before in prop::collection::vec((0u8..30, 10u64..14), 0..20),
@@ -190,7 +190,7 @@ async fn only_the_partitions_of_the_ring_are_kept_and_another_q_begins_anew() {
     assert_eq!(trees.counts(), (2, 0));
 }
 
-/// The pages of a leaf add up to its hash, and leave out what is marked.
+/// The record hashes in a leaf's pages sum to the leaf's hash, and exclude marked records.
 #[tokio::test]
 async fn the_keys_of_a_leaf_are_what_its_hash_is_made_of() {
     let store = MemoryStore::new();
@@ -204,7 +204,7 @@ async fn the_keys_of_a_leaf_are_what_its_hash_is_made_of() {
     let (shape, mut keys) = (trees.shape().unwrap(), 0);
     for partition in all(Q) {
         let tree = trees.snapshot(partition).unwrap();
-        // All leaves as one range: the root.
+        // The range of all leaves, which corresponds to the root.
         let range = *shape.leaf_range(partition, 0).start()..=*shape.leaf_range(partition, u32::MAX).end();
         let (mut sum, mut after) = (0u64, None);
         loop {
@@ -224,7 +224,7 @@ async fn the_keys_of_a_leaf_are_what_its_hash_is_made_of() {
     assert_eq!(keys, 99);
 }
 
-/// D67: a tree that no longer knows what it is made of is folded anew.
+/// A tree is rebuilt if the previous hash of a changed record is unknown.
 #[tokio::test]
 async fn a_record_that_was_unreadable_makes_its_partition_fold_again() {
     let (_writer, trees) = start(&MemoryStore::new());

@@ -1,4 +1,5 @@
-//! Takes a group of operations, computes their changes, commits these, and answers.
+//! Group commit: computes the changes of a group of operations, writes them as one batch, and replies to the
+//! callers.
 
 use std::{
     collections::btree_map::Entry,
@@ -35,9 +36,10 @@ pub(super) struct Committer {
     shared: Arc<WriterShared>,
     room: DiskSpace,
     reclaim: Reclaim,
-    /// Records that are marked, at least; mostly there are none, and so none to be looked for.
+    /// Upper bound on the number of records marked for garbage collection. It is usually 0, which avoids the
+    /// mark lookups.
     marks: u64,
-    /// When the oldest write was made that no sync covers.
+    /// Monotonic time of the oldest unsynced write.
     unsynced_since_ms: Option<u64>,
     /// Batches written without a sync.
     unsynced_batches: u64,
@@ -47,17 +49,17 @@ pub(super) struct Committer {
 
 pub(super) enum TaskOutcome {
     Done,
-    /// The thread must carry out these operations, and write [`Committer::left`] if there is one.
+    /// The thread must run these operations, and write [`Committer::left`] if it is set.
     HandOver(Vec<WriterOperation>),
 }
 
-/// A sync that is due, to be made while others write.
+/// A sync that is due. It runs without the committer's lock, so writes can continue.
 pub(super) struct DueSync {
     pub(super) store: Arc<dyn Store>,
     pub(super) covers: SyncCoverage,
 }
 
-/// What a sync that begins now covers.
+/// The writes that a sync covers, captured when the sync starts.
 #[derive(Clone, Copy)]
 pub(super) struct SyncCoverage {
     sequence: u64,
@@ -83,7 +85,7 @@ impl Committer {
         shared: Arc<WriterShared>,
     ) -> Self {
         let marks = records::count_marks(&*store).unwrap_or(u64::MAX);
-        // What a store holds when it has been opened is durable.
+        // Everything in a newly opened store is durable.
         shared.synced.store(store.sequence(), Relaxed);
         let mut committer = Self {
             reclaim: Reclaim::new(Arc::clone(&store)),
@@ -98,21 +100,21 @@ impl Committer {
             unsynced_batches: 0,
             left: None,
         };
-        // What was deleted before this start may be on a full disk still.
+        // The disk may still be full of data that was deleted before this start.
         if committer.room.check(&*committer.store).is_err() {
             committer.make_room();
         }
         committer
     }
 
-    /// Has the room of deleted values freed where data are refused without it.
+    /// Requests a compaction to reclaim the space of deleted values, if the disk is too full to accept data.
     fn make_room(&mut self) {
         if let Some(missing) = self.room.missing() {
             self.reclaim.on_disk_full(missing);
         }
     }
 
-    /// How long the oldest unsynced write may still wait.
+    /// Returns the time until the next sync is due, or `None` if all writes are synced.
     pub(super) fn wait(&self) -> Option<Duration> {
         let since = self.unsynced_since_ms?;
         let interval = match self.options.durability {
@@ -122,7 +124,7 @@ impl Committer {
         Some(interval.saturating_sub(Duration::from_millis(clock::monotonic_ms().saturating_sub(since))))
     }
 
-    /// A sync, if it is time for one, or at once.
+    /// Returns a sync if one is due. With `now`, returns a sync if any write is unsynced.
     pub(super) fn due_sync(&self, now: bool) -> Option<DueSync> {
         let wait = self.wait()?;
         (now || wait.is_zero()).then(|| DueSync {
@@ -139,7 +141,7 @@ impl Committer {
         }
     }
 
-    /// A sync that began then has been made.
+    /// Records that a sync has completed for the writes in `covers`.
     pub(super) fn synced(&mut self, covers: SyncCoverage) {
         let newer = self.unsynced_batches > covers.unsynced_batches;
         self.unsynced_since_ms = newer.then_some(covers.at_ms);
@@ -155,14 +157,14 @@ impl Committer {
         Ok(())
     }
 
-    /// Carries out a group; waits for the disk, where that is needed.
+    /// Prepares and commits a group of operations. May block on disk I/O.
     pub(super) fn commit(&mut self, operations: Vec<WriterOperation>) -> Result<(), StoreError> {
         let mut group = Group::default();
         self.prepare_all(operations, &mut group)?;
         self.finish(group)
     }
 
-    /// The first half of [`Committer::commit`]. Says how long the simulated disk takes for the second,
+    /// Runs the first half of [`Committer::commit`]. Returns the simulated disk time for the second half,
     /// [`Committer::complete_left`].
     pub(super) fn prepare_simulated(
         &mut self,
@@ -190,7 +192,7 @@ impl Committer {
         self.complete(group.ready())
     }
 
-    /// Writes what a group that was carried out without the disk could not write.
+    /// Commits the group that was prepared earlier but not yet written, if any.
     pub(super) fn complete_left(&mut self) -> Result<(), StoreError> {
         self.left.take().map_or(Ok(()), |ready| self.complete(ready))
     }
@@ -200,7 +202,7 @@ impl Committer {
         self.conclude(ready, result)
     }
 
-    /// Writes a group's changes, and syncs if the mode or one of the group demands it.
+    /// Writes a group's batch, and syncs if the durability mode or any of the group's operations requires it.
     fn write(&mut self, ready: &mut ReadyGroup) -> Result<(), StoreError> {
         let sync = ready.sync || self.options.durability == Durability::Every;
         if ready.batch.is_empty() {
@@ -231,10 +233,10 @@ impl Committer {
         }
     }
 
-    /// Answers a group's waiters.
+    /// Sends the commit result to a group's waiters.
     fn conclude(&self, ready: ReadyGroup, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(error) = result {
-            // Before the group's waiters are dropped, because they then ask for the reason.
+            // Record the error before the waiters are dropped, because they then read it from the queue.
             self.shared.queue.fail(error.clone());
             return Err(error);
         }
@@ -250,8 +252,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Commits a group without waiting for the disk. Afterwards [`Committer::wait`] says whether a sync must
-    /// be scheduled.
+    /// Commits a group without blocking on disk I/O, or hands it to the thread. Afterwards,
+    /// [`Committer::wait`] shows whether a sync must be scheduled.
     pub(super) fn commit_in_task(
         &mut self,
         operations: Vec<WriterOperation>,
@@ -282,7 +284,8 @@ impl Committer {
         self.conclude(ready, result).map(|()| TaskOutcome::Done)
     }
 
-    /// Whether an operation needs no disk: nothing of it is synced, and all that it reads is in memory, and now in the group.
+    /// Returns true if an operation needs no disk I/O: it requires no sync, and everything it reads is
+    /// cached. Loads the cached data into `group`.
     fn needs_no_disk(&self, operation: &WriterOperation, group: &mut Group) -> bool {
         let (place, coordinated) = match operation {
             WriterOperation::Coordinate {
@@ -323,7 +326,7 @@ impl Committer {
                     .and_then(|()| self.coordinate(&place, intent, stage, group));
                 let sync = sync || matches!(self.options.durability, Durability::OneOfN(_));
                 group.sync |= sync && matches!(preparation, Ok(Coordination::Applied(..)));
-                // A request that is gone no longer listens; its write goes on.
+                // The write proceeds even if the request was cancelled.
                 let _ = prepared.send(preparation);
             }
             WriterOperation::Merge {
@@ -368,7 +371,7 @@ impl Committer {
                 }
             }
             WriterOperation::Look(look) => {
-                // It finds all that was submitted before it.
+                // Commit first, so that the closure sees all operations submitted before it.
                 self.finish(std::mem::take(group))?;
                 look(&*self.store);
             }
@@ -376,8 +379,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Whether there is room for the given number of additional bytes. What they are for is only asked where
-    /// there is little.
+    /// Checks that the disk and the follower's size limit allow `bytes` more. `need` classifies the write,
+    /// and is called only if the disk is nearly full.
     fn admit(
         &mut self,
         bytes: u64,
@@ -405,8 +408,9 @@ impl Committer {
         Ok(())
     }
 
-    /// A client's delete removes what it covers of the values that are here. One that covers what only others have is of use,
-    /// too; one that covers nothing is not.
+    /// Classifies a client's write for a nearly full disk. A delete is a `Removal` if it covers a local
+    /// value, and a `Tombstone` if it may only cover values on other replicas. A delete that covers nothing
+    /// is useless and counts as `Data`.
     fn need_of(
         &self,
         place: &RecordLocation,
@@ -434,7 +438,8 @@ impl Committer {
         })
     }
 
-    /// What another node sends may delete values here, bring some, or neither.
+    /// Classifies a peer's state for a nearly full disk: it may add values, delete local values, or do
+    /// neither.
     fn need_of_merge(
         &self,
         place: &RecordLocation,
@@ -554,7 +559,8 @@ impl Committer {
         }
     }
 
-    /// Replaces a damaged record, or merges into one that is not.
+    /// Replaces a corrupt record with `state`, or deletes it if `state` is `None`. Merges `state` if the
+    /// record is intact.
     fn repair(
         &self,
         place: &RecordLocation,
@@ -566,14 +572,15 @@ impl Committer {
             (Ok(()), Some(state)) => self.merge(place, &state, group),
             (Ok(()), None) => Ok(()),
             (Err(WriteError::Read(StoreError::Damaged { .. })), state) => {
-                // A hash tree may still hold the hash of the bytes as they were before the damage, so it is built
-                // anew. Only hints are removed; their count needs the size.
+                // The Merkle tree may still have the record's hash from before the corruption, so
+                // `Unreadable` forces a rebuild. Only hints are deleted here, and their accounting needs the
+                // stored size.
                 let stored = self.store.get(Space::Data, place.as_bytes()).ok();
                 let stored = stored.filter(|_| state.is_none());
                 let stored = stored.map_or(PreviousRecord::Unreadable, PreviousRecord::Known);
                 let mark = records::read_mark(&*self.store, place).ok().flatten();
                 let mut record = Record::new(stored, None, mark);
-                // A count that is no longer known is not counted on: a new epoch begins.
+                // Start a new epoch if the record is deleted or its dot counter is unreadable.
                 if state.is_none() || records::read_epoch(&*self.store, place).is_err() {
                     record.epoch = Epoch::Removed;
                 }
@@ -587,7 +594,7 @@ impl Committer {
         }
     }
 
-    /// The record as the group has left it so far; read from the store at its first use.
+    /// Returns the group's working copy of a record, reading it from the store on first use.
     fn record<'a>(&self, place: &RecordLocation, group: &'a mut Group) -> Result<&'a mut Record, WriteError> {
         match group.records.entry(place.clone()) {
             Entry::Occupied(known) => Ok(known.into_mut()),
@@ -623,7 +630,7 @@ impl Committer {
     }
 }
 
-/// Reads a record's epoch entry, unless its group has it already.
+/// Loads a record's epoch entry, unless the group has already loaded it.
 fn read_epoch<E: From<StoreError>>(
     place: &RecordLocation,
     record: &mut Record,

@@ -1,4 +1,4 @@
-//! The reasons why writes fail.
+//! The writer's error type.
 
 use dynamo_core::{crdt::TypedRefused, replica::UpdateRefused};
 
@@ -7,7 +7,7 @@ use crate::storage::StoreError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// The queue is full: nothing was done.
+    /// The write queue is full. Nothing was written.
     #[error(
         "{QUEUE_OPERATIONS_MAX} writes or {} MiB wait for the disk already; try again later, or another node",
         QUEUE_BYTES_MAX >> 20
@@ -18,36 +18,36 @@ pub enum WriteError {
         "timed out waiting for earlier updates of the same key; send fewer concurrent updates, or split the value across keys"
     )]
     KeyBusy,
-    /// The disk is nearly full: nothing was done. Ends by itself once there is room again.
+    /// The disk is nearly full. Nothing was written. Writes resume automatically once space is available.
     #[error(
         "the disk has {free_bytes} bytes left and writes need {free_bytes_min}; give it more room, delete data, or \
          add nodes"
     )]
     DiskFull {
-        /// What is left.
+        /// The current free space.
         free_bytes: u64,
-        /// What must be left for a write to be taken.
+        /// The free space required to accept this write.
         free_bytes_min: u64,
     },
-    /// What this store may hold is spent: nothing was done.
+    /// The store's size limit, which only the hint store has, is reached. Nothing was written.
     #[error("the hints on this node take all the room that they may; another node has to keep this one")]
     BudgetSpent,
-    /// The record does not admit the write: nothing was done.
+    /// The update was rejected for this record. Nothing was written.
     #[error(transparent)]
     Refused(UpdateRefused),
-    /// The operation on a data type is not admitted: nothing was done.
+    /// The data type operation was rejected. Nothing was written.
     #[error(transparent)]
     TypedRefused(TypedRefused),
-    /// The record could not be read, so it cannot be changed: nothing was done. Not the same as an absent record.
+    /// The existing record could not be read, which is different from a missing record. Nothing was written.
     #[error("reading before writing: {0}")]
     Read(StoreError),
-    /// The store failed, now or earlier; the write may or may not be on disk. The node must be started again.
+    /// The store has failed, now or earlier. The write may or may not be on disk. The node must be restarted.
     #[error("the store has failed and the node must be started again: {0}")]
     Storage(StoreError),
-    /// The writer was stopped: nothing was done.
+    /// The writer was stopped. Nothing was written.
     #[error("the node is stopping")]
     Stopped,
-    /// A batch of named records tried to change something else: nothing was done.
+    /// A metadata batch tried to change another key space. Nothing was written.
     #[error("a batch of meta records changes space {0}, which belongs to the writer")]
     WrongSpace(&'static str),
 }

@@ -1,14 +1,14 @@
-//! The interface for code that is told of every record that changes.
+//! The observer interface for record changes.
 
 use bytes::Bytes;
 use dynamo_core::version::KeyState;
 
 use crate::storage::keys::RecordLocation;
 
-/// Follows a store: learns of every change after it was written, on the thread that wrote it, in the order of
-/// the log.
+/// An observer of a store. It is notified of every change after the write, on the writing thread, in log
+/// order.
 pub trait Follower: Send + Sync {
-    /// Whether records may grow by the given number of bytes; a bound, not an exact sum.
+    /// Returns true if the records may grow by the given number of bytes, which is an upper bound.
     fn admits(&self, _bytes: u64) -> bool {
         true
     }
@@ -16,25 +16,25 @@ pub trait Follower: Send + Sync {
     /// Called for every write or merge, even one that changed nothing, with the record's resulting state.
     fn arrived(&self, _state: &KeyState) {}
 
-    /// These records have changed; each is named once.
+    /// Called after a batch is written, with one entry per changed record.
     fn committed(&self, changes: &[RecordChange]);
 }
 
-/// What became of one record. One that is marked for reaping counts as absent.
+/// The change to one record. A record that is marked for garbage collection counts as absent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordChange {
     pub place: RecordLocation,
-    /// Its encoded state before.
+    /// The encoded state before the change.
     pub before: PreviousRecord,
-    /// Its encoded state now.
+    /// The encoded state after the change, or `None` if the record is now absent.
     pub after: Option<Bytes>,
 }
 
-/// What a record was.
+/// A record's encoded state before a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PreviousRecord {
-    /// These bytes, or absent.
+    /// The stored bytes, or `None` if the record was absent.
     Known(Option<Bytes>),
-    /// Damaged on disk, so that nobody can tell.
+    /// The record was corrupt, so its previous state is unknown.
     Unreadable,
 }

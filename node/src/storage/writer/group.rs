@@ -13,7 +13,7 @@ use super::{
 };
 use crate::storage::{Batch, Space, keys::RecordLocation};
 
-/// What a group of operations has come to so far.
+/// The accumulated changes of a group of operations that is being prepared.
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) records: BTreeMap<RecordLocation, Record>,
@@ -21,18 +21,18 @@ pub(super) struct Group {
     pub(super) sync: bool,
     pub(super) operations: u64,
     pub(super) waiters: Vec<CommitSender>,
-    /// Bytes that its operations bring.
+    /// Total size of the admitted operations, in bytes.
     pub(super) growth: u64,
 }
 
-/// A group of which nothing is left to be worked out.
+/// A fully prepared group, ready to be written.
 pub(super) struct ReadyGroup {
     pub(super) batch: Batch,
-    /// What a follower is to be told once the batch is written.
+    /// The changes to report to the follower once the batch is written.
     pub(super) changes: Vec<RecordChange>,
-    /// How many more records are marked than before.
+    /// Net change in the number of records marked for garbage collection.
     pub(super) more_marks: i64,
-    /// Bytes of records that were removed, or replaced by less.
+    /// Stored size, in bytes, of the records that were deleted or replaced by smaller ones.
     pub(super) hidden: u64,
     /// Net change of the records' total size, in bytes.
     pub(super) size_change: i64,
@@ -41,11 +41,11 @@ pub(super) struct ReadyGroup {
     pub(super) waiters: Vec<CommitSender>,
 }
 
-/// One record within a group.
+/// A group's working copy of one record.
 pub(super) struct Record {
-    /// Its bytes in the store.
+    /// The record's bytes in the store.
     stored: PreviousRecord,
-    /// As the group has left it so far.
+    /// The state after the group's operations so far.
     pub(super) state: Option<KeyState>,
     pub(super) changed: bool,
     pub(super) epoch: Epoch,
@@ -57,13 +57,13 @@ pub(super) struct Record {
 
 /// A record's epoch entry within a group.
 pub(super) enum Epoch {
-    /// Merges do not need it.
+    /// Not loaded yet. Merges do not need the entry.
     NotRead,
-    /// As the store has it, or has none.
+    /// Loaded from the store, or `None` if the store has no entry.
     Stored(Option<EpochEntry>),
-    /// By this group, which is to store it.
+    /// Set by this group, and to be written with its batch.
     Given(EpochEntry),
-    /// By this group, with its record.
+    /// To be deleted with this group's batch.
     Removed,
 }
 
@@ -77,7 +77,7 @@ impl Epoch {
 }
 
 impl Record {
-    /// As the store has it.
+    /// Creates an unmodified working copy of a stored record.
     pub(super) fn new(stored: PreviousRecord, state: Option<KeyState>, mark: Option<Bytes>) -> Self {
         Self {
             stored,
@@ -110,7 +110,7 @@ impl Record {
         true
     }
 
-    /// Puts another state in its place, and clears the mark.
+    /// Replaces the state and clears the garbage collection mark.
     pub(super) fn set(&mut self, state: Option<KeyState>) {
         self.state = state;
         self.changed = true;
@@ -126,7 +126,7 @@ impl Group {
         committed
     }
 
-    /// Answers an operation that failed, or lets it wait for the commit.
+    /// Replies immediately if the operation failed. Otherwise defers the reply until the commit.
     pub(super) fn finish(&mut self, result: Result<(), WriteError>, sync: bool, done: CommitSender) {
         match result {
             Ok(()) => {
@@ -137,7 +137,8 @@ impl Group {
         }
     }
 
-    /// Everything that changed, as one batch: a record, its epoch entry and its mark are never apart.
+    /// Builds one batch of all changes, so that a record, its epoch entry and its mark are written
+    /// atomically.
     pub(super) fn ready(self) -> ReadyGroup {
         let more_marks =
             |record: &Record| i64::from(record.mark.is_some()) - i64::from(record.stored_mark.is_some());

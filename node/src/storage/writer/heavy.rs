@@ -40,10 +40,10 @@ pub(crate) struct HeavyWork {
     uses_threads: bool,
 }
 
-/// How far an update of a data type has come.
+/// The progress of a data type update.
 pub(super) enum UpdateStage {
     New,
-    /// The caller holds its place in the key's queue.
+    /// The caller holds a permit of the key's queue.
     Queued,
     Computed(Box<ComputedUpdate>),
 }
@@ -117,7 +117,8 @@ impl HeavyWork {
             } = snapshot;
             let reserved = minter.next_epoch();
             let write = intent.apply(state.as_ref(), entry.as_ref(), &mut minter, SiblingCaps::NONE)?;
-            // Only a forged context names the reserved epoch. The following epochs are not ours to use.
+            // Only a forged context can contain the reserved epoch. Later epochs are not reserved, so start
+            // over.
             if minter.next_epoch() > reserved + 1 {
                 return Ok(UpdateStage::New);
             }

@@ -1,15 +1,15 @@
-//! The one source of epochs in a life of the data. All writers of a node share it.
+//! The single allocator of epochs for the current incarnation, shared by all writers of a node.
 
 use std::sync::Arc;
 
 use dynamo_core::replica::Minter;
 use parking_lot::Mutex;
 
-/// A [`Minter`] that the writers of all of a node's stores share, so that no epoch is given twice. Clones are the same
-/// one.
+/// A [`Minter`] shared by the writers of all of a node's stores, so that no epoch is issued twice. Clones
+/// share the same minter.
 ///
-/// The clean stop takes the minter out, and from then on nobody can coordinate: the next epoch that the stop persists
-/// is certainly the next.
+/// A clean stop removes the minter, after which no write can be coordinated. The next epoch that the stop
+/// persists is therefore guaranteed to be unused.
 #[derive(Debug, Clone)]
 pub struct Mint {
     minter: Arc<Mutex<Option<Minter>>>,
@@ -22,7 +22,7 @@ impl Mint {
         }
     }
 
-    /// Runs `give` with the minter; none once it was taken out.
+    /// Runs `give` with the minter. Returns `None` if a stop has removed the minter.
     pub(super) fn with<T>(&self, give: impl FnOnce(&mut Minter) -> T) -> Option<T> {
         self.minter.lock().as_mut().map(give)
     }
@@ -35,12 +35,12 @@ impl Mint {
         })
     }
 
-    /// Goes on with the epochs of another life.
+    /// Switches to the minter of a new incarnation.
     pub(super) fn renew(&self, minter: Minter) {
         self.with(|current| *current = minter);
     }
 
-    /// Takes the minter out, to persist where it stands.
+    /// Removes and returns the minter, so that its next epoch can be persisted.
     pub(super) fn end(&self) -> Option<Minter> {
         self.minter.lock().take()
     }

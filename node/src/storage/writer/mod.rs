@@ -1,23 +1,23 @@
-//! The single writer: the only code that changes data. It takes one group of operations at a time, and one
-//! sync serves many writes.
+//! The single writer: the only code that modifies data. It commits one group of operations at a time, so that
+//! many writes share one sync (group commit).
 //!
 //! ```text
 //!   coordinate ─▶ ┌───────┐    for each operation: read the record, then coordinate or merge
-//!   merge, swap ▶ │ queue │ ─▶ ├─▶ prepared: the dot may leave before its own sync
+//!   merge, swap ▶ │ queue │ ─▶ ├─▶ prepared: the dot may be sent before it is synced
 //!   meta, look ─▶ └───────┘    │
 //!                  bounded     one batch, one write, one sync for the group ─▶ committed{durable}
 //! ```
 //!
-//! A dot that left and was then lost is never given again, because the next life of the data is another
-//! incarnation.
+//! A dot that was sent to peers and then lost in a crash is never reissued, because the node restarts with a
+//! new incarnation.
 //!
-//! Writes of one key take effect in the order of their submission, and those of one group see each other. The
-//! exception is an expensive update of a data type, which later writes may overtake (`heavy.rs`). A write is
-//! acknowledged only after its batch is written. It is acknowledged as durable only after a sync
-//! that began later than that.
+//! Writes to one key take effect in submission order, and later writes in a group see earlier ones. The
+//! exception is an expensive data type update, which later writes may overtake (`heavy.rs`). A write is
+//! acknowledged only after its batch is written. It is acknowledged as durable only after a sync that started
+//! after the batch was written.
 //!
-//! An error of a write or a sync ends the writer for good: see rule 6 of [`Store`]. An error while *reading*
-//! a record fails only the operation that needed it. `serve.rs` describes the three ways to run the writer.
+//! A write or sync error stops the writer permanently: see rule 6 of [`Store`]. An error while *reading* a
+//! record fails only the operation that needed the record. `serve.rs` describes the ways to run the writer.
 
 use std::{
     io,
@@ -78,55 +78,57 @@ use operation::{Announced, CommitReceiver, Coordination, PendingReply, Preparati
 use queue::WriterQueue;
 use serve::{CommitterSlot, InlineWriter, WriterTask};
 
-/// How long an update waits in its key's queue, unless the caller names a time.
+/// Default timeout for an update that waits in its key's queue.
 const KEY_WAIT: Duration = Duration::from_secs(1);
 
-/// When a write counts as accepted.
+/// The durability mode, which defines when a write is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Once it is synced.
+    /// Acknowledges a write once it is synced.
     Every,
-    /// Once it is in the write-ahead log, which is synced when the oldest unsynced write is this old.
+    /// Acknowledges a write once it is in the write-ahead log. The log is synced when the oldest unsynced
+    /// write reaches this age.
     Interval(Duration),
-    /// As `Interval`, but a write that this node coordinates counts only once it is synced, so that of its N replicas
-    /// one is durable. Paper: §6.1.
+    /// Like `Interval`, but a write that this node coordinates is acknowledged only once it is synced, so
+    /// that one of its N replicas is durable. Paper: §6.1.
     OneOfN(Duration),
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct WriterOptions {
-    /// When a write counts as accepted.
+    /// Defines when a write is acknowledged.
     pub durability: Durability,
-    /// Beyond these a coordinated write that would add a sibling is refused.
+    /// Sibling limits. A coordinated write that would add a sibling beyond them is rejected.
     pub caps: SiblingCaps,
-    /// Bytes of the disk that stay free: below, whatever brings data is refused with [`WriteError::DiskFull`], while
-    /// reads and deletes go on. None: [`free_bytes_min`] of the disk's size. 0: never refused.
+    /// The disk reserve in bytes. With less free space, writes that add data fail with
+    /// [`WriteError::DiskFull`], while reads and deletes continue. `None` derives the reserve from the disk
+    /// size with [`free_bytes_min`], and 0 disables the check.
     pub free_bytes_min: Option<u64>,
 }
 
-/// The handle to the writer; clones are the same writer. When the last one is dropped the writer carries out what
-/// waits, and ends.
+/// A handle to the writer. Clones share the same writer. When the last handle is dropped, the writer commits
+/// the queued operations and exits.
 #[derive(Clone)]
 pub struct Writer {
     handle: Arc<WriterInner>,
 }
 
-/// A write that has its dot, before it is committed.
+/// A write that has been assigned its dot but may not be committed yet.
 #[derive(Debug)]
 pub struct Prepared {
-    /// The name of the write; of the first one if this repeats an operation.
+    /// The write's dot. For a retried operation, the dot of the first attempt.
     pub dot: Dot,
-    /// What the other replicas are to merge; may be sent at once.
+    /// The state for the other replicas to merge. It may be sent before the commit.
     pub delta: KeyState,
-    /// The record has this operation already; nothing new is stored.
+    /// True if the record already contains this operation, so nothing new is stored.
     pub replayed: bool,
     answer: PendingReply,
 }
 
-/// A write that is in the store.
+/// The acknowledgement of a committed write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
-    /// It survives the loss of power.
+    /// True if the write is synced, and so survives a power failure.
     pub durable: bool,
 }
 
@@ -136,7 +138,7 @@ pub struct FailureSignal {
     failed: oneshot::Receiver<StoreError>,
 }
 
-/// Numbers since the start.
+/// A writer's statistics since it was started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriterCounters {
     /// Groups committed; the mean size of a group is `operations / groups`.
@@ -147,25 +149,25 @@ pub struct WriterCounters {
     pub bytes: u64,
     /// Syncs of the write-ahead log.
     pub syncs: u64,
-    /// Operations that changed nothing: repeated writes, merges of what was known.
+    /// Operations that changed nothing: retried writes, and merges of known states.
     pub unchanged: u64,
-    /// Operations failed because their record could not be read.
+    /// Operations that failed because their record could not be read.
     pub read_errors: u64,
-    /// Operations refused because the disk was nearly full.
+    /// Operations rejected because the disk was nearly full.
     pub disk_full: u64,
-    /// Operations refused because the records had all the room that they may have.
+    /// Operations rejected because the store's size limit was reached.
     pub budget_spent: u64,
     /// Damaged records that were replaced.
     pub repaired: u64,
-    /// Operations that wait now.
+    /// Current length of the queue.
     pub queued: u64,
 }
 
 impl Writer {
-    /// Starts a writer that nobody follows, with a mint of its own.
+    /// Starts a writer with its own mint and no follower.
     ///
     /// # Errors
-    /// If the operating system gives no thread.
+    /// Fails if the writer thread cannot be spawned.
     pub fn start(
         store: Arc<dyn Store>,
         minter: Minter,
@@ -174,12 +176,13 @@ impl Writer {
         Self::start_with(store, Mint::new(minter), options, None)
     }
 
-    /// Starts the writer. It has a thread of its own if the store may wait for a disk; in a tokio runtime and with
-    /// [`Durability::Interval`] also a task there, which writes what needs no disk. `mint` continues the epochs of this
-    /// life of the data; all writers of a node share it. `follower` learns of every record that changes.
+    /// Starts the writer. It gets a dedicated thread if the store may block. In a tokio runtime with
+    /// [`Durability::Interval`], it also gets a task that commits the writes that need no disk I/O. `mint`
+    /// issues the current incarnation's epochs and is shared by all writers of a node. `follower` is notified
+    /// of every record change.
     ///
     /// # Errors
-    /// If the operating system gives no thread.
+    /// Fails if the writer thread cannot be spawned.
     pub fn start_with(
         store: Arc<dyn Store>,
         mint: Mint,
@@ -227,13 +230,13 @@ impl Writer {
         Ok((Self { handle }, FailureSignal { failed }))
     }
 
-    /// Coordinates a client's write: gives it a dot, and stores the record and its epoch entry as one. With `sync`, it
-    /// is durable when committed, in every mode of durability.
+    /// Coordinates a client's write: assigns it a dot, and stores the record and its epoch entry atomically.
+    /// With `sync`, the write is durable when committed, in every durability mode.
     ///
-    /// Dropping the future does not take the write back.
+    /// Dropping the future does not cancel the write.
     ///
     /// # Errors
-    /// See [`WriteError`]. After an error nothing of this write has been stored or may be sent, but for `Storage`.
+    /// See [`WriteError`]. After any error except `Storage`, nothing of this write was stored or may be sent.
     pub async fn coordinate(
         &self,
         place: impl Into<RecordLocation>,
@@ -309,8 +312,9 @@ impl Writer {
         answer.await.map_err(|_| self.handle.shared.queue.why_closed())?
     }
 
-    /// Merges what another node sent. Never refused for its content. Answers truthfully about durability also if it
-    /// changed nothing: then the write that it repeats may still wait for its sync.
+    /// Merges a state received from another node. A merge is never rejected for its content. The result
+    /// reports durability accurately even if nothing changed, because the earlier, identical write may still
+    /// be unsynced.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -330,8 +334,8 @@ impl Writer {
         self.answer(answer).wait().await
     }
 
-    /// Changes a record that is still the one that was seen. None: it is another one by now, or gone, and nothing was
-    /// done. Taken also when the disk is full.
+    /// Compare-and-swap: applies `swap` if the record still matches `expected`. Returns `None` and writes
+    /// nothing if the record has changed or is gone. Accepted even when the disk is full.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -376,8 +380,8 @@ impl Writer {
         }
     }
 
-    /// Puts what other replicas hold in the place of a record whose stored bytes fail their checksum; durable when it
-    /// returns. A record that can be read takes the state as a merge. Paper: §4.7 (a replica is repaired from others).
+    /// Replaces a record that fails its checksum with `state` from other replicas. If the record is readable,
+    /// merges `state` instead. Durable on return. Paper: §4.7 (a replica is repaired from other replicas).
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -389,7 +393,8 @@ impl Writer {
         self.repair(place.into(), Some(state)).await
     }
 
-    /// Removes a record if its stored bytes fail their checksum. Only for what no other node can repair, as a hint.
+    /// Deletes a record if it fails its checksum. Use this only for records that no other node can repair,
+    /// such as hints.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -397,11 +402,11 @@ impl Writer {
         self.repair(place.into(), None).await
     }
 
-    /// Runs `look` on the writer's thread: it finds the store as all groups so far have left it, and no write takes
-    /// effect meanwhile. For short looks only; all writes wait for it.
+    /// Runs `look` on the writer thread, after all earlier operations are committed and with no concurrent
+    /// writes. Keep it short, because it blocks all writes.
     ///
     /// # Errors
-    /// `Overloaded`, or the writer has stopped or failed.
+    /// Fails with `Overloaded`, or if the writer has stopped or failed.
     pub async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&dyn Store) -> T + Send + 'static,
@@ -413,16 +418,16 @@ impl Writer {
         answer.await.map_err(|_| self.handle.shared.queue.why_closed())
     }
 
-    /// Writes named records of [`Space::Meta`].
+    /// Writes metadata records to [`Space::Meta`].
     ///
     /// # Errors
-    /// If the batch changes another space; see [`WriteError`].
+    /// Fails if the batch changes another key space. See also [`WriteError`].
     pub async fn meta(&self, batch: Batch, sync: bool) -> Result<Committed, WriteError> {
         self.named(batch, sync, None).await
     }
 
-    /// Begins another life of the data: stores it, and gives its epochs to every write submitted later. Durable when it
-    /// returns.
+    /// Switches to a new incarnation: persists it, and uses its epochs for every write submitted later.
+    /// Durable on return.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -432,21 +437,21 @@ impl Writer {
             .map(drop)
     }
 
-    /// Refuses further writes, carries out those that wait, syncs, lets go of the store, and returns the minter, whose
-    /// next epoch a clean stop persists. The mint gives nothing more, to no writer; those that share it are closed
-    /// before, because their stores must be synced, too, before the stop is called clean.
+    /// Rejects new writes, commits and syncs the queued ones, and releases the store. Returns the minter,
+    /// whose next epoch a clean stop persists. No writer can use the mint afterwards. Close the other writers
+    /// that share the mint first, because a stop is clean only if their stores are synced too.
     ///
     /// # Errors
-    /// If the store failed, now or earlier, or the writer was stopped already.
+    /// Fails if the store has failed, now or earlier, or the writer was already stopped.
     pub async fn stop(&self) -> Result<Minter, WriteError> {
         self.close().await?;
         self.handle.mint.end().ok_or(WriteError::Stopped)
     }
 
-    /// Like [`Writer::stop`], but leaves the mint to the others.
+    /// Like [`Writer::stop`], but the mint remains usable by other writers.
     ///
     /// # Errors
-    /// As [`Writer::stop`].
+    /// Same as [`Writer::stop`].
     pub async fn close(&self) -> Result<(), WriteError> {
         let queue = &self.handle.shared.queue;
         queue.close();
@@ -458,12 +463,13 @@ impl Writer {
         }
     }
 
-    /// The store's [`Store::sequence`] at the last sync: everything up to it survives the loss of power.
+    /// Returns the store's [`Store::sequence`] at the last sync. All changes up to it survive a power
+    /// failure.
     pub fn synced(&self) -> u64 {
         self.handle.shared.synced.load(Relaxed)
     }
 
-    /// Numbers since the start.
+    /// Returns the statistics since the writer was started.
     pub fn counters(&self) -> WriterCounters {
         let WriterShared { queue, tally, .. } = &*self.handle.shared;
         WriterCounters {
@@ -515,17 +521,18 @@ impl Writer {
 }
 
 impl Prepared {
-    /// Waits until the write is in the store, and says whether it is durable.
+    /// Waits until the write is committed, and returns whether it is durable.
     ///
     /// # Errors
-    /// If the store failed: then the write may or may not be on disk, and must not be acknowledged.
+    /// Fails if the store has failed. The write then may or may not be on disk, and must not be acknowledged.
     pub async fn committed(self) -> Result<Committed, WriteError> {
         self.answer.wait().await
     }
 }
 
 impl FailureSignal {
-    /// Waits until the store fails; forever if it does not. The process then ends, to open the store again.
+    /// Waits until the store fails, and never resolves otherwise. The process must then exit to reopen the
+    /// store.
     pub async fn failed(&mut self) -> StoreError {
         match (&mut self.failed).await {
             Ok(error) => error,
@@ -550,17 +557,17 @@ struct WriterInner {
     heavy: HeavyWork,
 }
 
-/// Where operations are carried out; see `serve.rs`.
+/// The execution context of the writer's operations. See `serve.rs`.
 enum Executor {
-    /// With or without a task beside it.
+    /// A dedicated thread, optionally with a companion task.
     Thread(Mutex<Option<JoinHandle<()>>>),
     Inline(Box<InlineWriter>),
-    /// The task waits for this.
+    /// A simulator task, which this `Notify` wakes.
     Simulated(Arc<Notify>),
 }
 
 impl WriterInner {
-    /// The queue itself calls the thread and its task.
+    /// Runs or wakes the executor. The queue itself wakes the dedicated thread and its task.
     fn call_executor(&self) {
         match &self.executor {
             Executor::Thread(_) => {}
@@ -571,20 +578,21 @@ impl WriterInner {
 }
 
 impl Drop for WriterInner {
-    /// Waits for the thread, and so for its last sync: a process must not end while the store closes.
+    /// Joins the thread, and so waits for its last sync. The process must not exit while the store is
+    /// closing.
     fn drop(&mut self) {
         self.shared.queue.close();
         self.call_executor();
         if let Executor::Thread(thread) = &self.executor
             && let Some(thread) = thread.lock().take()
         {
-            // It has told of its panic by the failure.
+            // A panic in the thread was already reported through the failure signal.
             let _ = thread.join();
         }
     }
 }
 
-/// What handles and the committer share.
+/// State shared between the writer's handles and the committer.
 struct WriterShared {
     queue: WriterQueue,
     tally: AtomicCounters,
@@ -593,7 +601,7 @@ struct WriterShared {
 }
 
 impl WriterShared {
-    /// The writer ends.
+    /// Fails all queued and future operations, and triggers the failure signal.
     fn fail(&self, error: StoreError) {
         self.queue.fail(error.clone());
         if let Some(failed) = self.failed.lock().take() {

@@ -1,4 +1,4 @@
-//! The operations of a writer, and its answers.
+//! The writer's operations and their replies.
 
 use std::sync::Arc;
 
@@ -16,43 +16,43 @@ use super::{
 };
 use crate::storage::{Batch, Store, keys::RecordLocation};
 
-/// The record that a [`Swap`] is meant for.
+/// The precondition of a [`Swap`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expected {
-    /// [`KeyState::digest`] of its state.
+    /// The expected [`KeyState::digest`] of the record.
     pub digest: u64,
-    /// Its mark; none: whatever its mark, or lack of one.
+    /// The expected garbage collection mark. `None` matches any mark, or no mark.
     pub mark: Option<Bytes>,
 }
 
-/// A change of a record that must not have changed meanwhile.
+/// A conditional change, applied only if the record still matches an [`Expected`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Swap {
-    /// Marks it durably as one about to be reaped, which takes it out of the trees; replaces an older mark. The next
-    /// merge or coordinated write clears the mark, also one that changes nothing else.
+    /// Durably marks the record for garbage collection, which removes it from the Merkle trees. Replaces an
+    /// older mark. The next merge or coordinated write clears the mark, even if it changes nothing else.
     Mark(Bytes),
-    /// Takes the mark away.
+    /// Clears the mark.
     Unmark,
-    /// Puts another state in its place, as truncation does; clears the mark.
+    /// Replaces the state, for example in a truncation, and clears the mark.
     Replace(KeyState),
-    /// Removes it with its epoch entry and its mark.
+    /// Deletes the record with its epoch entry and its mark.
     Delete,
 }
 
-/// A client's write, as the bucket's policy has it carried out.
+/// A client's write, with the conflict resolution that the bucket's policy selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Intent {
-    /// Concurrent values are kept side by side.
+    /// Concurrent values are kept as siblings.
     Siblings(Update),
-    /// The value written last wins.
+    /// Last write wins.
     Lww {
         update: Update,
-        /// Milliseconds since 1970.
+        /// Wall-clock time in Unix milliseconds.
         wall_ms: u64,
     },
-    /// An operation on a value of a data type.
+    /// An operation on a data type (CRDT).
     Typed {
-        /// What the bucket holds.
+        /// The bucket's data type.
         data_type: DataType,
         update: TypedUpdate,
     },
@@ -86,7 +86,7 @@ impl Intent {
         }
     }
 
-    /// What it takes in the queue.
+    /// Returns the payload size in bytes, for queue accounting.
     fn bytes(&self) -> usize {
         match self {
             Self::Siblings(update) | Self::Lww { update, .. } => match &update.content {
@@ -131,7 +131,7 @@ pub(super) enum WriterOperation {
     Look(Inspection),
 }
 
-/// Runs on the writer's thread and answers by itself.
+/// A closure that runs on the writer thread and sends its own reply.
 pub(super) type Inspection = Box<dyn FnOnce(&dyn Store) + Send>;
 
 pub(super) type CommitSender = oneshot::Sender<Result<Committed, WriteError>>;
@@ -155,11 +155,11 @@ pub(super) struct Announced {
     pub(super) replayed: bool,
 }
 
-/// What an operation takes in memory beside its key and values, roughly.
+/// Approximate memory overhead of an operation, excluding its key and values.
 const OPERATION_BYTES: usize = 512;
 
 impl WriterOperation {
-    /// What it takes in the queue.
+    /// Returns the operation's approximate memory usage in bytes, for queue accounting.
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
             Self::Coordinate {
@@ -190,7 +190,7 @@ impl WriterOperation {
     }
 }
 
-/// An answer that is still to come; the writer drops its end when it fails.
+/// A pending commit result. The writer drops the sender if it fails.
 pub(super) struct PendingReply {
     pub(super) committed: CommitReceiver,
     pub(super) shared: Arc<WriterShared>,

@@ -1,5 +1,5 @@
-//! The bounded queue between requests and the writer. It also decides which thread or task carries out the
-//! operations next.
+//! The bounded queue between requests and the writer. It also decides whether the writer's thread or its task
+//! runs the next operations.
 
 use std::{
     collections::VecDeque,
@@ -12,25 +12,25 @@ use tokio::sync::Notify;
 use super::{WriteError, WriterOperation};
 use crate::{limit::Limit, storage::StoreError};
 
-/// Operations that may wait; further ones are refused at once.
+/// Maximum number of queued operations. Further operations are rejected immediately.
 pub const QUEUE_OPERATIONS_MAX: usize = 4096;
-/// Bytes of waiting operations; one alone may have more.
+/// Maximum total size of the queued operations. An empty queue accepts one larger operation.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Operations of one group.
+/// Maximum number of operations in a group.
 pub const GROUP_OPERATIONS_MAX: usize = 1024;
-/// Bytes after which a group takes no further operation.
+/// A group is closed once its operations reach this size.
 pub const GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// Operations of a group that the task carries out, after which others have their turn.
+/// Maximum number of operations that the task commits before it yields to other tasks.
 const TASK_GROUP_OPERATIONS_MAX: usize = 64;
-/// Bytes after which such a group takes no further operation.
+/// A group of the task is closed once its operations reach this size.
 const TASK_GROUP_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct WriterQueue {
     state: Mutex<QueueState>,
-    /// For the thread.
+    /// Wakes the thread.
     arrived: Condvar,
-    /// For the task.
+    /// Wakes the task.
     submitted: Notify,
 }
 
@@ -44,7 +44,8 @@ struct QueueState {
     failed: Option<StoreError>,
 }
 
-/// Which of the two may take operations from the queue now; `serve.rs` shows how they alternate.
+/// The runner, thread or task, that may currently take operations from the queue. `serve.rs` describes how
+/// they alternate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActiveRunner {
     /// There is no task, or it has ended. An inline writer counts as the thread.
@@ -56,16 +57,16 @@ enum ActiveRunner {
     TaskCommitting,
 }
 
-/// What the writer's thread is to do next.
+/// The next step for the writer thread.
 pub(super) enum ThreadWork {
     Group(Vec<WriterOperation>),
-    /// Nothing waits; the task woke it, or it has waited long enough.
+    /// There are no operations for the thread: the task woke it, or the wait timed out.
     Nothing,
     Closed,
 }
 
 impl WriterQueue {
-    /// `with_task`: a task serves it, too.
+    /// Creates an empty queue. `with_task` is true if a task serves the queue in addition to the thread.
     pub(super) fn new(with_task: bool) -> Self {
         Self {
             state: Mutex::new(QueueState {
@@ -110,13 +111,14 @@ impl WriterQueue {
         Ok(())
     }
 
-    /// Waits until something may have been submitted for the task.
+    /// Waits until operations may be available for the task. Wakeups can be spurious.
     pub(super) async fn submitted(&self) {
         self.submitted.notified().await;
     }
 
-    /// What the task is to carry out. None: nothing waits, or it is the thread's turn. Else it calls [`WriterQueue::task_done`] or
-    /// [`WriterQueue::hand_over`].
+    /// Takes the next group for the task, which must then call [`WriterQueue::task_done`] or
+    /// [`WriterQueue::hand_over`]. Returns `None` if the queue is empty or closed, or the thread is the
+    /// active runner.
     pub(super) fn take_for_task(&self) -> Option<Vec<WriterOperation>> {
         let mut state = self.state.lock();
         if state.runner != ActiveRunner::Task || state.closed || state.operations.is_empty() {
@@ -126,7 +128,7 @@ impl WriterQueue {
         Some(state.take_group(TASK_GROUP_OPERATIONS_MAX, TASK_GROUP_BYTES_MAX))
     }
 
-    /// The task has carried out its group. `wake`: the thread must schedule a sync.
+    /// Records that the task has committed its group. `wake` is true if the thread must schedule a sync.
     pub(super) fn task_done(&self, wake: bool) {
         let mut state = self.state.lock();
         state.runner = ActiveRunner::Task;
@@ -136,7 +138,7 @@ impl WriterQueue {
         }
     }
 
-    /// The thread is to carry out the task's group, and what comes meanwhile.
+    /// Puts the task's group back at the front of the queue, and makes the thread the active runner.
     pub(super) fn hand_over(&self, group: Vec<WriterOperation>) {
         let mut state = self.state.lock();
         state.runner = ActiveRunner::Thread;
@@ -148,14 +150,14 @@ impl WriterQueue {
         self.arrived.notify_one();
     }
 
-    /// There is no task any more.
+    /// Records that the task has exited, which leaves all operations to the thread.
     pub(super) fn task_ended(&self) {
         self.state.lock().runner = ActiveRunner::ThreadOnly;
         self.arrived.notify_one();
     }
 
-    /// Waits for operations, for `wait` at most, and takes as many as fit into one group. `Closed` once the queue is
-    /// closed and empty.
+    /// Waits at most `wait` for operations, and takes as many as fit into one group. Returns `Closed` once
+    /// the queue is closed and empty.
     pub(super) fn take(&self, wait: Option<Duration>) -> ThreadWork {
         let until = wait.map(|wait| Instant::now() + wait);
         let mut state = self.state.lock();
@@ -184,8 +186,8 @@ impl WriterQueue {
             }
         }
         if slept {
-            // The caller that woke this thread may submit more if it gets the processor: one commit for all
-            // is cheaper than one for each.
+            // The caller that woke this thread may submit more operations if it gets the CPU, and one group
+            // commit is cheaper than a commit for each.
             drop(state);
             std::thread::yield_now();
             state = self.state.lock();
@@ -193,37 +195,37 @@ impl WriterQueue {
         ThreadWork::Group(state.take_group(GROUP_OPERATIONS_MAX, GROUP_BYTES_MAX))
     }
 
-    /// Operations that wait.
+    /// Returns the number of queued operations.
     pub(super) fn length(&self) -> usize {
         self.state.lock().operations.len()
     }
 
-    /// Refuses further operations; those that wait are still carried out.
+    /// Rejects new operations. Queued operations still run.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.arrived.notify_all();
         self.submitted.notify_one();
     }
 
-    /// Refuses further operations and drops those that wait, for this reason.
+    /// Fails all queued and future operations with `error`.
     pub(super) fn fail(&self, error: StoreError) {
         let mut state = self.state.lock();
         state.closed = true;
         state.failed.get_or_insert(error);
         state.bytes = 0;
         let dropped = std::mem::take(&mut state.operations);
-        // Dropping wakes waiters, who ask for the reason.
+        // Unlock first: dropping the operations wakes their waiters, which lock the state to read the error.
         drop(state);
         drop(dropped);
         self.submitted.notify_one();
     }
 
-    /// Whether no more is taken.
+    /// Returns true if the queue rejects new operations.
     pub(super) fn is_closed(&self) -> bool {
         self.state.lock().closed
     }
 
-    /// Why an operation got no answer, or can no longer be submitted.
+    /// Returns the error for an operation that was dropped or rejected because the queue is closed.
     pub(super) fn why_closed(&self) -> WriteError {
         self.state.lock().why_closed()
     }

@@ -78,7 +78,8 @@ impl Reclaim {
         }
     }
 
-    /// Accounts for a batch that hid `hidden` bytes and changed the data's size by `size_change`.
+    /// Accounts for a batch that made `hidden` stored bytes obsolete and changed the data's size by
+    /// `size_change`.
     pub(super) fn on_write(&mut self, hidden: u64, size_change: i64) {
         let mut state = self.shared.state.lock();
         state.hidden = state.hidden.saturating_add(hidden);
@@ -146,7 +147,8 @@ impl ReclaimShared {
         }
     }
 
-    /// Compacts the whole store, or until the disk has `goal` bytes free. Releases the lock meanwhile.
+    /// Compacts the whole store, or until the disk has `goal` bytes free. Releases the lock during the
+    /// compaction.
     fn compact(&self, store: &dyn Store, state: &mut MutexGuard<'_, ReclaimState>, goal: Option<u64>) {
         state.hidden = 0;
         let shrinkage = std::mem::take(&mut state.shrinkage);

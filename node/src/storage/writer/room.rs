@@ -1,14 +1,14 @@
-//! Room on the disk. The writer stops taking data before the disk is full, because RocksDB does not recover
-//! from a full disk.
+//! Admission control by free disk space. The writer stops accepting data before the disk is full, because
+//! RocksDB does not recover from a full disk.
 //!
 //! ```text
 //!   free bytes   free_bytes_min        3/4            1/2                                0
-//!   taken        everything  │  tombstones, removals   │  removals  │  nothing but marks and removed records
+//!   accepted     everything  │  tombstones, removals   │  removals  │  only swaps (mark or purge a record)
 //! ```
 //!
-//! So a client that deletes data on a full disk is served, while nobody can spend what this takes on deletes
-//! of keys that do not exist. The last half is for flushes and compactions, which give the room of deleted
-//! values back.
+//! Clients can therefore still delete data on a full disk, and deletes of nonexistent keys cannot use up the
+//! space that real deletes need. The last half of the reserve is for the flushes and compactions that reclaim
+//! the space of deleted values.
 
 use super::WriteError;
 use crate::{
@@ -16,18 +16,19 @@ use crate::{
     storage::{Disk, Store},
 };
 
-/// How long an answer of the file system holds.
+/// How long a free space reading is cached.
 const CHECK_INTERVAL_MS: u64 = 100;
-/// After how many bytes written it holds no longer, however young.
+/// A cached free space reading also expires after this many bytes are written.
 const CHECK_BYTES: u64 = 16 << 20;
 
-/// Free bytes that a disk keeps unless the configuration says how many: 5 % of it; at least 64 MiB, for flushes and
-/// compactions of what has been acknowledged, but never more than a quarter; and at most 1 GiB.
+/// Returns the default disk reserve: 5% of the disk, clamped to between 64 MiB and 1 GiB, but never more than
+/// a quarter of the disk. The minimum leaves space to flush and compact acknowledged writes.
 pub fn free_bytes_min(total_bytes: u64) -> u64 {
     (total_bytes / 20).clamp(64 << 20, 1 << 30).min(total_bytes / 4)
 }
 
-/// Whether the disk has room for the given number of additional bytes, as far as the store can say.
+/// Returns true if `bytes` more can be written without using the disk reserve `least` (`None` for the
+/// default), or if the free space is unknown.
 pub(crate) fn has_room(store: &dyn Store, least: Option<u64>, bytes: u64) -> bool {
     let disk = store.health().ok().and_then(|health| health.disk);
     disk.is_none_or(|disk| {
@@ -35,19 +36,19 @@ pub(crate) fn has_room(store: &dyn Store, least: Option<u64>, bytes: u64) -> boo
     })
 }
 
-/// What becomes of the room on the disk with a write.
+/// A write's effect on disk usage, which determines the free space that it requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpaceNeed {
-    /// It brings data.
+    /// The write adds data.
     Data,
-    /// It brings the word that values are deleted which are not here.
+    /// The write only records the deletion of values that this node does not have.
     Tombstone,
-    /// Fewer values are stored after it, or the same.
+    /// The write deletes local values, or changes nothing.
     Removal,
 }
 
 impl SpaceNeed {
-    /// What must be free for it.
+    /// Returns the free bytes required to accept this kind of write.
     fn least(self, free_bytes_min: u64) -> u64 {
         match self {
             Self::Data => free_bytes_min,
@@ -57,12 +58,12 @@ impl SpaceNeed {
     }
 }
 
-/// Watches the disk of one store.
+/// Monitors the free space on one store's disk.
 pub(super) struct DiskSpace {
     free_bytes_min: Option<u64>,
     checked_ms: Option<u64>,
     written_since: u64,
-    /// The disk, while it has no room for data.
+    /// The latest reading while the disk is too full to accept data, otherwise `None`.
     full: Option<Disk>,
 }
 
@@ -80,7 +81,7 @@ impl DiskSpace {
         self.written_since += bytes as u64;
     }
 
-    /// Whether more data may be stored. While they may not, every call asks the file system.
+    /// Fails if the disk is too full to accept data. While it is full, every call queries the file system.
     pub(super) fn check(&mut self, store: &dyn Store) -> Result<(), WriteError> {
         let now_ms = clock::monotonic_ms();
         let fresh = self
@@ -91,13 +92,14 @@ impl DiskSpace {
         }
         self.checked_ms = Some(now_ms);
         self.written_since = 0;
-        // A store that cannot say fails its writes if they cannot be made.
+        // If the free space is unknown, accept the write. The store fails it if the disk is really full.
         let disk = store.health().ok().and_then(|health| health.disk);
         self.full = disk.filter(|disk| disk.free_bytes < self.least(*disk));
         self.admit(SpaceNeed::Data)
     }
 
-    /// The same for a write of another kind, right after a [`check`](Self::check).
+    /// Fails if the disk is too full for a write of kind `need`. Uses the reading of the preceding
+    /// [`check`](Self::check).
     pub(super) fn admit(&self, need: SpaceNeed) -> Result<(), WriteError> {
         let Some(disk) = self.full else { return Ok(()) };
         let (free_bytes, free_bytes_min) = (disk.free_bytes, need.least(self.least(disk)));
@@ -110,7 +112,7 @@ impl DiskSpace {
         })
     }
 
-    /// What is missing until data are taken again; none if they are.
+    /// Returns the space that must be freed before data is accepted again, or `None` if the disk is not full.
     pub(super) fn missing(&self) -> Option<Shortfall> {
         self.full.map(|disk| Shortfall {
             bytes: self.least(disk).saturating_sub(disk.free_bytes),
@@ -124,7 +126,7 @@ impl DiskSpace {
     }
 }
 
-/// How far a disk is from taking data again.
+/// The number of bytes by which the free space is below the disk reserve.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shortfall {
     pub(super) bytes: u64,

@@ -1,17 +1,18 @@
-//! The ways to run the writer. All of them take groups from one queue and pass them to one
-//! [`Committer`], which only one of them holds at a time. `Writer::start_with` chooses:
+//! The writer's executors. Each takes groups from the same queue and passes them to the same [`Committer`],
+//! which only one executor holds at a time. `Writer::start_with` chooses:
 //!
-//! | store | durability | operations are carried out by |
+//! | store | durability | executor |
 //! |---|---|---|
-//! | may block | any but `Interval` | [`run_thread`], on a thread that may wait for the disk |
-//! | may block | `Interval` | a [`WriterTask`] of the tokio runtime, with the same thread beside it |
-//! | never blocks | any | an [`InlineWriter`], in the call that submits them |
-//! | the simulator's | any | [`run_simulated`], a task that does what the thread does |
+//! | may block | any but `Interval` | [`run_thread`], on a thread that may block on disk I/O |
+//! | may block | `Interval` | a [`WriterTask`] on the tokio runtime, together with the same thread |
+//! | never blocks | any | an [`InlineWriter`], in the call that submits the operation |
+//! | simulated | any | [`run_simulated`], a task that emulates the thread |
 //!
 //! The task exists because handing a write to another thread costs about as much as the write itself
-//! (`docs/adr/0016-who-writes.md`). It commits a group only if that needs no disk: all records are cached,
-//! nothing must be synced, and the store does not stall. Otherwise it hands the group to the thread, which
-//! continues until the queue is empty. Then it is the task's turn again. The thread makes all syncs.
+//! (`docs/adr/0016-who-writes.md`). It commits a group only if that needs no disk I/O: all records are
+//! cached, no sync is required, and the store does not stall. Otherwise it hands the group to the thread,
+//! which continues until the queue is empty and then returns control to the task. The thread performs all
+//! syncs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,9 +26,9 @@ use super::{
 };
 use crate::storage::StoreError;
 
-/// Holds the committer, which the thread and the task use in turns.
+/// Holds the committer, which the thread and the task use alternately.
 pub(super) struct CommitterSlot {
-    /// None: the writer has ended, or failed.
+    /// `None` after the writer has stopped or failed.
     committer: Mutex<Option<Committer>>,
     shared: Arc<WriterShared>,
 }
@@ -40,7 +41,8 @@ impl CommitterSlot {
         }
     }
 
-    /// Works with the committer. None: there is none, or it has failed at this work, and the writer with it.
+    /// Runs `work` with the committer. An error from `work` fails the writer. Returns `None` in that case, or
+    /// if the writer has already stopped.
     fn with<T>(&self, work: impl FnOnce(&mut Committer) -> Result<T, StoreError>) -> Option<T> {
         let _unwinding = PanicGuard(self);
         let mut committer = self.committer.lock();
@@ -55,7 +57,7 @@ impl CommitterSlot {
         }
     }
 
-    /// Makes a sync while others may write.
+    /// Syncs the store without holding the committer's lock, so that writes can continue.
     fn sync(&self, due: DueSync) -> Option<()> {
         let _unwinding = PanicGuard(self);
         let DueSync { store, covers } = due;
@@ -64,14 +66,14 @@ impl CommitterSlot {
         self.with(|committer| made.map(|()| committer.synced(covers)))
     }
 
-    /// Lets go of the store, so that it may be opened again.
+    /// Releases the store so that it can be reopened, and signals that the writer has stopped.
     fn end(&self, ended: oneshot::Sender<()>) {
         drop(self.committer.lock().take());
         let _ = ended.send(());
     }
 }
 
-/// A panic counts as a failure.
+/// Fails the writer if it is dropped during a panic.
 struct PanicGuard<'a>(&'a CommitterSlot);
 
 impl Drop for PanicGuard<'_> {
@@ -112,7 +114,8 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
     }
 }
 
-/// As [`run_thread`], in simulated time: the disk takes its time after a group has its dots and before it is written.
+/// Like [`run_thread`], in simulated time. The disk latency elapses after a group's dots are assigned and
+/// before the group is written.
 pub(super) async fn run_simulated(
     slot: CommitterSlot,
     called: Arc<Notify>,
@@ -157,7 +160,7 @@ impl WriterTask {
                     Ok((result, synced && committer.wait().is_some()))
                 });
                 match result {
-                    // The thread is to sync in time what is unsynced for the first time.
+                    // After the first unsynced write, wake the thread to schedule a sync.
                     Some((TaskOutcome::Done, first)) => queue.task_done(first),
                     Some((TaskOutcome::HandOver(operations), _)) => queue.hand_over(operations),
                     None => return,
@@ -174,14 +177,14 @@ impl Drop for WriterTask {
     }
 }
 
-/// A writer without a thread: the caller that submits an operation carries it out.
+/// A writer without a thread: each operation runs in the call that submits it.
 pub(super) struct InlineWriter {
     pub(super) slot: CommitterSlot,
     pub(super) ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 impl InlineWriter {
-    /// Carries out all that waits.
+    /// Commits all queued operations and syncs.
     pub(super) fn run(&self) {
         let queue = &self.slot.shared.queue;
         let closed = self.slot.with(|committer| {

@@ -41,7 +41,7 @@ mod power_loss;
 
 mod swaps;
 
-/// A store in memory that can be held, broken and looked at. A clone is the same store.
+/// An in-memory store that tests can pause, make fail and inspect. Clones share the same store.
 #[derive(Clone, Default)]
 struct TestStore {
     memory: MemoryStore,
@@ -61,31 +61,31 @@ struct ControlState {
     fails_at: Option<FailsAt>,
     panics: bool,
     damaged: BTreeSet<(Space, Bytes)>,
-    /// Calls of `write` and `sync` that may still succeed.
+    /// Number of `write` and `sync` calls that succeed before the store fails.
     calls_left: Option<u64>,
     disk: Option<Disk>,
-    /// What the disk has once room was made.
+    /// The disk space to report after `make_room` is called.
     frees: Option<Disk>,
     looks_for_room: u64,
     writes: u64,
     syncs: u64,
-    /// Records and epoch entries that are not in memory.
+    /// Records and epoch entries that miss the cache.
     on_disk: BTreeSet<(Space, Bytes)>,
-    /// Flushes lag behind.
+    /// Simulates a write stall.
     stalls: bool,
     last_writer: Option<ThreadId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum FailsAt {
-    /// Nothing reaches the log.
+    /// The write fails before it reaches the log.
     Write,
-    /// The log has it, the disk does not.
+    /// The write reaches the log, but the sync fails.
     Sync,
 }
 
 impl TestStore {
-    /// Holds writers between the log and the sync.
+    /// Blocks writers after the log write and before the sync, until `release` is called.
     fn hold(&self) {
         self.control.state.lock().held = true;
     }
@@ -265,7 +265,7 @@ fn update(value: &'static str) -> Update {
     }
 }
 
-/// What another node sends.
+/// Returns a state as another node would send it.
 fn delta(value: &'static str, counter: u64) -> KeyState {
     let mut other = minter(99);
     let mut state = None;
@@ -292,7 +292,7 @@ async fn put(writer: &Writer, name: &str, value: &'static str) -> Result<Committ
         .await
 }
 
-/// Submits now, and leaves the answer for later.
+/// Polls `future` once, so that its operation is queued now, and returns a handle to the result.
 async fn submit<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let mut future = Box::pin(future);
     let first = std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await;
@@ -319,7 +319,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         .expect(what);
 }
 
-/// D34: many writes, one sync.
+/// Group commit: many writes share one sync.
 #[tokio::test]
 async fn writes_that_come_during_a_sync_share_the_next_one() {
     let store = TestStore::default();
@@ -349,7 +349,7 @@ async fn writes_that_come_during_a_sync_share_the_next_one() {
     assert!(counters.bytes > 0);
 }
 
-/// Also what came with it, in one group.
+/// This includes operations in the same group as the `look`.
 #[tokio::test]
 async fn a_look_finds_all_that_was_submitted_before_it_and_nothing_later() {
     let store = TestStore::default();
@@ -371,7 +371,7 @@ async fn a_look_finds_all_that_was_submitted_before_it_and_nothing_later() {
     }
 }
 
-/// D34: accepted means synced; but the dot may leave earlier.
+/// A write is acknowledged only once it is synced, but its dot is available earlier.
 #[tokio::test]
 async fn nothing_is_acknowledged_before_its_sync_returned() {
     let store = TestStore::default();

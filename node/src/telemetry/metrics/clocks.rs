@@ -1,4 +1,4 @@
-//! How far this node's clock is ahead of the others'. Peers say the time in their answers to gossip.
+//! Estimates this node's clock skew from the timestamps in its peers' gossip responses.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,12 +6,13 @@ use dynamo_core::types::MemberId;
 use opentelemetry::metrics::Meter;
 use parking_lot::Mutex;
 
-/// A peer that has said nothing for this long may have left, or its clock may have been put right.
+/// A peer's offset is discarded after this long, because the peer may have left or its clock may have been
+/// corrected.
 const HEARD_MS: u64 = 600_000;
-/// Clocks that a time server keeps right differ by far less.
+/// The skew at which a warning is logged. Clocks synchronized by NTP differ by far less.
 const WRONG_MS: u64 = 1_000;
 
-/// What peers have said.
+/// The latest clock offset to each peer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Clocks(Arc<Mutex<ClockReports>>);
 
@@ -24,12 +25,12 @@ struct ClockReports {
 #[derive(Debug, Clone, Copy)]
 struct ClockOffset {
     ms: i64,
-    /// By the monotonic clock.
+    /// The monotonic time of the measurement.
     heard_ms: u64,
 }
 
 impl Clocks {
-    /// Its metric is there once a peer has said the time.
+    /// Registers the gauge, which has no value until the first offset is recorded.
     pub(super) fn new(meter: &Meter) -> Self {
         let clocks = Self::default();
         let known = clocks.clone();
@@ -45,7 +46,8 @@ impl Clocks {
         clocks
     }
 
-    /// This node's clock was so far ahead of a peer's.
+    /// Records that this node's clock is `ahead_ms` ahead of the peer's clock. Logs a warning when the skew
+    /// reaches `WRONG_MS`.
     pub(super) fn hear(&self, peer: MemberId, ahead_ms: i64, now_ms: u64) {
         let mut heard = self.0.lock();
         let ahead = ClockOffset {
@@ -68,7 +70,8 @@ impl Clocks {
 }
 
 impl ClockReports {
-    /// At least half of the peers differ by as much: a single peer whose clock is wrong says nothing about this node.
+    /// Returns the median offset by magnitude. At least half of the peers differ by this much, so one peer
+    /// with a wrong clock is not mistaken for local skew.
     fn ahead_ms(&self) -> Option<i64> {
         let mut ahead: Vec<i64> = self.peers.values().map(|ahead| ahead.ms).collect();
         ahead.sort_by_key(|ms| ms.unsigned_abs());

@@ -1,4 +1,4 @@
-//! HTTP has the TLS, the tokens and the grants of gRPC.
+//! Tests that the HTTP API enforces the same TLS, tokens and grants as gRPC.
 
 use std::{path::Path, sync::Arc};
 
@@ -56,7 +56,7 @@ async fn d69_http_knows_callers_by_token_and_by_certificate() {
             204
         );
     }
-    // A condition that fails would show the value.
+    // Conditional writes need read access, because a failed condition reveals the value.
     for line in [
         "GET /v1/carts/alice",
         "PUT /v1/carts/alice\nif-none-match: *",

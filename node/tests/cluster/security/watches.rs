@@ -1,4 +1,4 @@
-//! A watch lasts longer than a token or a grant.
+//! Tests of watches whose token expires or whose grant is revoked.
 
 use dynamo_local::certificates::Authority;
 use dynamo_proto::v1::{key_value_client::KeyValueClient, watch_request::What};
@@ -27,7 +27,7 @@ async fn d69_a_watch_ends_with_its_token_and_with_its_grant() {
     let refused = open(operator.token("writer", 3600)).await.err().unwrap();
     assert_eq!(why(&refused), denied);
     let lasting = open(operator.token("reader", 3600)).await.unwrap();
-    // Tokens count for a minute beyond their end.
+    // Tokens are accepted for one minute after they expire.
     let brief = open(operator.token("reader", -54)).await.unwrap();
     assert_eq!(brief.end().await, refusal(Code::Unavailable, "WATCH_AGAIN"));
     operator.grants.as_array_mut().unwrap().remove(0);

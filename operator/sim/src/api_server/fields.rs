@@ -1,18 +1,18 @@
-//! How objects are changed: merge patches (RFC 7386), and server-side apply with the fields that each manager owns.
+//! Object updates: merge patches (RFC 7386), and server-side apply with field ownership per manager.
 //!
-//! Lists belong to whoever applied them as a whole: of the lists that the API server merges item by item, none here has two
-//! managers.
+//! Lists are atomic and belong to the manager that applied them. This is sufficient because no list that the
+//! real API server merges by item has two managers in these tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-/// A field, by the keys on the way to it.
+/// The path of a field, as a sequence of keys.
 type Path = Vec<String>;
-/// What each manager has applied and nobody has changed since.
+/// For each field manager, the fields that it applied and that have not been changed since.
 pub(super) type Owners = BTreeMap<String, BTreeSet<Path>>;
 
-/// Who the object is and which version it was: nobody's fields.
+/// Fields that identify the object and its version. No manager owns them.
 const IDENTITY: [&str; 8] = [
     "apiVersion",
     "kind",
@@ -24,7 +24,8 @@ const IDENTITY: [&str; 8] = [
     "metadata.generation",
 ];
 
-/// Merges a patch: null takes away, all else but objects takes the place of what was there.
+/// Applies a JSON merge patch: null removes a field, objects are merged, and any other value replaces the old
+/// one.
 pub(crate) fn merge(object: &mut Value, patch: &Value) {
     let Value::Object(changes) = patch else {
         *object = patch.clone();
@@ -43,7 +44,8 @@ pub(crate) fn merge(object: &mut Value, patch: &Value) {
     }
 }
 
-/// Applies what a manager wants: all that it says, without what it said before and nobody else wants.
+/// Performs a server-side apply. Sets all fields in `wanted`, and removes fields that `manager` applied
+/// earlier but now omits, unless another manager owns them.
 pub(super) fn apply(object: &mut Value, owners: &mut Owners, manager: &str, wanted: &Value) {
     let mut says = BTreeSet::new();
     leaves(wanted, &mut Vec::new(), &mut says);
@@ -68,7 +70,7 @@ pub(super) fn apply(object: &mut Value, owners: &mut Owners, manager: &str, want
     owners.insert(manager.to_owned(), says);
 }
 
-/// Whoever changes a field in another way takes it from those who have applied it.
+/// Removes the fields that a non-apply write has changed from their managers' ownership.
 pub(super) fn disown(owners: &mut Owners, before: &Value, after: &Value) {
     for fields in owners.values_mut() {
         fields.retain(|path| find(before, path) == find(after, path));
@@ -87,7 +89,7 @@ fn leaves(value: &Value, path: &mut Path, found: &mut BTreeSet<Path>) {
                 path.pop();
             }
         }
-        // A null that is applied is as good as not said.
+        // An applied null is treated as an omitted field.
         Value::Null => {}
         _ => drop(found.insert(path.clone())),
     }
@@ -112,7 +114,7 @@ fn set(object: &mut Value, path: &[String], value: Value) {
     *place = value;
 }
 
-/// Takes a field away, and what it was the last of.
+/// Removes a field, and any parent objects that become empty.
 fn remove(object: &mut Value, path: &[String]) {
     let (Some((first, rest)), Some(fields)) = (path.split_first(), object.as_object_mut()) else {
         return;

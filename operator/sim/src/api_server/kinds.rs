@@ -1,17 +1,17 @@
-//! The kinds that are known, by their place in the API.
+//! The resource kinds that the simulated API server supports.
 
 use std::fmt::{self, Display};
 
-/// A kind of objects.
+/// A resource kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Kind {
     pub(super) api_version: &'static str,
     pub(super) name: &'static str,
-    /// As in paths.
+    /// The resource name in URL paths.
     pub(super) plural: &'static str,
-    /// Its spec is counted in `metadata.generation`.
+    /// Whether spec changes increment `metadata.generation`.
     pub(super) counts: bool,
-    /// `/status` is written apart from the rest.
+    /// Whether the kind has a `/status` subresource.
     pub(super) status: bool,
 }
 
@@ -63,7 +63,7 @@ const KINDS: [Kind; 19] = [
 ];
 
 impl Kind {
-    /// Panics if nobody here asked for it until now.
+    /// Looks up a kind. Panics if the simulation does not support it.
     pub(super) fn of(api_version: &str, plural: &str) -> Self {
         let known = KINDS
             .into_iter()

@@ -1,6 +1,9 @@
-//! An API server in memory: get, list, watch, create, server-side apply, merge patches and delete, of the kinds that the
-//! operator uses. What it has, it does as the real one; a test of the API server tier asks both the same and compares. What
-//! it lacks panics: defaults but those of DynamoClusters, validation, rights, and everything nobody here asks for.
+//! An in-memory API server with get, list, watch, create, server-side apply, merge patch and delete for the
+//! kinds that the operator uses. A test in `operator/tests/api_server` checks that it responds like the real
+//! server.
+//!
+//! It has no validation, no authorization, and no defaulting except for DynamoClusters. Unsupported requests
+//! panic.
 
 use std::{
     convert::Infallible,
@@ -33,20 +36,20 @@ use request::{Asked, Verb};
 pub use store::Refusal;
 use store::Store;
 
-/// On a pod, as annotation: what its container has printed.
+/// The pod annotation that holds the container's simulated log.
 pub const LOG: &str = "simulated/log";
-/// How many versions older than now a read is to be answered.
+/// The request header that makes a read stale by the given number of versions.
 pub const VERSIONS_OLD: &str = "x-versions-old";
 type Answer = UnsyncBoxBody<Bytes, Infallible>;
 type Misses = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 
-/// The server; clones share what it stores.
+/// The simulated API server. Clones share its storage.
 #[derive(Clone)]
 pub struct ApiServer {
     store: Arc<Mutex<Store>>,
-    /// The newest version: watches wait for it to change.
+    /// The latest resource version. Watches wait for it to change.
     newest: Arc<watch::Sender<u64>>,
-    /// Events that were due to watches, whether they were told or not.
+    /// Number of watch events generated, including dropped ones.
     due: Arc<AtomicUsize>,
     misses: Option<Misses>,
 }
@@ -67,7 +70,8 @@ impl ApiServer {
         }
     }
 
-    /// The same server for somebody whose watches miss some events, by their numbers from 0 over all watches.
+    /// Returns a handle to the same server that drops the watch events for which `misses` returns true.
+    /// Events are numbered from 0 across all of the handle's watches.
     #[must_use]
     pub fn missing(&self, misses: impl Fn(usize) -> bool + Send + Sync + 'static) -> Self {
         Self {
@@ -77,18 +81,18 @@ impl ApiServer {
         }
     }
 
-    /// How many events were due to the watches of whoever uses this clone.
+    /// Returns the number of events generated for this handle's watches, including dropped ones.
     pub fn due(&self) -> usize {
         self.due.load(Ordering::Relaxed)
     }
 
-    /// Another server that has stored the same, and goes its own way from here.
+    /// Returns an independent copy of the server and its state.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self::of(self.store.lock().unwrap().clone())
     }
 
-    /// It signs tokens with these keys from now on, by their ids.
+    /// Replaces the keys that sign service account tokens. `keys` are key IDs.
     pub fn sign_with(&self, keys: &[&str]) {
         let keys = keys
             .iter()
@@ -96,12 +100,12 @@ impl ApiServer {
         self.store.lock().unwrap().token_keys = keys.collect();
     }
 
-    /// No read is answered as it was before now.
+    /// Discards the write history, so that stale reads cannot return any earlier state.
     pub fn forget(&self) {
         self.store.lock().unwrap().forget();
     }
 
-    /// Writes since the beginning.
+    /// Returns the current resource version, which is the total number of writes.
     pub fn version(&self) -> u64 {
         self.store.lock().unwrap().version()
     }
@@ -139,7 +143,7 @@ impl ApiServer {
         }
     }
 
-    /// Events of a kind after a version, for as long as somebody reads them.
+    /// Streams the events of a kind after the version `since`, until the client disconnects.
     fn watch(&self, asked: &Asked, labels: Vec<(String, String)>, since: u64) -> Answer {
         let (store, kind, namespace) = (self.store.clone(), asked.kind, asked.namespace.clone());
         let newest = self.newest.subscribe();
@@ -199,7 +203,7 @@ impl Service<Request<Body>> for ApiServer {
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect_bytes().await?;
-            // Others run between the calls of one client.
+            // Let other tasks interleave between one client's requests.
             tokio::task::yield_now().await;
             if let Some(text) = server.store.lock().unwrap().about_tokens(head.uri.path()) {
                 return Ok(response(200, whole(text)));

@@ -1,4 +1,4 @@
-//! What can be asked of pods alone: evictions and other resources.
+//! Pod-specific operations: dry-run validation, eviction, logs and resize.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::budgets::{ready, selects};
 
-/// What a dry run says: that containers mount volumes that there are, if it is a pod.
+/// Handles a dry run. For a pod, checks that its containers mount only declared volumes.
 pub(super) fn tried(object: &Value) -> Answer {
     let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let volumes = items(&object["spec"]["volumes"]);
@@ -27,7 +27,8 @@ pub(super) fn tried(object: &Value) -> Answer {
 }
 
 impl Store {
-    /// Deletes a pod if its budget has room. Pods that do not run, or are not ready, need none.
+    /// Evicts a pod if its PodDisruptionBudget allows it. Pods that are not running or not ready bypass the
+    /// budget.
     pub(super) fn evict(&mut self, key: &Key, eviction: &Value) -> Answer {
         let found = self.objects.get(key).ok_or_else(|| Refusal::not_found(key))?;
         let pod = &found.value.json;
@@ -61,14 +62,14 @@ impl Store {
         Ok(json!({"apiVersion": "v1", "kind": "Status", "metadata": {}, "status": "Success"}).to_string())
     }
 
-    /// What a test has its container print.
+    /// Returns the container log that a test has stored in the [`LOG`] annotation.
     pub(super) fn log(&self, key: &Key) -> Answer {
         let found = self.objects.get(key).ok_or_else(|| Refusal::not_found(key))?;
         let printed = found.value.json["metadata"]["annotations"][LOG].as_str();
         Ok(printed.unwrap_or_default().to_owned())
     }
 
-    /// Changes CPU and memory of containers. What a pod has once, it keeps in some amount.
+    /// Resizes the containers' CPU and memory. A request or limit can be changed but not removed.
     pub(super) fn resize(&mut self, key: &Key, patch: &Value) -> Answer {
         let found = self.objects.get(key).ok_or_else(|| Refusal::not_found(key))?;
         let (mut pod, owners) = (found.value.json.clone(), found.owners.clone());

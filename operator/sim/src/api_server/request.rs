@@ -1,4 +1,4 @@
-//! What a request asks for, read from its path, query, headers and body.
+//! Parses an API request from its path, query, headers and body.
 
 use http::{Method, request::Parts};
 use serde_json::Value;
@@ -9,7 +9,7 @@ pub(super) struct Asked {
     pub(super) kind: Kind,
     pub(super) namespace: String,
     name: String,
-    /// It is about `/status`.
+    /// Whether the request targets the `/status` subresource.
     pub(super) status: bool,
     pub(super) verb: Verb,
 }
@@ -109,7 +109,7 @@ fn verb(head: &Parts, query: &Query, body: &[u8], all: bool) -> Verb {
             assert_eq!(query.get("force"), Some("true"), "only force is known");
             Verb::Apply {
                 manager: query.get("fieldManager").unwrap().to_owned(),
-                // JSON is YAML.
+                // An apply body is YAML, but the clients here send JSON, which is a subset.
                 object: json(),
             }
         }

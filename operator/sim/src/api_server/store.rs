@@ -1,4 +1,5 @@
-//! What is stored, in versions: every write is one, and all of them are kept.
+//! The versioned object store. Every write creates a version, and the history is kept for watches and stale
+//! reads.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +20,7 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// Of this kind, and of this namespace if one is named.
+    /// Returns true if the key has this kind and namespace. An empty `namespace` matches all.
     fn within(&self, kind: Kind, namespace: &str) -> bool {
         self.kind == kind && (namespace.is_empty() || self.namespace == namespace)
     }
@@ -31,14 +32,14 @@ pub(super) struct Object {
     pub(super) owners: Owners,
 }
 
-/// One version of an object, and the same as it is sent.
+/// One version of an object, both parsed and serialized.
 #[derive(Debug)]
 pub(super) struct Stored {
     pub(super) json: Value,
     text: String,
 }
 
-/// One write.
+/// An entry in the write history.
 #[derive(Clone, Debug)]
 struct Write {
     version: u64,
@@ -50,18 +51,18 @@ struct Write {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Store {
     pub(super) objects: BTreeMap<Key, Object>,
-    /// The newest of them is this version.
+    /// The write history, oldest first. The last entry has the current `version`.
     changes: Vec<Write>,
     version: u64,
     uids: u64,
-    /// What it signs tokens with.
+    /// The keys that sign service account tokens.
     pub(super) token_keys: Vec<Value>,
 }
 
-/// Why something was not done.
+/// An API error response.
 #[derive(Debug)]
 pub struct Refusal {
-    /// HTTP's.
+    /// The HTTP status code.
     pub code: u16,
     reason: &'static str,
     message: String,
@@ -101,7 +102,7 @@ impl Refusal {
     }
 }
 
-/// What is sent.
+/// A response body or an API error.
 pub(super) type Answer = Result<String, Refusal>;
 
 impl Store {
@@ -109,7 +110,7 @@ impl Store {
         self.version
     }
 
-    /// What was until now, nobody reads any more.
+    /// Discards the write history, so that stale reads cannot return any earlier state.
     pub(super) fn forget(&mut self) {
         self.changes.clear();
     }
@@ -174,7 +175,7 @@ impl Store {
         )
     }
 
-    /// What a watch tells of the writes after one version and up to another.
+    /// Returns the watch events for the writes after version `since`, up to and including `now`.
     pub(super) fn events(
         &self,
         kind: Kind,
@@ -239,7 +240,7 @@ impl Store {
         self.put(key, object, owners)
     }
 
-    /// Stores a new version, unless nothing differs.
+    /// Stores a new version, unless the object is unchanged.
     pub(super) fn put(&mut self, key: Key, mut object: Value, owners: Owners) -> String {
         object["apiVersion"] = json!(key.kind.api_version);
         object["kind"] = json!(key.kind.name);
@@ -297,7 +298,7 @@ impl Store {
         Ok(self.put(key.clone(), object, owners))
     }
 
-    /// All but the status is as `wanted` says.
+    /// Replaces an object with `wanted`, keeping its status.
     pub(super) fn replace(&mut self, key: &Key, wanted: &Value) -> Answer {
         let found = self.objects.get(key).ok_or_else(|| Refusal::not_found(key))?;
         let live = &found.value.json;
@@ -320,7 +321,8 @@ impl Store {
         Ok(self.put(key.clone(), object, owners))
     }
 
-    /// What it says to everybody about the tokens that it signs.
+    /// Serves the OIDC discovery document and the JWKS for service account tokens. Returns `None` for other
+    /// paths.
     pub(super) fn about_tokens(&self, path: &str) -> Option<String> {
         match path {
             "/.well-known/openid-configuration" => {
@@ -358,12 +360,12 @@ impl Store {
             return Ok(found.value.text.clone());
         }
         let mut object = found.value.json.clone();
-        // A pod that has a k8s node is ended there first.
+        // A scheduled pod terminates gracefully before it is removed.
         let graceful = key.kind.name == "Pod"
             && !object["spec"]["nodeName"].is_null()
             && options["gracePeriodSeconds"].as_u64() != Some(0);
         if options["propagationPolicy"] == "Orphan" {
-            // The garbage collector takes it off again, once it has freed what the object owns.
+            // The garbage collector removes this finalizer once it has orphaned the object's dependents.
             object["metadata"]["finalizers"] = json!(["orphan"]);
         }
         let held = object["metadata"]["finalizers"]
@@ -383,14 +385,14 @@ impl Store {
     }
 }
 
-/// Later for each object: a second for each write.
+/// Returns a creation timestamp that advances by one second per write.
 fn created(version: u64) -> String {
     let since = jiff::Timestamp::constant(1_577_836_800, 0);
     let seconds = jiff::SignedDuration::from_secs(i64::try_from(version).unwrap());
     (since + seconds).to_string()
 }
 
-/// It was to be deleted, and nothing holds it any more.
+/// Returns true if the object is being deleted and has neither finalizers nor a grace period left.
 fn ends(object: &Value) -> bool {
     let metadata = &object["metadata"];
     let held = metadata["finalizers"]
@@ -400,13 +402,13 @@ fn ends(object: &Value) -> bool {
     !metadata["deletionTimestamp"].is_null() && !held && !graceful
 }
 
-/// Every label of the selector.
+/// Returns true if the object has every label of the selector.
 fn has(object: &Value, labels: &Labels) -> bool {
     let own = &object["metadata"]["labels"];
     labels.iter().all(|(key, value)| own[key].as_str() == Some(value))
 }
 
-/// Which version somebody has decided upon.
+/// Checks the write's `resourceVersion` precondition, if it has one.
 fn check_version(key: &Key, found: &Value, decided: &Value) -> Result<(), Refusal> {
     let (live, decided) = (&found["metadata"]["resourceVersion"], &decided["resourceVersion"]);
     if decided.is_null() || decided == live {
@@ -415,7 +417,7 @@ fn check_version(key: &Key, found: &Value, decided: &Value) -> Result<(), Refusa
     Err(Refusal::conflict(key, &format!("its version is {live} now")))
 }
 
-/// Which object somebody has decided upon. A write of the status says so in vain.
+/// Returns true if the write has no `uid` or the object's `uid`. Status writes ignore this precondition.
 fn same_uid(found: &Value, decided: &Value) -> bool {
     decided["uid"].is_null() || decided["uid"] == found["metadata"]["uid"]
 }
@@ -429,7 +431,8 @@ fn check(key: &Key, status: bool, found: &Value, decided: &Value) -> Result<(), 
     Err(Refusal::new(422, "Invalid", message))
 }
 
-/// A write of the status changes nothing else, and another no status.
+/// Restricts a write to its subresource: a status write changes only the status, and other writes leave it
+/// unchanged.
 fn only(kind: Kind, status: bool, written: &mut Value) {
     if let Some(metadata) = written.get_mut("metadata").and_then(Value::as_object_mut) {
         for field in ["uid", "resourceVersion"] {
@@ -447,7 +450,7 @@ fn take(object: &mut Value, field: &str) {
     object.as_object_mut().unwrap().remove(field);
 }
 
-/// What the API server fills in from the CRD: the defaults of the types, which a test holds to be the same.
+/// Applies the CRD's defaults, using those of the Rust types. A test checks that the two are equal.
 fn with_defaults(kind: Kind, object: &mut Value) {
     if kind.name == "DynamoCluster" {
         let typed: DynamoCluster = serde_json::from_value(object.clone()).unwrap();

@@ -1,4 +1,4 @@
-//! I/O: volume claims. None is deleted here.
+//! Updates PersistentVolumeClaims (PVCs). This module never deletes one.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{
@@ -19,8 +19,8 @@ use crate::{
     crd::WhenDeleted,
 };
 
-/// What claims say of themselves: whether their member left, with whom they go, and that nobody may prune
-/// them.
+/// Updates the metadata of the cluster's PVCs: the annotation for members that have left, the owner
+/// references, and the annotations that prevent pruning.
 pub(super) async fn describe(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -38,8 +38,8 @@ pub(super) async fn describe(
     }
 }
 
-/// Looks again before the last pods end: an old answer may not have known of a claim that somebody has deleted. Its volume
-/// would go with its pod.
+/// Re-lists the PVCs before the last pods are stopped, and fails if a needed PVC is terminating. A stale read
+/// may have missed its deletion, and stopping the pod would destroy the volume.
 pub(super) async fn none_deleted(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -66,7 +66,7 @@ pub(super) async fn none_deleted(
     }
 }
 
-/// Lets volumes grow.
+/// Expands the PVCs that are smaller than `storage.size`.
 pub(super) async fn grow(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -108,7 +108,7 @@ async fn patch(
     })
 }
 
-/// The metadata that are to change.
+/// Returns the metadata patch for a PVC, or `None` if nothing needs to change.
 fn description(
     cluster: &ValidatedCluster,
     observed: &Observed,
@@ -138,7 +138,8 @@ fn description(
     (!metadata.is_empty()).then_some(Value::Object(metadata))
 }
 
-/// What the note that a member left is to become, if it is to change: an epoch, or nothing.
+/// Returns the new value of the [`names::LEFT`] annotation: the ring epoch, or JSON null to remove it.
+/// Returns `None` if it is unchanged.
 fn mark(
     cluster: &ValidatedCluster,
     observed: &Observed,
@@ -155,12 +156,12 @@ fn mark(
     }
 }
 
-/// The owners that it is to have, if others than now.
+/// Returns the PVC's desired owner references, or `None` if they are unchanged.
 fn owners(cluster: &ValidatedCluster, claim: &ClaimFacts) -> Option<Value> {
     let owned = claim.owners.iter().any(|owner| owner.uid == cluster.owner.uid);
     let own = cluster.spec.storage.when_deleted == WhenDeleted::Delete;
-    // An owner, not a controller: when the DynamoCluster goes, so does the claim. A StatefulSet deleted by
-    // hand takes no data along.
+    // Make the DynamoCluster a non-controlling owner, so that the PVC is garbage collected with it. Deleting
+    // a StatefulSet manually deletes no data.
     let mut owner = cluster.owner.clone();
     owner.controller = None;
     owner.block_owner_deletion = None;

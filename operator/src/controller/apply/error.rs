@@ -1,72 +1,72 @@
-//! Why something was not done, and whether waiting helps.
+//! Errors of the apply stage, and their classification as transient or permanent.
 
 use crate::admin::AdminError;
 
-/// Why something could not be done. All the rest goes on.
+/// A failed action. The other actions of the pass still run.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// An object.
+    /// An object could not be written.
     #[error("cannot write {kind} {name}: {source}")]
     Write {
         kind: String,
         name: String,
         source: Box<kube::Error>,
     },
-    /// Its name belongs to somebody else.
+    /// An object of the same name exists and does not belong to this cluster.
     #[error("cannot write {kind} {name}: {}", taken(owner.as_deref(), "DynamoCluster"))]
     NameTaken {
         kind: String,
         name: String,
-        /// Kind and name of its owner.
+        /// Kind and name of the existing object's owner.
         owner: Option<String>,
     },
-    /// What the user adds to the pods cannot be.
+    /// The user's `podTemplate` is invalid.
     #[error("{0}. The pods stay as they are")]
     Template(String),
-    /// An object cannot be compared.
+    /// An object could not be serialized for comparison.
     #[error("cannot write an object as JSON: {0}")]
     Json(#[from] serde_json::Error),
-    /// The DynamoCluster changed meanwhile, or cannot be written.
+    /// The DynamoCluster was modified concurrently or could not be written.
     #[error("cannot write the cluster's id and zones on the DynamoCluster: {0}")]
     Found(Box<kube::Error>),
-    /// A node did not do it.
+    /// An admin call to a node failed.
     #[error("cannot {what} member {member}: {source}")]
     Node {
         what: &'static str,
         member: String,
         source: AdminError,
     },
-    /// The pod changed meanwhile, or cannot be evicted.
+    /// The pod was modified concurrently or could not be evicted.
     #[error("cannot restart pod {pod}: {source}")]
     Restart { pod: String, source: Box<kube::Error> },
-    /// It goes on as it is, for Kubernetes would not create it again.
+    /// The pod was not restarted, because Kubernetes would reject its replacement.
     #[error(
         "pod {pod} keeps running as it is, because Kubernetes would not create the one that the spec asks for: {why}"
     )]
     Successor {
         pod: String,
-        /// By whose word.
+        /// The rejection message.
         why: String,
     },
-    /// The volume cannot grow, or what the claim says of itself cannot be changed.
+    /// The PVC could not be expanded, or its metadata could not be updated.
     #[error("cannot change claim {claim}: {source}")]
     Claim { claim: String, source: Box<kube::Error> },
-    /// No node took the proposal of a ring. Another pass asks again, with a plan of its own.
+    /// No node accepted the ring proposal. The next pass retries with a new plan.
     #[error("cannot propose the ring that the spec asks for: {0}")]
     Commit(String),
-    /// Something that is to be recreated, or to go, cannot be deleted, or changed meanwhile.
+    /// An object that must be recreated or removed could not be deleted, or was modified concurrently.
     #[error("cannot delete {kind} {name}: {source}")]
     Delete {
         kind: &'static str,
         name: String,
         source: Box<kube::Error>,
     },
-    /// A claim that was gone when the decision was made.
+    /// A PVC exists that was missing when the step was planned.
     #[error(
         "claim {0} appeared after the operator had decided to replace its pod: the operator decides again"
     )]
     ClaimAppeared(String),
-    /// A claim that was there when the decision was made.
+    /// A PVC was deleted after the step was planned.
     #[error(
         "claim {0} was deleted after the operator had decided to stop the pods: the operator decides again"
     )]
@@ -75,7 +75,7 @@ pub enum ApplyError {
     Status(Box<kube::Error>),
 }
 
-/// What to do about an object whose name somebody else has.
+/// Describes a name conflict and its remedy. `for_` is the kind of the custom resource that needs the name.
 pub(in crate::controller) fn taken(owner: Option<&str>, for_: &str) -> String {
     match owner {
         Some(owner) => {
@@ -87,7 +87,7 @@ pub(in crate::controller) fn taken(owner: Option<&str>, for_: &str) -> String {
     }
 }
 
-/// Kind and name of the controller of an object.
+/// Returns the kind and name of an object's controller.
 pub(in crate::controller) fn owner_of<K: kube::Resource>(object: &K) -> Option<String> {
     let mut owners = object.meta().owner_references.iter().flatten();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
@@ -95,7 +95,7 @@ pub(in crate::controller) fn owner_of<K: kube::Resource>(object: &K) -> Option<S
 }
 
 impl ApplyError {
-    /// Waiting does not help: a person has to do something. One word for programs.
+    /// Returns the condition reason if the error is permanent and needs manual intervention.
     pub fn stalls(&self) -> Option<&'static str> {
         match self {
             Self::NameTaken { .. } => Some("NameTaken"),
@@ -116,8 +116,8 @@ impl ApplyError {
     }
 }
 
-/// The API server will say the same tomorrow: the object is invalid, or a policy, a quota or a lack of rights
-/// forbids it. Not so conflicts, throttling and failures.
+/// Returns true if the API server rejected the request permanently: the object is invalid, or a policy, a
+/// quota or RBAC forbids it. Conflicts, throttling and server errors are transient.
 /// <https://github.com/kubernetes/community/blob/master/contributors/devel/sig-architecture/api-conventions.md#http-status-codes>
 pub(in crate::controller) fn refused(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if matches!(status.code, 400 | 403 | 405 | 413 | 422))

@@ -1,4 +1,5 @@
-//! I/O: the objects of a cluster. Each is written by itself: one that is refused stops no other.
+//! Writes the Kubernetes objects of a cluster. Each is written separately, so one rejection does not block
+//! the others.
 
 use std::fmt::Debug;
 
@@ -21,7 +22,7 @@ use crate::{
     crd::quantity,
 };
 
-/// In the order in which they need each other: pods come last.
+/// Writes all desired objects in dependency order, with the StatefulSets last.
 pub(super) async fn write_all(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -41,7 +42,8 @@ pub(super) async fn write_all(
         renewal: _,
     } = desired;
     outcome.note(write(client, cluster, service_account).await);
-    // Pods read it once, when they start. Those of a newer template must not start with an older one.
+    // Pods read the ConfigMap once at startup, so pods of a new template must not start with the old
+    // configuration.
     let configured = outcome.note(write(client, cluster, config_map).await).is_some();
     outcome.note(write(client, cluster, nodes_service).await);
     outcome.note(write(client, cluster, client_service).await);
@@ -56,7 +58,7 @@ pub(super) async fn write_all(
     }
 }
 
-/// A StatefulSet; if its pods cannot be as they are wanted, at least their number.
+/// Writes a StatefulSet. If the desired template cannot be applied, still updates the replica count.
 async fn write_set(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -67,8 +69,8 @@ async fn write_set(
 ) {
     let name = wanted.name_any();
     if let Some(before) = before.filter(|before| !before.deleting && other_claims(cluster, before)) {
-        // Kubernetes changes no claim template. Another StatefulSet takes over the pods, which go on running;
-        // if it would be taken.
+        // Volume claim templates are immutable. If a dry run accepts the new StatefulSet, delete the old one
+        // and orphan its pods. They keep running, and the new StatefulSet adopts them.
         // https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#volume-claim-templates
         as_wanted = as_wanted && outcome.note(tried(client, cluster, &wanted).await).is_some();
         if as_wanted {
@@ -82,7 +84,8 @@ async fn write_set(
     let pods = u32::try_from(pods.unwrap_or(0)).unwrap_or(0);
     let scaled = before.filter(|before| before.members != pods);
     if let Some(before) = scaled.filter(|before| pods < before.members) {
-        // Decided upon this version: what another operator did since makes the write fail.
+        // Make the scale-in conditional on the observed version, so that it fails if another operator has
+        // written since.
         wanted.metadata.resource_version = Some(before.resource_version.clone());
     }
     let written = as_wanted && outcome.note(write(client, cluster, wanted).await).is_some();
@@ -96,7 +99,7 @@ async fn write_set(
     }
 }
 
-/// The API server would create this StatefulSet.
+/// Checks with a dry run that the API server would create this StatefulSet.
 async fn tried(client: &Client, cluster: &ValidatedCluster, wanted: &StatefulSet) -> Result<(), ApplyError> {
     let mut wanted = wanted.clone();
     let name = wanted.name_any();
@@ -114,7 +117,8 @@ async fn tried(client: &Client, cluster: &ValidatedCluster, wanted: &StatefulSet
     })
 }
 
-/// New volumes are to have another size or class than the StatefulSet would give them.
+/// Returns true if the size or storage class in the StatefulSet's volume claim template differs from the
+/// spec.
 fn other_claims(cluster: &ValidatedCluster, before: &StatefulSetFacts) -> bool {
     let storage = &cluster.spec.storage;
     let size = before
@@ -167,7 +171,7 @@ where
     let desired = serde_json::to_value(&desired)?;
     if let Some(live) = api.get_opt(&name).await.map_err(failed)? {
         if live.meta().deletion_timestamp.is_some() {
-            // It is made again once it is gone.
+            // A later pass recreates the object once its deletion has finished.
             return Ok(());
         }
         if !may_take(&live, cluster) {
@@ -189,8 +193,8 @@ where
     Ok(())
 }
 
-/// Ours: controlled by this very DynamoCluster, or by nobody and labelled by the operator for a cluster of
-/// this name.
+/// Returns true if the operator may manage the object: this DynamoCluster is its controller, or it has no
+/// controller and has the operator's labels for a cluster of this name.
 pub(super) fn may_take<K: Resource>(live: &K, cluster: &ValidatedCluster) -> bool {
     match observe::controller(live) {
         Some(uid) => uid == cluster.owner.uid,
@@ -200,8 +204,9 @@ pub(super) fn may_take<K: Resource>(live: &K, cluster: &ValidatedCluster) -> boo
     }
 }
 
-/// Everything that `desired` says stands in `live`, which may say more: defaults, and what others added. What
-/// is left out of `desired` since the last write shows in the hash among the annotations.
+/// Returns true if `live` contains all fields of `desired`. `live` may have more, such as defaults and fields
+/// of other managers. Fields removed from `desired` since the last write are detected through the hash
+/// annotation.
 pub(in crate::controller) fn holds(live: &Value, desired: &Value) -> bool {
     match (live, desired) {
         (Value::Object(live), Value::Object(desired)) => desired
@@ -214,7 +219,7 @@ pub(in crate::controller) fn holds(live: &Value, desired: &Value) -> bool {
                     .zip(desired)
                     .all(|(live, desired)| holds(live, desired))
         }
-        // The API server spells quantities its own way.
+        // The API server canonicalizes quantities.
         (Value::String(live), Value::String(desired)) => {
             live == desired
                 || quantity::milli(live).is_some_and(|live| Some(live) == quantity::milli(desired))

@@ -1,4 +1,4 @@
-//! I/O: pods that restart, or get other resources.
+//! Restarts and resizes pods.
 
 use k8s_openapi::{
     api::{core::v1::Pod, policy::v1::Eviction},
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use super::{ApplyError, error::refused, patch_params, successor};
 use crate::controller::{names, plan::PodVersion, validate::ValidatedCluster};
 
-/// Has a pod made again from the newest template, by eviction: that keeps to the budget, in which others may
-/// have a hand at the same time. False if the budget has no room now.
+/// Evicts a pod so that it is recreated from the newest template. Eviction respects the disruption budget,
+/// which others may be using concurrently. Returns false if the budget allows no disruption now.
 pub(super) async fn restart(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -25,7 +25,7 @@ pub(super) async fn restart(
         uid: Some(pod.uid.clone()),
         resource_version: Some(pod.resource_version.clone()),
     };
-    // Not `Api::evict`, which leaves the preconditions out: it sends them as `delete_options`.
+    // Not `Api::evict`, which effectively drops the preconditions by sending them as `delete_options`.
     let eviction = Eviction {
         metadata: ObjectMeta {
             name: Some(pod.name.clone()),
@@ -45,8 +45,8 @@ pub(super) async fn restart(
             tracing::info!(pod = pod.name, why = status.message, "a restart waits");
             return Ok(false);
         }
-        // Roles of the first release let the operator delete pods, and no more. Policies and webhooks that hold evictions
-        // back say 403, too: they count.
+        // The RBAC roles of the first release allow deleting pods but not evicting them, so fall back to
+        // deletion. Policies and webhooks that block evictions also return 403, and must not be bypassed.
         Err(kube::Error::Api(status)) if successor::lacks_right(&status, "pods/eviction") => {
             let decided = kube::api::Preconditions {
                 uid: Some(pod.uid.clone()),
@@ -60,7 +60,7 @@ pub(super) async fn restart(
     result.map(|()| true).map_err(|source| failed(pod, source))
 }
 
-/// The same, unless Kubernetes would not create the pod again: then the old one goes on.
+/// Like [`restart`], but fails and leaves the pod running if Kubernetes would reject its replacement.
 pub(super) async fn succeed(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -70,8 +70,8 @@ pub(super) async fn succeed(
     restart(client, cluster, pod).await
 }
 
-/// Gives a pod other CPU and memory while it runs; if Kubernetes cannot, by a restart. False if that has to
-/// wait.
+/// Resizes a pod's CPU and memory in place, or restarts the pod if Kubernetes cannot do that. Returns false
+/// if the restart has to wait.
 /// <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>
 pub(super) async fn resize(
     client: &Client,
@@ -80,7 +80,7 @@ pub(super) async fn resize(
     hash: &str,
 ) -> Result<bool, ApplyError> {
     let wanted = &cluster.spec.resources;
-    // What is left out is taken away. Kubernetes refuses that for a running pod.
+    // An unset amount becomes null, which removes it. Kubernetes rejects that for a running pod.
     let amounts =
         |amounts: &crate::crd::ResourceAmounts| json!({"cpu": amounts.cpu, "memory": amounts.memory});
     let resources = json!({"requests": amounts(&wanted.requests), "limits": amounts(&wanted.limits)});
@@ -95,7 +95,7 @@ pub(super) async fn resize(
         .await
     {
         Ok(_) => {}
-        // Before Kubernetes 1.33 pods have no such subresource.
+        // The resize subresource does not exist before Kubernetes 1.33.
         Err(kube::Error::Api(status)) if status.is_not_found() => {
             return succeed(client, cluster, pod).await;
         }
@@ -110,7 +110,7 @@ pub(super) async fn resize(
     noted.map(|_| true).map_err(|source| failed(pod, source))
 }
 
-/// Lets a pod start.
+/// Removes a pod's scheduling gates so that it can start.
 pub(super) async fn open(
     client: &Client,
     cluster: &ValidatedCluster,

@@ -1,4 +1,4 @@
-//! I/O: the Secrets of a cluster with TLS, and what goes with them.
+//! Writes and deletes the Secrets of a cluster with TLS, and the related ConfigMap and NetworkPolicy.
 
 use std::fmt::Debug;
 
@@ -31,8 +31,8 @@ use crate::controller::{
     validate::ValidatedCluster,
 };
 
-/// Writes those that are not as they should be, each of which needs the ones before it. True if pods can be
-/// made that need them.
+/// Writes the changed Secrets in dependency order, and stops at the first failure. Returns true if all were
+/// written, so that pods that need them can be created.
 pub(super) async fn write_all(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -52,7 +52,8 @@ pub(super) async fn write_all(
             .done
             .extend(news.map(|(reason, message)| Done::Secured(reason, message.clone())));
     }
-    // Before that, clients that speak TLS would meet nodes that do not.
+    // Publish the client ConfigMap only from the `dial` step on. Earlier, TLS clients could reach nodes that
+    // do not accept TLS.
     if renewal
         .policy
         .as_ref()
@@ -77,8 +78,8 @@ pub(super) async fn write_all(
     true
 }
 
-/// The cluster has nothing to do with TLS any more. The Secrets go last: while there are any, the next pass
-/// goes on here.
+/// Deletes all TLS-related objects of a cluster that no longer uses TLS. The Secrets are deleted last,
+/// because the next pass resumes this cleanup only while some remain.
 pub(super) async fn remove_all(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -96,8 +97,8 @@ pub(super) async fn remove_all(
     }
 }
 
-/// Only in the place of the version that the decision was made upon: of two operators that make a CA one
-/// loses here, and reads what the other made.
+/// Writes a Secret, conditional on the observed version. If two operators create a CA concurrently, one fails
+/// here and reads the other's CA.
 async fn write_secret(
     client: &Client,
     cluster: &ValidatedCluster,

@@ -1,4 +1,4 @@
-//! I/O: the steps of a ring that changes.
+//! Executes ring proposals, loss acceptance, volume replacement and conditional deletions.
 
 use std::{fmt::Debug, net::IpAddr};
 
@@ -20,11 +20,13 @@ use crate::{
     crd::conditions::shortened,
 };
 
-/// A proposal goes to at most this many nodes.
+/// Maximum number of nodes that a proposal is sent to.
 const COMMIT_TRIES: usize = 5;
 
-/// Proposes a ring to one node after the other, until one takes it. A node that did and whose answer was lost is asked
-/// nothing else: the next one has heard of the ring or refuses the plan as stale, and either is well.
+/// Proposes a ring to each node in turn until one accepts it.
+///
+/// If a node accepts but its response is lost, the next node either knows the ring already or rejects the
+/// plan as stale. Both outcomes are safe.
 pub(super) async fn commit<A: Admin>(
     admin: &A,
     nodes: &[(String, IpAddr)],
@@ -58,7 +60,8 @@ pub(super) async fn commit<A: Admin>(
     )))
 }
 
-/// Has all members go on without what may be lost, by one of these nodes. To say it twice changes nothing.
+/// Accepts possible data loss on all members, through the first of `nodes` on which the call succeeds.
+/// Idempotent.
 pub(super) async fn accept_loss<A: Admin>(
     admin: &A,
     nodes: &[(String, IpAddr)],
@@ -84,8 +87,8 @@ pub(super) async fn accept_loss<A: Admin>(
     Err(refused)
 }
 
-/// Deletes a claim and then its pod. The claim stays until the pod is gone, and is marked: an operator that
-/// is killed in between finds both as they were, or the claim on its way.
+/// Deletes a member's PVC and then its pod. The PVC stays terminating until the pod is gone, so after an
+/// operator crash either both are untouched or the PVC is marked for deletion.
 pub(super) async fn replace(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -108,9 +111,11 @@ pub(super) async fn replace(
     Ok(())
 }
 
-/// The pod is the reason for which its claim goes, and the two were listed apart: the claim may be that of
-/// the next pod, or nobody may want the pod evacuated any more. A dry run of its deletion checks the version
-/// as the deletion itself will, and a pod that has gone is an error here. `Store.Delete` in
+/// Checks that the pod is still at the observed version, and fails if it has changed or is gone.
+///
+/// The pod's state justifies deleting its PVC, but the two were listed separately: the PVC may belong to the
+/// next pod, or the evacuation may have been cancelled. A dry-run deletion checks the version in the same way
+/// as the real one. See `Store.Delete` in
 /// <https://github.com/kubernetes/apiserver/blob/v0.34.4/pkg/registry/generic/registry/store.go#L1131>
 async fn unchanged(
     client: &Client,
@@ -131,7 +136,8 @@ async fn unchanged(
     }
 }
 
-/// A claim that was not there may be one that an old answer did not know: its pod would come back with all that is on it.
+/// Checks that a PVC observed as missing is really gone or terminating. A stale read may have missed it, and
+/// the new pod would then start with the old data.
 async fn gone(client: &Client, cluster: &ValidatedCluster, claim: &str) -> Result<(), ApplyError> {
     let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &cluster.namespace);
     let found = claims.get_opt(claim).await.map_err(|source| ApplyError::Delete {
@@ -154,7 +160,7 @@ fn only((uid, resource_version): &(String, String), params: DeleteParams) -> Del
     })
 }
 
-/// Deletes exactly the version that was decided upon.
+/// Deletes an object only if it still has the observed UID and resource version.
 pub(super) async fn delete<K>(
     client: &Client,
     cluster: &ValidatedCluster,

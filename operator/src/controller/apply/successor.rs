@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use super::{ApplyError, error::refused, pods::failed};
 use crate::controller::{names, plan::PodVersion, quota, validate::ValidatedCluster};
 
-/// Ends the name of a pod that is only tried.
+/// Name suffix of the pod in a dry run.
 const TRIED: &str = "-tried";
 
 /// Creates the pod's replacement in a dry run, so that quotas, `LimitRange`s, webhooks and policies check it.
@@ -83,7 +83,8 @@ pub(super) async fn tried(
     })
 }
 
-/// As the controller of StatefulSets would make it, with the volumes of its claims, but for the name: that is taken.
+/// Builds the replacement pod as the StatefulSet controller would, including its PVC volumes. The name gets a
+/// suffix, because the real name is in use.
 fn successor(set: &StatefulSet, pod: &str) -> Option<Pod> {
     let spec = set.spec.clone()?;
     let (template, claims) = (spec.template, spec.volume_claim_templates.unwrap_or_default());
@@ -103,7 +104,7 @@ fn successor(set: &StatefulSet, pod: &str) -> Option<Pod> {
             name: Some(format!("{pod}{TRIED}")),
             labels: metadata.labels,
             annotations: metadata.annotations,
-            // Some policies forbid pods that nobody controls.
+            // Some policies forbid pods without a controller.
             owner_references: set.controller_owner_ref(&()).map(|owner| vec![owner]),
             ..ObjectMeta::default()
         },
@@ -112,14 +113,15 @@ fn successor(set: &StatefulSet, pod: &str) -> Option<Pod> {
     })
 }
 
-/// The API server itself says that the operator may not do this. What admission says reads otherwise.
+/// Returns true if the request was denied by authorization (RBAC). Admission denials have a different
+/// message.
 /// <https://github.com/kubernetes/kubernetes/blob/master/staging/src/k8s.io/apiserver/pkg/endpoints/handlers/responsewriters/errors.go>
 pub(super) fn lacks_right(status: &Status, resource: &str) -> bool {
     let said = format!("cannot create resource {resource:?}");
     status.is_forbidden() && status.message.contains(&said)
 }
 
-/// A webhook with effects beside its answer is not asked, and the dry run fails.
+/// Returns true if a dry run failed because an admission webhook has side effects and cannot be called.
 /// <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#side-effects>
 pub(super) fn knows_no_dry_run(status: &Status) -> bool {
     status.message.contains("does not support dry run")

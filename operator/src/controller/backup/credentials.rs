@@ -1,23 +1,26 @@
-//! The Secrets that DynamoBackups and restores name: what is in them decides whether the identity of the pod counts.
+//! The credentials Secrets of backups and restores. A Secret's keys determine whether the pod's workload
+//! identity is used.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 
-/// The key of a Secret with the certificate of a CA.
+/// The Secret key that holds a CA certificate.
 pub(super) const CA: &str = "ca.crt";
 
-/// A Secret whose keys become variables of `dynamoctl`.
+/// A Secret whose keys become environment variables of `dynamoctl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
     pub(super) secret: String,
-    /// It says who asks. Else it has settings alone, such as a region or an account, and the identity of the pod counts.
+    /// True if the Secret contains credentials. Otherwise it has only settings, such as a region or an
+    /// account name, and the pod's workload identity is used.
     pub(super) prove: bool,
-    /// It has the certificate of a CA.
+    /// True if the Secret contains a CA certificate.
     pub(super) ca: bool,
 }
 
 impl Credentials {
-    /// Of a Secret that the operator has read. Of one that it could not read, it is taken that it has credentials.
+    /// Classifies a Secret by its non-empty keys. A Secret that the operator could not read (`None`) is
+    /// assumed to contain credentials.
     pub fn of(name: &str, secret: Option<&Secret>) -> Self {
         let filled = |secret: &Secret| -> Vec<String> {
             let data = secret.data.iter().flatten();
@@ -36,8 +39,9 @@ impl Credentials {
     }
 }
 
-/// By the names of `object_store`, which has several for each: `AWS_SECRET_ACCESS_KEY`, `AZURE_STORAGE_SAS_TOKEN`,
-/// `GOOGLE_SERVICE_ACCOUNT`. Keys that encrypt prove nothing.
+/// Returns true if the environment variable holds a credential, such as `AWS_SECRET_ACCESS_KEY`,
+/// `AZURE_STORAGE_SAS_TOKEN` or `GOOGLE_SERVICE_ACCOUNT`. Matches by word, because `object_store` accepts
+/// several names for each setting. Encryption keys are not credentials.
 /// <https://docs.rs/object_store/0.14.2/object_store/aws/enum.AmazonS3ConfigKey.html>
 fn is_credential(variable: &str) -> bool {
     let name = variable.to_ascii_uppercase();
@@ -46,10 +50,11 @@ fn is_credential(variable: &str) -> bool {
         && !has(&["SSE", "ENCRYPTION"])
 }
 
-/// Reads the Secret that somebody names. What the operator may not read is taken as it was always taken: for credentials.
+/// Reads and classifies the named Secret. If the operator may not read it, the Secret is assumed to contain
+/// credentials, as in earlier releases.
 ///
 /// # Errors
-/// If the API server does not answer.
+/// Fails on any other API error.
 pub(super) async fn read(
     client: &Client,
     namespace: &str,

@@ -1,4 +1,4 @@
-//! Pure: the Jobs that run `dynamoctl`.
+//! Builds the Jobs and CronJobs that run `dynamoctl`. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -21,22 +21,23 @@ use crate::{
     crd::{DynamoCluster, backup::DynamoBackup},
 };
 
-/// Jobs that a CronJob keeps, of each kind: enough to see what nobody saw while the operator was away.
+/// Number of successful and of failed Jobs that a CronJob retains: enough to catch up on results after
+/// operator downtime.
 const HISTORY: i32 = 3;
-/// Seconds that other Jobs stay after their end.
+/// Seconds for which a finished backup Job that was not created by a CronJob is retained.
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/ttlafterfinished/>
 const KEPT_S: i32 = 3 * 86_400;
-/// A turn may begin this many seconds late. Without a limit, a CronJob that has missed a hundred turns, as
-/// while one backup takes long, would never begin another.
+/// The CronJob's `startingDeadlineSeconds`. Without a deadline, a CronJob that has missed 100 runs, for
+/// example during one long backup, would never start another.
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/#cron-job-limitations>
 const LATE_S: i64 = 3600;
-/// The number of the place among the arguments.
+/// Index of the backup location in the container's arguments.
 const PLACE: usize = 3;
 
-/// The CronJob of a DynamoBackup.
+/// Builds the CronJob of a DynamoBackup.
 ///
 /// # Errors
-/// If the user's `podTemplate` cannot be used: a sentence for people.
+/// Returns a user-facing message if the `podTemplate` is invalid.
 pub fn cron_job(
     backup: &DynamoBackup,
     cluster: &DynamoCluster,
@@ -79,7 +80,8 @@ pub fn cron_job(
     })
 }
 
-/// One attempt at one backup. Kubernetes does not try it again: it would start over.
+/// Builds the Job for one backup attempt. Kubernetes retries are disabled, because they would restart the
+/// backup instead of resuming it.
 ///
 /// # Errors
 /// As [`cron_job`].
@@ -126,8 +128,10 @@ pub fn attempt(
     Ok(job)
 }
 
-/// The Job that fills a new cluster. It is tried again, with longer and longer pauses, until it succeeds: each attempt
-/// goes on where the last one stopped. It stays, for it is known by its end that nothing is to be restored any more.
+/// Builds the Job that restores a backup into a new cluster.
+///
+/// The Job retries with exponential backoff until it succeeds, and each attempt resumes the previous one. It
+/// has no TTL, because its completion is the record that the restore has finished.
 ///
 /// # Errors
 /// As [`cron_job`].
@@ -150,7 +154,7 @@ pub fn restore(cluster: &DynamoCluster, order: &Order<'_>, image: &str) -> Resul
     Ok(job)
 }
 
-/// What a Job's `dynamoctl` makes a backup in, or restores.
+/// Returns the backup location that a Job's `dynamoctl` writes to or restores from.
 pub fn place(job: &Job) -> Option<&String> {
     let pod = job.spec.as_ref()?.template.spec.as_ref()?;
     pod.containers.first()?.args.as_ref()?.get(PLACE)
@@ -180,8 +184,8 @@ fn job(
     }
 }
 
-/// Whose pods make backups. A user who relies on the identity of pods says on it which one that is, so it is
-/// written once.
+/// Builds the ServiceAccount of backup and restore pods. The operator creates it once and never updates it,
+/// because users annotate it with their workload identity.
 pub fn account(cluster: &DynamoCluster) -> ServiceAccount {
     let name = cluster.name_any();
     ServiceAccount {
@@ -237,7 +241,7 @@ mod tests {
         serde_json::to_value(job.unwrap()).unwrap()
     }
 
-    /// A Secret with a key.
+    /// Treats the spec's Secret, if any, as containing credentials.
     fn credentials(backup: &Value) -> Option<Credentials> {
         Some(Credentials::of(backup["credentials"].as_str()?, None))
     }

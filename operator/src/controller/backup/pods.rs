@@ -1,4 +1,4 @@
-//! Pure: the pods of Jobs, which run `dynamoctl`.
+//! Builds the pod template of the Jobs that run `dynamoctl`. No I/O.
 
 use k8s_openapi::{
     api::core::v1::{
@@ -23,36 +23,36 @@ use crate::{
 
 pub const CONTAINER: &str = "dynamoctl";
 
-/// Seconds that a token lasts. A long backup shows the one that it began with to the end.
+/// Lifetime of the ServiceAccount token in seconds. A backup uses its initial token for its whole duration.
 const TOKEN_S: i64 = 86_400;
-/// A place that is a folder of a volume claim.
+/// URL scheme of a backup location on a PersistentVolumeClaim (PVC).
 const CLAIM: &str = "claim://";
-/// Where that is mounted.
+/// Mount path of the backup PVC.
 pub const CLAIM_FOLDER: &str = "/backups";
-/// Where the certificate of the place's own CA is mounted.
+/// Mount path of the object store's custom CA certificate.
 pub const CA_FOLDER: &str = "/etc/dynamo-ca";
-/// The variable that names the nodes.
+/// The environment variable with the nodes' admin address.
 pub const ADMIN_VARIABLE: &str = "DYNAMO_ADMIN";
 pub const VOLUMES: [&str; 3] = ["backups", "ca", "dynamo"];
-/// What a pod may use at most, unless the user says something else: some quotas refuse pods that say nothing.
+/// Default resource limits. Some resource quotas reject pods without limits.
 const LIMITS: [(&str, &str); 2] = [("cpu", "1"), ("memory", "1Gi")];
 
-/// What `dynamoctl backup` is to do.
+/// The parameters of a `dynamoctl backup` invocation.
 #[derive(Clone, Debug)]
 pub struct Order<'a> {
     /// `create` or `restore`.
     pub what: &'static str,
-    /// Where backups are, or one of them.
+    /// The backup destination, or the backup to restore.
     pub place: &'a str,
     /// The Secret with the credentials.
     pub credentials: Option<&'a Credentials>,
-    /// Further arguments.
+    /// Additional arguments.
     pub options: Vec<String>,
-    /// What the user adds to the pod.
+    /// The user's pod overrides.
     pub pod_template: Option<&'a Value>,
 }
 
-/// A pod that runs `dynamoctl backup` once, and says in JSON what came of it.
+/// Builds a pod template that runs `dynamoctl backup` once and prints the result as JSON.
 pub(super) fn pod(
     cluster: &DynamoCluster,
     order: &Order<'_>,
@@ -97,12 +97,12 @@ pub(super) fn pod(
         value: Some(value),
         ..EnvVar::default()
     };
-    // Also members that are not ready: while a backup is restored, none is.
+    // The headless Service also resolves to unready members. No member is ready during a restore.
     let admin = format!("{}.{namespace}.svc:7702", names::nodes_service(&name));
     let mut env = vec![variable(ADMIN_VARIABLE, admin)];
     if ca.is_some() {
-        // Every file of each folder counts, and no other place: `load_native_certs` in
-        // https://docs.rs/rustls-native-certs/0.8.5
+        // All files in these directories are trusted, and no other location is searched: `load_native_certs`
+        // in https://docs.rs/rustls-native-certs/0.8.5
         env.push(variable("SSL_CERT_DIR", format!("/etc/ssl/certs:{CA_FOLDER}")));
     }
     let amounts = |amounts: [(&str, &str); 2]| {
@@ -129,13 +129,14 @@ pub(super) fn pod(
             ..ResourceRequirements::default()
         }),
         security_context: Some(restricted::container()),
-        // The last 2048 bytes of what it printed, if it fails; of a success only the log tells.
+        // On failure, the last 2048 bytes of output become the termination message. A successful result is
+        // only in the log.
         // https://kubernetes.io/docs/tasks/debug/debug-application/determine-reason-pod-failure/
         termination_message_policy: Some("FallbackToLogsOnError".into()),
         volume_mounts: Some(mounts).filter(|mounts| !mounts.is_empty()),
         ..Container::default()
     };
-    // Azure gives an identity only to pods that ask for one:
+    // Azure injects a workload identity only into pods with this label:
     // https://azure.github.io/azure-workload-identity/docs/topics/service-account-labels-and-annotations.html
     let asks = own_identity.then(|| ("azure.workload.identity/use".to_owned(), "true".to_owned()));
     let template = PodTemplateSpec {
@@ -147,7 +148,7 @@ pub(super) fn pod(
             restart_policy: Some("Never".into()),
             service_account_name: Some(names::backup_account(&name)),
             automount_service_account_token: Some(false),
-            // Services named `dynamo` would set variables that dynamoctl takes for its options.
+            // A Service named `dynamo` would inject environment variables that dynamoctl reads as options.
             enable_service_links: Some(false),
             image_pull_secrets: of_template(cluster, "imagePullSecrets"),
             security_context: of_template(cluster, "securityContext").or_else(|| Some(restricted::pod())),
@@ -162,8 +163,8 @@ pub(super) fn pod(
     }
 }
 
-/// A spec that names only what a pod may use at most, or only what it needs, has not said that a default of
-/// the other forbids it.
+/// Resolves a request that exceeds its limit if the user set only one of the two, by moving the other from
+/// its default to the user's value.
 fn fitted(mut template: PodTemplateSpec, added: &Value) -> PodTemplateSpec {
     let containers = added["spec"]["containers"].as_array();
     let own = containers.and_then(|all| all.iter().find(|container| container["name"] == CONTAINER));
@@ -193,7 +194,8 @@ fn fitted(mut template: PodTemplateSpec, added: &Value) -> PodTemplateSpec {
     template
 }
 
-/// What the user says of the cluster's pods and holds for these, too: how images are pulled, and whom the platform lets run.
+/// Returns a field of the cluster's `podTemplate` that Job pods inherit (`imagePullSecrets` or
+/// `securityContext`).
 fn of_template<T: DeserializeOwned>(cluster: &DynamoCluster, field: &str) -> Option<T> {
     let said = &cluster.spec.pod_template.as_ref()?["spec"][field];
     serde_json::from_value(said.clone()).ok()
@@ -210,7 +212,7 @@ fn claimed(claim: &str) -> Volume {
     }
 }
 
-/// The certificate of a CA, without the credentials beside it.
+/// Builds a volume with only the CA certificate of the Secret, not its credentials.
 fn trusted(secret: &str) -> Volume {
     Volume {
         name: "ca".into(),
@@ -227,7 +229,7 @@ fn trusted(secret: &str) -> Volume {
     }
 }
 
-/// The nodes speak TLS, or are on their way there or back.
+/// Returns true if the nodes use TLS, or are migrating to or from TLS.
 fn secured(cluster: &DynamoCluster) -> bool {
     let asked = cluster
         .spec
@@ -239,7 +241,8 @@ fn secured(cluster: &DynamoCluster) -> bool {
     asked || status.is_some_and(|status| status.security.is_some())
 }
 
-/// The folder of a client. `dynamoctl` leaves it alone while it has no `ca.crt`: then the nodes take no TLS yet.
+/// Builds the client credentials volume: the cluster's CA bundle and a ServiceAccount token. `dynamoctl`
+/// ignores the directory while it has no `ca.crt`, which means that the nodes do not accept TLS yet.
 fn identity(cluster: &str, namespace: &str) -> Volume {
     let trusted = VolumeProjection {
         config_map: Some(ConfigMapProjection {

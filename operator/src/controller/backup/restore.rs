@@ -1,14 +1,15 @@
-//! `spec.restore` of a DynamoCluster: once all members of a new cluster serve, one Job brings them a backup, and clients
-//! get in after that.
+//! Implements `spec.restore` of a DynamoCluster. Once all members of a new cluster are serving, one Job
+//! restores the backup, and clients are admitted afterwards.
 //!
-//! Whether a cluster is new, is decided when it is founded, and stands among its annotations: nothing that happens later
-//! makes it new again. Tools that replace objects take annotations away, so the status says the same: no user's tool writes
-//! that. Its claims say when the backup is there, for a DynamoCluster that takes them over.
+//! Whether a cluster is new is decided once, when it is initialized (`Step::Found`), and the restore state is
+//! recorded in an annotation. Tools that replace objects drop annotations, so the state is also recorded in
+//! the status, which user tools do not write. A finished restore is also recorded on the PVCs, for a later
+//! DynamoCluster that adopts them.
 //!
 //! ```text
 //!   pending ── Job succeeds ──▶ done
-//!      ├─ another backup is named ──▶ Job goes, members give the first one up ──▶ pending, with another Job
-//!      └─ spec.restore is removed ──▶ the same ──▶ a cluster like any other
+//!      ├─ spec names another backup ──▶ delete Job, members cancel ──▶ pending, with a new Job
+//!      └─ spec.restore is removed ──▶ delete Job, members cancel ──▶ ordinary cluster
 //! ```
 
 use dynamo_core::types::MemberId;
@@ -43,33 +44,34 @@ use crate::{
 };
 
 const PENDING: &str = "pending";
-/// The cluster has its backup.
+/// Annotation value of a finished restore.
 pub const DONE: &str = "done";
-/// The way out of a restore that does not come to its end.
+/// The remedy for a restore that cannot finish.
 const WITHOUT: &str = "To let clients in without it, remove spec.restore";
-/// On the Job: what `spec.restore.from` was.
+/// Job annotation with the value of `spec.restore.from` that the Job was created for.
 const FROM: &str = "dynamo.rs/restore-from";
-/// Reasons of the condition: `spec.restore` came too late,
+/// Condition reason: `spec.restore` was added to an existing cluster.
 const NOT_NEW: &str = "NotNew";
-/// and what was begun is given up.
+/// Condition reason: a started restore is being cancelled.
 const CANCELLING: &str = "Cancelling";
-/// What it says when files of the backup are damaged, and all else is there.
+/// Part of the `dynamoctl` error for a restore that skipped damaged backup files and restored the rest.
 const PARTLY: &str = "cannot restore all of backup";
-/// The code of gRPC for calls that a release does not have.
+/// The gRPC status code for a call that the node's release does not implement.
 const UNKNOWN_CALL: &str = "Unimplemented";
-/// What `dynamoctl` says when the members have begun with another backup.
+/// Part of the `dynamoctl` error when the members are already restoring a different backup.
 const ANOTHER: &str = "is being restored here";
 
-/// How far the restore of a cluster is that was founded for a backup.
+/// The restore state of a cluster that was created with `spec.restore`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Clients have to wait: for the backup, or until the members have given it up.
+    /// Clients are blocked until the restore finishes or all members have cancelled it.
     Pending,
-    /// Nothing is restored any more.
+    /// The restore has finished and is never repeated.
     Done,
 }
 
-/// `None` if the cluster was founded without a backup, or has given it up.
+/// Returns the cluster's restore state, or `None` if it was created without a restore or the restore was
+/// cancelled.
 pub fn state(cluster: &DynamoCluster) -> Option<State> {
     if layout::copied(cluster) {
         return None;
@@ -94,15 +96,17 @@ fn told_by_status(cluster: &DynamoCluster) -> Option<State> {
     }
 }
 
-/// A cluster that is founded now: not one that changes its zones, nor one whose annotations somebody has taken away.
+/// Returns true if the cluster is being initialized for the first time, as opposed to changing its zones or
+/// having lost its annotations.
 fn is_new(cluster: &DynamoCluster) -> bool {
     let status = cluster.status.as_ref();
-    // Other words stand there before it is founded, as while it is paused.
+    // Other status fields can be set before initialization, for example while the cluster is paused.
     let seen = status.is_some_and(|status| status.cluster_id.is_some() || status.ring.is_some());
     layout::copied(cluster) || !(seen || cluster.annotations().contains_key(names::CLUSTER_ID))
 }
 
-/// Volumes that have other data than the backup that a new cluster is to begin with.
+/// Returns the existing PVCs that block the restore of a new cluster, because they may contain data other
+/// than the restored backup.
 pub fn in_the_way(cluster: &DynamoCluster, observed: &Observed) -> Vec<String> {
     if cluster.spec.restore.is_none() || !is_new(cluster) {
         return Vec::new();
@@ -112,7 +116,8 @@ pub fn in_the_way(cluster: &DynamoCluster, observed: &Observed) -> Vec<String> {
     used.map(|(name, _)| name.clone()).collect()
 }
 
-/// What is to be written on a cluster when it is founded: null for nothing. `None`: it was founded before.
+/// Returns the restore annotation to write during `Step::Found`. JSON null removes the annotation, and `None`
+/// leaves it unchanged. An existing cluster that has lost the annotation gets it back from its status.
 pub fn founded(cluster: &DynamoCluster, observed: &Observed) -> Option<Value> {
     let taken_over = observed
         .claims
@@ -131,7 +136,7 @@ pub fn founded(cluster: &DynamoCluster, observed: &Observed) -> Option<Value> {
     })
 }
 
-/// Takes the next step, and says in the status how it stands.
+/// Takes the next step of the restore and updates the conditions in `status`.
 pub async fn advance<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
@@ -140,7 +145,8 @@ pub async fn advance<A: Admin>(
 ) {
     let finding = |truth, reason, message| Finding::new(conditions::RESTORED, truth, reason, message);
     if !cluster.founded {
-        // Its annotations are written in this pass. Until then, the status alone knows.
+        // The annotations are being written in this pass. Until then only the status records the restore
+        // state, so keep its condition.
         let old = source.status.iter().flat_map(|status| &status.conditions);
         let known = old
             .filter(|known| known.type_ == conditions::RESTORED && state(source).is_some())
@@ -178,8 +184,8 @@ pub async fn advance<A: Admin>(
             finding(Truth::False, reason, message)
         }
     };
-    // A user who waits for Ready waits for the data. Members that are being filled are not ready, which
-    // nobody has to look after.
+    // Ready must stay false until the data is restored. Members are unready during a restore, which is
+    // expected and needs no intervention.
     if cluster.restore == Some(State::Pending) && (serves(status) || found.reason != "WaitingForMembers") {
         let waits = |type_, truth| Finding::new(type_, truth, "Restoring", found.message.clone());
         put(source, status, waits(conditions::READY, Truth::False), context);
@@ -197,7 +203,8 @@ fn serves(status: &DynamoClusterStatus) -> bool {
     conditions::holds(&status.conditions, conditions::READY)
 }
 
-/// The user has taken `spec.restore` away before its end. `None`: the cluster is one like any other now.
+/// Cancels a pending restore after the user has removed `spec.restore`. Returns `None` once the cancellation
+/// is complete.
 async fn without<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
@@ -220,7 +227,8 @@ async fn without<A: Admin>(
     Ok(None)
 }
 
-/// Has all members give up what they restore, and remove what it has brought. Gives what that waits for, until it is done.
+/// Cancels the restore on all members, which remove the restored data. Returns the reason for waiting, or
+/// `None` when done.
 async fn give_up<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
@@ -229,7 +237,7 @@ async fn give_up<A: Admin>(
         names::restore_job(&source.name_any()),
         source.namespace().unwrap_or_default(),
     );
-    // First the Job, which would start another pod.
+    // Delete the Job first, or it would start another pod.
     let jobs = Api::<Job>::namespaced(context.client.clone(), &namespace);
     let job = jobs.get_opt(&name).await?;
     if let Some(job) = job.filter(|job| controller(job) == source.metadata.uid.as_deref()) {
@@ -245,7 +253,7 @@ async fn give_up<A: Admin>(
         return Ok(Some(format!("pod {} is ending", pod.name_any())));
     }
     if source.status.as_ref().is_none_or(|status| status.ring.is_none()) {
-        // Nobody can have begun.
+        // Without a ring, no member can have started the restore.
         return Ok(None);
     }
     let observed = observe::observe(context, source).await;
@@ -257,7 +265,7 @@ async fn give_up<A: Admin>(
         return Ok(Some("no member answers".into()));
     };
     let admin = context.admin.with(observed.credentials.clone());
-    // All hear that it is over before any of them answers reads.
+    // Two phases, so that all members receive the cancellation before any of them serves reads.
     for everywhere in [false, true] {
         let tell = |member: &MemberId| {
             let address = observed.pods.get(member.as_str()).and_then(|pod| pod.ip);
@@ -268,7 +276,7 @@ async fn give_up<A: Admin>(
             async move {
                 let address = address.ok_or_else(|| format!("{member} does not run"))?;
                 match admin.call_off_restore(address, everywhere).await {
-                    // One of an earlier release that serves is part of no restore.
+                    // A member of an earlier release that is serving cannot be in a restore.
                     Err(error) if serves && error.to_string().contains(UNKNOWN_CALL) => Ok(()),
                     Err(error) if error.to_string().contains(UNKNOWN_CALL) => Err(format!(
                         "{member} runs a release that cannot do that: set spec.image to a newer one, and delete the pod"
@@ -395,7 +403,8 @@ async fn step<A: Admin>(
             return waits(CANCELLING, message);
         }
     } else if other {
-        // The status has to know before the Job goes: nothing else tells that the members have begun.
+        // Record the cancellation in the status before deleting the Job. The Job is the only other evidence
+        // that the members have started a restore.
         return cancels();
     }
     let Some(job) = job.filter(|_| !other) else {
@@ -421,12 +430,13 @@ async fn step<A: Admin>(
     let said = pod.map(runs::said).unwrap_or_default();
     let end = runs::end(&job);
     if let Some(end) = end.as_ref().filter(|end| end.failed.is_none()) {
-        // The status first: once clients are in, nobody looks at the Job any more.
+        // Write the status before the annotation. Once the restore is marked done, the Job is never read
+        // again.
         if status.restored.is_some() {
             mark(context, source, &json!(DONE)).await?;
         } else {
             let pod = pod.map(ResourceExt::name_any);
-            // What an earlier attempt said is no news of the last one.
+            // Read the log, because the termination message may be from an earlier, failed attempt.
             let last = runs::told(&last_words(client, &namespace, pod.as_deref(), "").await?);
             let number = |field: &str| last[field].as_i64().unwrap_or_default();
             let from = job.annotations().get(FROM).unwrap_or(&restore.from);
@@ -448,12 +458,13 @@ async fn step<A: Admin>(
             message,
         ));
     }
-    // Begun by hand, or by an operator that did not tell the members when another backup was named.
+    // The other restore was started manually, or by an older operator that did not cancel it when the spec
+    // changed.
     if said.contains(ANOTHER) {
         delete(&api, &name, job.uid()).await?;
         return cancels();
     }
-    // Kubernetes changes no Job.
+    // Job templates are immutable, so recreate the Job.
     if end.is_some() || job.annotations().get(names::DESIRED_HASH) != Some(&hash) {
         delete(&api, &name, job.uid()).await?;
         return waits(
@@ -479,11 +490,12 @@ async fn step<A: Admin>(
     }
 }
 
-/// Not only one with other credentials, or another image.
+/// Returns true if `job` restores a different backup than `wanted`. Different credentials or a different
+/// image do not count.
 fn is_of_another_backup(job: &Job, wanted: &Job) -> bool {
     match job.annotations().get(FROM) {
         Some(from) => wanted.annotations().get(FROM) != Some(from),
-        // Made by an earlier release.
+        // Jobs created by earlier releases lack the annotation.
         None => jobs::place(job) != jobs::place(wanted),
     }
 }

@@ -1,8 +1,8 @@
-//! Pure: what became of the Jobs of a DynamoBackup, and which one is due.
+//! Evaluates the Jobs of a DynamoBackup and decides which Job is due. No I/O.
 //!
-//! A CronJob makes the first attempt of each turn. `dynamoctl` says with its last words how to go on with what it had
-//! done, and a Job's template cannot change. So each further attempt is a Job of its own, whose name follows from the
-//! failed one's: nobody makes it twice.
+//! A CronJob creates the first attempt of each scheduled run. A failed `dynamoctl` prints the ID to resume
+//! from, and Job templates are immutable, so each retry is a separate Job. The retry's name is derived from
+//! the failed Job's name, so it cannot be created twice.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
@@ -25,59 +25,60 @@ use crate::{
     },
 };
 
-/// How often the same backup is tried. With all pauses that takes an hour.
+/// Maximum number of attempts per backup. The delays between them add up to about an hour.
 const ATTEMPTS_MAX: u32 = 7;
-/// Before the second attempt; each further pause is twice as long.
+/// Delay before the second attempt. It doubles with each further attempt.
 const PAUSE: SignedDuration = SignedDuration::from_mins(1);
-/// What a backup lacks that is known by its Job alone.
+/// The value of `lacks` if the Job's output could not be read.
 const UNREAD: &str = "nobody knows: the operator could not read the log of the Job";
-/// What is said of a container that could not say it any more.
+/// The failure message for an OOM-killed container, which cannot report its own error.
 const OUT_OF_MEMORY: &str =
     "it needed more memory than it may use. Give the container dynamoctl a higher limit in podTemplate";
-/// Bytes of a message in the status.
+/// Maximum length of a message in the status.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// A Job, and what its pod says.
+/// The state of a backup Job and its pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run {
     pub name: String,
-    /// Generation of the spec that it was made from.
+    /// Generation of the spec that the Job was created from.
     pub generation: i64,
-    /// 1 for the first.
+    /// Attempt number, starting at 1.
     pub attempt: u32,
-    /// The interrupted backup that it goes on with.
+    /// ID of the interrupted backup that the Job resumes.
     pub resumes: Option<String>,
     pub created: Timestamp,
     pub end: Option<End>,
-    /// Its pod.
+    /// Name of the Job's newest pod.
     pub pod: Option<String>,
-    /// Why nothing runs there.
+    /// The reason that the Job is not running yet.
     pub waits: Option<String>,
-    /// Its container's last words.
+    /// The container's termination message.
     pub said: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct End {
     pub at: Timestamp,
-    /// Why it failed, by the word of Kubernetes; `None` if it did not.
+    /// The failure message or reason from Kubernetes, or `None` if the Job succeeded.
     pub failed: Option<String>,
 }
 
-/// What is due.
+/// The next action for a DynamoBackup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing, until the schedule or somebody asks for it.
+    /// Nothing to do until the schedule or a user starts a backup.
     Nothing,
-    /// This Job has not ended.
+    /// The named Job has not finished.
     Runs(String),
-    /// Another attempt, at this time.
+    /// Retry at this time.
     Later(Timestamp),
-    /// A Job. The other one was made from an earlier spec and never begins, so that it has to go.
+    /// Create a Job. The second field names a Job to delete, which was created from an older spec and cannot
+    /// start.
     Make(Attempt, Option<String>),
 }
 
-/// A Job to make.
+/// A Job to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     pub name: String,
@@ -88,7 +89,8 @@ pub struct Attempt {
 }
 
 impl Run {
-    /// `None` if the Job was made for another DynamoBackup of the same name.
+    /// Reads the state of a Job. Returns `None` if the Job was not created for this DynamoBackup, for example
+    /// for an earlier one of the same name.
     pub fn of(job: &Job, pods: &[Pod], backup: &DynamoBackup) -> Option<Self> {
         let annotation = |key: &str| job.annotations().get(key);
         let (uid, generation) = annotation(names::MADE_FROM)?.split_once('/')?;
@@ -119,6 +121,7 @@ impl Run {
     }
 }
 
+/// Returns the result of a finished Job, or `None` if it has not finished.
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/job/#job-termination-and-cleanup>
 pub fn end(job: &Job) -> Option<End> {
     let conditions = job.status.as_ref()?.conditions.iter().flatten();
@@ -138,7 +141,8 @@ pub fn end(job: &Job) -> Option<End> {
     })
 }
 
-/// Why the pod of a Job does not run yet. Why there is none, only events tell.
+/// Returns the reason that a Job's pod is still pending. The reason for a missing pod is available only from
+/// events.
 pub fn waits(pod: &Pod) -> Option<String> {
     let pending = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending");
     match container(pod, pods::CONTAINER) {
@@ -147,7 +151,7 @@ pub fn waits(pod: &Pod) -> Option<String> {
     }
 }
 
-/// The last words of a container that ended, also if it has begun again since.
+/// Returns the termination message of the `dynamoctl` container, even if the container has restarted since.
 pub fn said(pod: &Pod) -> String {
     let status = pod.status.iter().flat_map(|status| &status.container_statuses);
     let mut own = status
@@ -165,7 +169,8 @@ pub fn said(pod: &Pod) -> String {
     .unwrap_or_default()
 }
 
-/// What `dynamoctl --output json` said last. Null if that is no JSON, as when Kubernetes has kept its end alone.
+/// Parses the last JSON object in the output of `dynamoctl --output json`. Returns null if there is none, for
+/// example because Kubernetes kept only the end of the line.
 pub fn told(said: &str) -> Value {
     let mut lines = said.lines().rev();
     lines
@@ -173,14 +178,15 @@ pub fn told(said: &str) -> Value {
         .unwrap_or_default()
 }
 
-/// Why it failed, for people.
+/// Returns a human-readable failure cause: the JSON `error` in the output `said`, else the raw output, else
+/// the fallback `end`.
 pub fn why(said: &str, end: &str) -> String {
     let told = told(said);
     let why = told["error"].as_str().unwrap_or(said.trim());
     shortened(if why.is_empty() { end } else { why }.into(), MESSAGE_BYTES_MAX)
 }
 
-/// Jobs that ended after all that the status knows, the first one first.
+/// Returns the Jobs that finished after the latest result in `status`, oldest first.
 pub fn news<'a>(status: &DynamoBackupStatus, runs: &'a [Run]) -> Vec<(&'a Run, &'a End)> {
     let made = status.last_backup.as_ref().map(|made| (made.time.0, &made.job));
     let failed = status
@@ -196,7 +202,7 @@ pub fn news<'a>(status: &DynamoBackupStatus, runs: &'a [Run]) -> Vec<(&'a Run, &
     news
 }
 
-/// Writes into the status how a Job ended, and what it said.
+/// Records a finished Job's result in `status`. `said` is the Job's final output.
 pub fn note(status: &mut DynamoBackupStatus, run: &Run, end: &End, said: &str) {
     let (time, job) = (Time(end.at), run.name.clone());
     if let Some(failed) = &end.failed {
@@ -232,7 +238,8 @@ pub fn note(status: &mut DynamoBackupStatus, run: &Run, end: &End, said: &str) {
     });
 }
 
-/// Decides upon all Jobs that there are. Each generation of a spec without a schedule is backed up once.
+/// Decides the next action from all existing Jobs. Without a schedule, each generation of the spec gets one
+/// backup.
 pub fn next(backup: &DynamoBackup, runs: &[Run], now: Timestamp) -> Next {
     let generation = backup.metadata.generation.unwrap_or(1);
     let first = || Attempt {
@@ -257,7 +264,8 @@ pub fn next(backup: &DynamoBackup, runs: &[Run], now: Timestamp) -> Next {
     let last = runs.iter().max_by_key(|run| run.created);
     let failed = last.and_then(|run| Some((run, run.end.as_ref()?)));
     match failed.filter(|(_, end)| end.failed.is_some()) {
-        // The next turn may be a day away, and somebody wants to see whether that was it.
+        // The spec changed after the failure. Retry now, because the next scheduled run may be a day away and
+        // the user wants to know whether the fix worked.
         Some((run, _)) if run.generation < generation => return Next::Make(first(), None),
         Some((run, end)) if run.attempt < ATTEMPTS_MAX => {
             let due = end.at + PAUSE * (1 << (run.attempt.max(1) - 1));
@@ -278,7 +286,7 @@ pub fn next(backup: &DynamoBackup, runs: &[Run], now: Timestamp) -> Next {
     Next::Make(first(), None)
 }
 
-/// The attempt after one that failed.
+/// Returns the retry of a failed attempt.
 fn again(run: &Run) -> Attempt {
     let number = run.attempt + 1;
     let first = run.name.strip_suffix(&format!("-try{}", run.attempt));
@@ -289,8 +297,10 @@ fn again(run: &Run) -> Attempt {
     }
 }
 
-/// The interrupted backup that its last words name. A run that could not even begin leaves what it was to go
-/// on with; a run that names that one has tried, and found it of no use.
+/// Returns the ID of the interrupted backup to resume, from the failed run's output `said`.
+///
+/// If the output has no `--resume` hint, the run's own ID `resumed` is kept, because the run may have failed
+/// before it started. If the output mentions that ID, the run found it unusable, and it is dropped.
 fn resumable(said: &str, resumed: Option<&str>) -> Option<String> {
     if let Some((_, rest)) = said.rsplit_once("--resume ") {
         let digits = rest.chars().take_while(char::is_ascii_hexdigit);
@@ -397,7 +407,7 @@ mod tests {
         let old = run("nightly-29453895", 10, Some("no such bucket"));
         let again = made(next(&backup(2, Some("15 2 * * *")), &[old], at(10)));
         assert_eq!(again, ("nightly-2".into(), None));
-        // A Secret that does not exist: its pod would wait forever, and every later turn with it.
+        // With a missing Secret, the pod would stay pending forever and block all later scheduled runs.
         let mut stuck = run("nightly-29453895", 10, None);
         (stuck.end, stuck.waits) = (None, Some("secret \"s3-kyes\" not found".into()));
         let runs = [stuck];
@@ -418,7 +428,7 @@ mod tests {
         let done = [run("nightly-1", 10, None)];
         assert_eq!(next(&backup(1, None), &done, at(99)), Next::Nothing);
         assert_eq!(made(next(&backup(2, None), &done, at(99))).0, "nightly-2");
-        // Its Job is long gone.
+        // The Job has been garbage collected.
         let mut known = backup(2, None);
         known.status = Some(DynamoBackupStatus {
             observed_generation: Some(2),

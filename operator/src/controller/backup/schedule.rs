@@ -1,13 +1,14 @@
-//! Pure: when the turns of a schedule are, in UTC, by the rules of CronJobs:
-//! <https://github.com/robfig/cron/blob/v3.0.1/parser.go>. The API server does not tell when the next one is.
+//! Evaluates cron schedules in UTC with the same rules as CronJobs, because the API server does not report
+//! the next run time. A "turn" is a scheduled run. No I/O.
+//! <https://github.com/robfig/cron/blob/v3.0.1/parser.go>
 
 use std::{iter::successors, ops::RangeInclusive};
 
 use jiff::{Timestamp, civil::Date, tz::TimeZone};
 
-/// Leap days can be eight years apart.
+/// How far ahead to search for the next run. Leap days can be eight years apart.
 const DAYS_MAX: u32 = 8 * 366;
-/// More turns are not counted.
+/// Upper limit when counting scheduled runs.
 const TURNS_MAX: usize = 99;
 
 const MONTHS: [&str; 12] = [
@@ -24,19 +25,19 @@ pub struct Schedule {
     weekdays: Field,
 }
 
-/// The numbers that a field names, one bit for each.
+/// The values that a cron field matches, as a bit set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Field {
     bits: u64,
-    /// It says `*`.
+    /// True if the field is a wildcard (`*` or `?`).
     any: bool,
 }
 
 impl Schedule {
-    /// Reads five fields.
+    /// Parses a five-field cron expression.
     ///
     /// # Errors
-    /// If one is wrong: which, and why, for people.
+    /// Returns a user-facing message that identifies the invalid field.
     pub fn parse(text: &str) -> Result<Self, String> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields.as_slice() else {
@@ -51,7 +52,8 @@ impl Schedule {
         })
     }
 
-    /// The first turn after a moment; `None` if there is none, as on February 30.
+    /// Returns the first scheduled time after `moment`, or `None` if the schedule never matches, such as
+    /// February 30.
     pub fn after(&self, moment: Timestamp) -> Option<Timestamp> {
         let (hours, minutes) = (self.hours, self.minutes);
         let first = moment.to_zoned(TimeZone::UTC).date();
@@ -69,7 +71,7 @@ impl Schedule {
         turns.find(|turn| *turn > moment)
     }
 
-    /// How many turns there were after one moment and until another; at most 99.
+    /// Counts the scheduled times in `(since, until]`, up to 99.
     pub fn turns(&self, since: Timestamp, until: Timestamp) -> u32 {
         let turns = successors(self.after(since), |turn| self.after(*turn));
         turns
@@ -78,7 +80,8 @@ impl Schedule {
             .fold(0, |count, _| count + 1)
     }
 
-    /// A schedule that names days of both kinds means either; one that leaves one open means the other.
+    /// Returns true if the schedule matches `date`. If both day of the month and day of the week are
+    /// restricted, either may match. If one is a wildcard, the other must match.
     fn includes(&self, date: Date) -> bool {
         let day = self.days.has(date.day());
         let weekday = self.weekdays.has(date.weekday().to_sunday_zero_offset());
@@ -140,7 +143,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// The turns after Thursday, 2026-01-01, 02:15.
+    /// Returns the next scheduled time after Thursday, 2026-01-01, 02:15.
     fn next(schedule: &str) -> String {
         let turn = Schedule::parse(schedule)
             .unwrap()
@@ -160,7 +163,7 @@ mod tests {
             ("0 0 ? FEB-mar Mon-fri", "2026-02-02T00:00:00Z"),
             // Either the 13th or a Friday.
             ("0 0 13 * 5", "2026-01-02T00:00:00Z"),
-            // With a step, a star names days: an odd one or a Friday.
+            // `*` with a step is not a wildcard, so this matches odd days or Fridays.
             ("0 0 */2 * 5", "2026-01-02T00:00:00Z"),
             ("0 0 29 2 *", "2028-02-29T00:00:00Z"),
             ("0 0 30 2 *", "never"),

@@ -11,7 +11,7 @@ use crate::{
 
 pub(super) const FILE: &str = "dynamo.yaml";
 
-/// Its text. It names no members, so that a change of membership restarts nobody.
+/// Renders the configuration file. It lists no members, so membership changes restart no pods.
 pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::Error> {
     let spec = &cluster.spec;
     let seeds = format!(
@@ -55,7 +55,7 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         },
         "shutdownGraceS": SHUTDOWN_GRACE_S,
     });
-    // Older nodes refuse a setting that they do not know.
+    // Write optional settings only if they are set, because older nodes reject unknown settings.
     if let Some(ui) = &spec.ui {
         let mode = match ui.mode {
             UiMode::Disabled => "off",
@@ -74,7 +74,7 @@ fn milliseconds(seconds: i32) -> i64 {
     i64::from(seconds) * 1000
 }
 
-/// The ConfigMap that holds it.
+/// Builds the ConfigMap that contains the configuration file.
 pub(super) fn config_map(cluster: &ValidatedCluster, config: &str) -> ConfigMap {
     ConfigMap {
         metadata: meta::owned(cluster, names::config_map(&cluster.name)),

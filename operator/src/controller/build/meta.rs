@@ -1,4 +1,4 @@
-//! What all objects carry.
+//! Metadata and hashes common to all generated objects.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::controller::{names, validate::ValidatedCluster};
 
-/// Metadata of an object that goes when the DynamoCluster goes.
+/// Returns metadata for an object that is owned by the DynamoCluster and garbage collected with it.
 pub(super) fn owned(cluster: &ValidatedCluster, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
@@ -20,24 +20,25 @@ pub(super) fn owned(cluster: &ValidatedCluster, name: String) -> ObjectMeta {
     }
 }
 
-/// 16 hexadecimal digits that change with any part of `value`.
+/// Returns a hash of `value` as 16 hexadecimal digits.
 ///
 /// # Errors
-/// If it cannot be written as JSON.
+/// Fails if `value` cannot be serialized as JSON.
 pub fn hash_of(value: &impl Serialize) -> Result<String, serde_json::Error> {
-    // Through `Value`, whose maps are ordered.
+    // Convert to `Value` first, because its maps are sorted.
     let bytes = serde_json::to_vec(&serde_json::to_value(value)?)?;
     Ok(format!("{:016x}", digest_u64(&bytes)))
 }
 
-/// Notes on an object what it was written as, so that a field that is left out later is noticed.
+/// Annotates an object with the hash of its desired state, so that the later removal of a field is detected
+/// as a change.
 pub(super) fn annotate_hash<K: Resource + Serialize>(object: &mut K) -> Result<(), serde_json::Error> {
     let hash = hash_of(object)?;
     object.annotations_mut().insert(names::DESIRED_HASH.into(), hash);
     Ok(())
 }
 
-/// `base` and what the operator adds to it, which wins.
+/// Returns `base` extended with `added`, which takes precedence.
 pub(super) fn with<const N: usize>(
     mut base: BTreeMap<String, String>,
     added: [(&str, String); N],

@@ -1,4 +1,4 @@
-//! Pure: the objects of a cluster, one builder each.
+//! Builds the desired Kubernetes objects of a cluster, with one builder per kind. No I/O.
 
 mod config_map;
 mod meta;
@@ -25,22 +25,22 @@ pub use meta::hash_of;
 pub use overrides::{JOBS, merged};
 pub use secrets::{client_config_map, secret};
 
-/// Seconds that a node gives requests in flight after SIGTERM.
+/// Seconds that a node allows in-flight requests to finish after SIGTERM.
 pub const SHUTDOWN_GRACE_S: i64 = 20;
-/// Seconds that a node has after SIGTERM until the kubelet kills it: time to drain, to flush and to close.
+/// Seconds between SIGTERM and the kubelet's SIGKILL, for the node to drain, flush and close its store.
 pub const TERMINATION_GRACE_S: i64 = SHUTDOWN_GRACE_S + 25;
-/// Seconds between the word that a pod goes and SIGTERM: until then, Services have stopped sending clients
-/// there.
+/// Duration of the preStop sleep in seconds. It delays SIGTERM until Services have stopped routing clients to
+/// the pod.
 /// <https://kubernetes.io/docs/concepts/containers/container-lifecycle-hooks/#hook-handler-implementations>
 pub const PAUSE_S: i64 = 5;
 
-/// How pods are made. A recipe never changes: pods that were made by it would all restart with the next
-/// operator. Nor do the golden files of its release.
+/// A version of the generated pod template. Never change an existing recipe or the golden files of its
+/// release: an operator upgrade would restart all pods created from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recipe {
-    /// That of the first operators.
+    /// The template of the first operator releases.
     First,
-    /// With a pause before SIGTERM, and with CPU and memory that may change without a restart.
+    /// Adds a preStop sleep, and allows CPU and memory to be resized without a restart.
     Second,
 }
 
@@ -49,41 +49,44 @@ impl Recipe {
     const NEWEST: Self = Self::Second;
 }
 
-/// Every object of a cluster. `apply` takes it apart without `..`, so a kind that nobody writes does not compile.
+/// The desired objects of a cluster. `apply` destructures it without `..`, so adding a kind without writing
+/// it is a compile error.
 #[derive(Clone, Debug)]
 pub struct Desired {
-    /// Identity of the pods, with no rights and no token.
+    /// The pods' ServiceAccount, without permissions or a token.
     pub service_account: ServiceAccount,
     /// The nodes' configuration file.
     pub config_map: ConfigMap,
-    /// Names of the pods, ready or not.
+    /// The headless Service, which gives every pod a DNS name whether or not it is ready.
     pub nodes_service: Service,
-    /// The ready pods, for clients.
+    /// The Service for clients, which routes to ready pods.
     pub client_service: Service,
-    /// Which pods may be evicted.
+    /// The disruption budget that limits evictions.
     pub pdb: PodDisruptionBudget,
-    /// The pods, one StatefulSet per zone; without zones that nothing is left in but the StatefulSet.
+    /// One StatefulSet per zone, except for removed zones that need no more pods.
     pub stateful_sets: Vec<StatefulSet>,
-    /// Why the pods cannot be what the user wants. Their templates are to stay as they are then.
+    /// The reason that the user's `podTemplate` was rejected. If set, the existing pod templates must stay
+    /// unchanged.
     pub fault: Option<String>,
-    /// The Secrets of a cluster with TLS. They are left to chance, so [`build`] leaves them out.
+    /// The Secrets of a cluster with TLS. [`build`] leaves this empty, because key generation is not
+    /// deterministic.
     pub renewal: Option<Renewal>,
 }
 
-/// Why objects could not be built.
+/// A failure to build the desired objects.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// The nodes' configuration.
+    /// The nodes' configuration cannot be serialized.
     #[error("cannot write the nodes' configuration as YAML: {0}")]
     Config(#[from] serde_yaml::Error),
     #[error("cannot write an object as JSON: {0}")]
     Json(#[from] serde_json::Error),
 }
 
-/// Builds every object.
+/// Builds all desired objects.
 ///
 /// # Errors
-/// If one cannot be serialised, which no valid cluster causes.
+/// Fails if an object cannot be serialized, which does not happen for a valid cluster.
 pub fn build(cluster: &ValidatedCluster, budget: &Budget) -> Result<Desired, BuildError> {
     let config = config_map::config(cluster)?;
     let zones = cluster.zones.iter();
@@ -92,7 +95,7 @@ pub fn build(cluster: &ValidatedCluster, budget: &Budget) -> Result<Desired, Bui
         .map(|zone| stateful_set::stateful_set(cluster, zone, &config));
     let (stateful_sets, faults): (Vec<_>, Vec<_>) =
         stateful_sets.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
-    // Nodes that were made by the first recipe may be of a release that listens on IPv4 alone.
+    // Pods created from the first recipe may run a release that listens only on IPv4.
     let both_families = stateful_sets
         .iter()
         .all(|set| template_annotation(set, names::RESOURCES_HASH).is_some());

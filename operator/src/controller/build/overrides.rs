@@ -1,25 +1,26 @@
-//! What users add to pods: `podTemplate` of clusters, backups and restores, merged into the template that the operator
-//! makes.
+//! Validates the `podTemplate` overrides of clusters, backups and restores, and merges them into the
+//! operator's pod template.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::{Map, Value};
 
 use crate::controller::{backup::pods, names};
 
-/// What nobody may change in pods of a kind.
+/// Restrictions on the overrides for one kind of pod.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Fields of a pod that the operator needs as they are, or that have a field of their own; and why.
+    /// Pod spec fields that cannot be overridden, each with the reason. The operator either depends on them
+    /// or offers a dedicated field.
     refused: &'static [(&'static str, &'static str)],
-    /// The operator's own container.
+    /// Name of the operator's container.
     container: &'static str,
-    /// What may be added to it.
+    /// Fields of the operator's container that may be overridden.
     addable: &'static [&'static str],
-    /// The operator's own names in lists that are merged: the list, the key of its items, and the names.
+    /// Reserved entries of merged lists, as (list, merge key, reserved values).
     own: &'static [(&'static str, &'static str, &'static [&'static str])],
 }
 
-/// The nodes'.
+/// Rules for node pods.
 pub(super) const NODES: Rules = Rules {
     refused: &REFUSED,
     container: names::CONTAINER,
@@ -27,7 +28,7 @@ pub(super) const NODES: Rules = Rules {
     own: &OWN,
 };
 
-/// Those of Jobs that run `dynamoctl`.
+/// Rules for the pods of Jobs that run `dynamoctl`.
 pub const JOBS: Rules = Rules {
     refused: &[
         ("restartPolicy", "the operator tries again what fails"),
@@ -87,10 +88,10 @@ const OWN: [(&str, &str, &[&str]); 3] = [
     ),
 ];
 
-/// Merges them.
+/// Merges the overrides `added` into `template`.
 ///
 /// # Errors
-/// If they are not what a pod can have, or would change what the operator needs: a sentence for people.
+/// Returns a user-facing message if the overrides are not a valid pod template or violate `rules`.
 pub fn merged(template: PodTemplateSpec, added: &Value, rules: &Rules) -> Result<PodTemplateSpec, String> {
     let refused = |why: String| format!("podTemplate cannot be used: {why}");
     check(added, rules).map_err(refused)?;
@@ -143,7 +144,8 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// The first field that `known`, which was read from the same, does not have.
+/// Returns the path of the first field of `said` that is missing from `known`. `known` is `said` after a
+/// round trip through the typed API, which drops unknown fields.
 fn unknown(known: &Value, said: &Value) -> Option<String> {
     let mut fields = fields(said).filter(|(_, value)| !value.is_null());
     let field = fields.find_map(|(name, value)| match known.get(name) {
@@ -157,8 +159,8 @@ fn unknown(known: &Value, said: &Value) -> Option<String> {
     })
 }
 
-/// As Kubernetes' strategic merge, but that a security context is replaced as a whole: some platforms want
-/// none.
+/// Merges like a Kubernetes strategic merge patch, except that a security context is replaced as a whole,
+/// because some platforms require an empty one.
 /// <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>
 fn merge(base: &mut Value, added: &Value, field: &str) {
     let key = match field {
@@ -180,7 +182,7 @@ fn merge(base: &mut Value, added: &Value, field: &str) {
                 }
             }
         }
-        // The Secret with the credentials of a backup stays.
+        // Append, so that the backup's credentials Secret is kept.
         (Value::Array(base), Value::Array(added), None) if field == "envFrom" => {
             base.extend(added.iter().cloned());
         }

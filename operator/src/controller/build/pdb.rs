@@ -1,4 +1,4 @@
-//! Evictions.
+//! The cluster's PodDisruptionBudget.
 
 use k8s_openapi::{
     api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec},
@@ -11,8 +11,11 @@ use k8s_openapi::{
 use super::meta;
 use crate::controller::{budget::Budget, names, validate::ValidatedCluster};
 
-/// One budget, for Kubernetes evicts no pod that has two. A pod that is not ready serves no range, so
-/// evicting it costs nothing: without `AlwaysAllow` a crashing pod would keep a k8s node from being drained.
+/// Builds a single budget for the whole cluster, because Kubernetes refuses to evict a pod that two budgets
+/// cover.
+///
+/// An unready pod serves no key range, so evicting it costs nothing. Without `AlwaysAllow`, a crashing pod
+/// would block the drain of its Kubernetes node.
 pub(super) fn pdb(cluster: &ValidatedCluster, budget: &Budget) -> PodDisruptionBudget {
     let without = |key: &str, values: Vec<String>| LabelSelectorRequirement {
         key: key.into(),
@@ -27,7 +30,8 @@ pub(super) fn pdb(cluster: &ValidatedCluster, budget: &Budget) -> PodDisruptionB
     let rules: Vec<_> = zone
         .chain(idle.map(|idle| without(names::POD_NAME, idle)))
         .collect();
-    // What may be unavailable, Kubernetes counts from the replicas of whole StatefulSets, idle pods included.
+    // Kubernetes evaluates `maxUnavailable` against the replica counts of whole StatefulSets, including idle
+    // pods. Use `minAvailable` if there are idle pods.
     // https://kubernetes.io/docs/tasks/run-application/configure-pdb/#arbitrary-controllers-and-selectors
     let available = match budget {
         Budget { zone: Some(_), .. } => None,

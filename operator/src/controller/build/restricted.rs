@@ -1,11 +1,11 @@
-//! What all pods of a cluster may do, its Jobs' too: as little as the Pod Security Standard `restricted` asks for.
+//! Security contexts for node and Job pods that meet the `restricted` Pod Security Standard.
 //! <https://kubernetes.io/docs/concepts/security/pod-security-standards/#restricted>
 //!
-//! It is a part of each [`Recipe`](super::Recipe): a change here would restart all nodes.
+//! They are part of every [`Recipe`](super::Recipe), so a change here would restart all nodes.
 
 use k8s_openapi::api::core::v1::{Capabilities, PodSecurityContext, SeccompProfile, SecurityContext};
 
-/// The user and group of the images.
+/// The UID and GID of the images.
 const USER: i64 = 65532;
 
 pub fn pod() -> PodSecurityContext {

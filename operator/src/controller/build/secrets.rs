@@ -1,4 +1,4 @@
-//! The objects that certificates stand in.
+//! The Secrets and the client ConfigMap that hold certificates.
 
 use k8s_openapi::{
     ByteString,
@@ -12,7 +12,8 @@ use crate::controller::{
     validate::ValidatedCluster,
 };
 
-/// A Secret as it is to be, in the place of the version that the decision was made upon, if there was one.
+/// Builds a Secret. If `before` is given, the Secret carries its UID and resource version, so that the write
+/// replaces only that observed version.
 pub fn secret(cluster: &ValidatedCluster, write: &Write, before: Option<&Stored>) -> Secret {
     let mut metadata = meta::owned(cluster, write.name.clone());
     metadata.uid = before.map(|before| before.uid.clone());
@@ -34,7 +35,8 @@ pub fn secret(cluster: &ValidatedCluster, write: &Write, before: Option<&Stored>
     }
 }
 
-/// What a client's pod mounts beside its token: whom to trust, and where the nodes are.
+/// Builds the ConfigMap that client pods mount next to their token. It contains the trust bundle and the
+/// cluster's endpoint.
 pub fn client_config_map(cluster: &ValidatedCluster, trusted: &str) -> ConfigMap {
     let endpoint = format!(
         "https://{}.{}.svc:7700",

@@ -1,11 +1,11 @@
-//! The pods' identity.
+//! The ServiceAccount of the node pods.
 
 use k8s_openapi::api::core::v1::ServiceAccount;
 
 use super::meta;
 use crate::controller::{names, validate::ValidatedCluster};
 
-/// An account without rights; no pod gets a token, for nodes never speak to the API server.
+/// Builds a ServiceAccount without permissions. No token is mounted, because nodes never call the API server.
 pub(super) fn service_account(cluster: &ValidatedCluster) -> ServiceAccount {
     ServiceAccount {
         metadata: meta::owned(cluster, names::service_account(&cluster.name)),

@@ -1,4 +1,4 @@
-//! The two Services.
+//! The headless Service of the nodes, and the Service for clients.
 
 use k8s_openapi::{
     api::core::v1::{Service, ServicePort, ServiceSpec},
@@ -8,19 +8,20 @@ use k8s_openapi::{
 use super::meta;
 use crate::controller::{backup::restore, names, validate::ValidatedCluster};
 
-/// IPv4 and IPv6 where Kubernetes has both, else the one that it has.
-/// <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
+/// Returns the IP family policy. If `both` is true, the Service is dual-stack where Kubernetes supports it,
+/// and single-stack otherwise. <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
 fn families(both: bool) -> Option<String> {
     both.then(|| "PreferDualStack".into())
 }
 
-/// Meshes believe it, and would not pass TLS through.
-/// <https://github.com/kubernetes-sigs/metrics-server/pull/1540>
+/// Returns the `appProtocol` of the gRPC ports. It is unset with TLS, because service meshes trust the
+/// declared h2c and would not pass TLS through. <https://github.com/kubernetes-sigs/metrics-server/pull/1540>
 fn grpc(cluster: &ValidatedCluster) -> Option<&'static str> {
     cluster.way.is_none().then_some("kubernetes.io/h2c")
 }
 
-/// Gives every pod a DNS name, ready or not: peers must find a node before it is ready, or none ever would be.
+/// Builds the headless Service. It publishes unready pods too, because nodes must discover each other before
+/// any of them can become ready.
 pub(super) fn nodes(cluster: &ValidatedCluster, both_families: bool) -> Service {
     Service {
         metadata: meta::owned(cluster, names::nodes_service(&cluster.name)),
@@ -31,7 +32,7 @@ pub(super) fn nodes(cluster: &ValidatedCluster, both_families: bool) -> Service 
             selector: Some(names::selector(&cluster.name)),
             ports: Some(vec![
                 port("client", 7700, grpc(cluster)),
-                // Nodes speak gRPC there, and more than that.
+                // No `appProtocol`: the peer port carries another protocol besides gRPC.
                 port("peer", 7701, None),
                 port("admin", 7702, grpc(cluster)),
                 port("http", 9700, Some("http")),
@@ -42,12 +43,12 @@ pub(super) fn nodes(cluster: &ValidatedCluster, both_families: bool) -> Service 
     }
 }
 
-/// One address for clients, of ready pods only.
+/// Builds the client Service, which routes only to ready pods.
 pub(super) fn client(cluster: &ValidatedCluster, both_families: bool) -> Service {
     let wanted = &cluster.spec.service;
     let mut selector = names::selector(&cluster.name);
     if cluster.restore == Some(restore::State::Pending) {
-        // No pod has it: clients get in once the backup is there.
+        // No pod has this label, so the Service has no endpoints until the restore finishes.
         selector.insert(names::RESTORE.into(), restore::DONE.into());
     }
     let mut metadata = meta::owned(cluster, names::client_service(&cluster.name));

@@ -1,4 +1,4 @@
-//! The pods of one zone.
+//! The StatefulSet of one zone.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +33,11 @@ use crate::{
     crd::{self, HostAntiAffinity, ImagePullPolicy, ResourceAmounts},
 };
 
-/// The StatefulSet of a zone. `Parallel`, for nodes start in any order; `OnDelete`, for the operator restarts
-/// them one at a time over all zones. And why what the user adds to its pods was left out, if it was.
+/// Builds the StatefulSet of a zone. Also returns the reason if the user's `podTemplate` was rejected and
+/// left out.
+///
+/// Pod management is `Parallel`, because nodes can start in any order. The update strategy is `OnDelete`,
+/// because the operator restarts pods one at a time across all zones.
 pub(super) fn stateful_set(
     cluster: &ValidatedCluster,
     zone: &ValidatedZone,
@@ -56,7 +59,7 @@ pub(super) fn stateful_set(
     );
     let (mut template, fault) = template(cluster, zone, config, &selector)?;
     if let Some(pod) = template.spec.as_mut().filter(|_| zone.gated) {
-        // Not in the hash: pods that run need no gate.
+        // The gate is added after hashing, because running pods need no gate and must not restart for it.
         pod.scheduling_gates = Some(vec![PodSchedulingGate {
             name: names::REPAIR.into(),
         }]);
@@ -72,7 +75,8 @@ pub(super) fn stateful_set(
                 type_: Some("OnDelete".into()),
                 rolling_update: None,
             }),
-            // Kubernetes deletes no volume: storage.whenDeleted is a matter of the claims' owners.
+            // Kubernetes must never delete the PVCs. storage.whenDeleted is implemented with owner references
+            // on them.
             persistent_volume_claim_retention_policy: Some(retain),
             revision_history_limit: Some(3),
             selector: LabelSelector {
@@ -127,8 +131,8 @@ fn claim(cluster: &ValidatedCluster, zone: &ValidatedZone) -> PersistentVolumeCl
     }
 }
 
-/// The template by the recipe that made the present one, if the spec still asks for the same: then nobody
-/// restarts because the operator is newer. Else by the newest.
+/// Builds the pod template with the recipe of the existing template if that yields the same hash, so that an
+/// operator upgrade restarts no pods. Otherwise uses the newest recipe.
 fn template(
     cluster: &ValidatedCluster,
     zone: &ValidatedZone,
@@ -197,7 +201,7 @@ fn template_by(
     Ok((template, fault))
 }
 
-/// What pods have to restart for, if it changes.
+/// Hashes the parts of the template whose change requires a pod restart.
 fn hash(template: &PodTemplateSpec, recipe: Recipe) -> Result<String, BuildError> {
     let mut template = template.clone();
     if recipe >= Recipe::Second {
@@ -231,7 +235,7 @@ fn pod(cluster: &ValidatedCluster, zone: &ValidatedZone, recipe: Recipe) -> PodS
     if mounts(cluster) {
         let secret = SecretVolumeSource {
             secret_name: Some(names::nodes_secret(&cluster.name)),
-            // Readable by any user that the pod runs as. Only the node's container has it.
+            // Readable by whichever user the pod runs as. Only the node's container mounts it.
             default_mode: Some(0o444),
             ..SecretVolumeSource::default()
         };
@@ -244,7 +248,7 @@ fn pod(cluster: &ValidatedCluster, zone: &ValidatedZone, recipe: Recipe) -> PodS
     PodSpec {
         service_account_name: Some(names::service_account(&cluster.name)),
         automount_service_account_token: Some(false),
-        // Services named `dynamo` would set variables that the node takes for its configuration.
+        // A Service named `dynamo` would inject environment variables that the node reads as configuration.
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(pause + TERMINATION_GRACE_S),
         node_selector: Some(zone.node_selector.clone()).filter(|selector| !selector.is_empty()),
@@ -260,12 +264,12 @@ fn pod(cluster: &ValidatedCluster, zone: &ValidatedZone, recipe: Recipe) -> PodS
     }
 }
 
-/// Its pods get the folder of certificates.
+/// Returns true if the cluster's pods mount the certificate directory.
 fn mounts(cluster: &ValidatedCluster) -> bool {
     cluster.way.as_ref().is_some_and(|way| way.mount)
 }
 
-/// CPU and memory of a node.
+/// Returns the CPU and memory requests and limits of the node's container.
 fn resources(cluster: &ValidatedCluster) -> ResourceRequirements {
     ResourceRequirements {
         requests: amounts(&cluster.spec.resources.requests),
@@ -332,8 +336,9 @@ fn container(cluster: &ValidatedCluster, pause: i64) -> Container {
             port("admin", 7702),
             port("http", 9700),
         ]),
-        // Five minutes to open the store before liveness counts; ready within two seconds of being so; restarted after
-        // a minute of silence, never because of peers.
+        // A node has five minutes to open its store before the liveness probe starts. Readiness is detected
+        // within two seconds. A node is restarted after a minute without a response, never because of its
+        // peers.
         startup_probe: Some(probe("/livez", 1, 300)),
         liveness_probe: Some(probe("/livez", 10, 6)),
         readiness_probe: Some(probe("/readyz", 2, 2)),

@@ -1,5 +1,5 @@
-//! Pure: what `spec.security` asks for. Protection ends by words alone: a field that is left out, as by an old
-//! manifest, stays as it was.
+//! Computes the effective security settings. No I/O. Security is only ever disabled explicitly: a field that
+//! `spec.security` omits, for example in an old manifest, keeps its previous value.
 
 use dynamo_tls::nodes::TlsStep;
 
@@ -9,16 +9,17 @@ use crate::{
     crd::{DynamoCluster, Security, Tls, defaults},
 };
 
-/// What a cluster is to have.
+/// The effective security settings of a cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Asked {
-    /// With TLS and grants, whether they come from the spec or not.
+    /// The settings, with `tls` and `grants` always set: from the spec, the previous settings or the
+    /// defaults.
     pub security: Security,
-    /// Fields that the spec leaves out, and that still protect the cluster.
+    /// Fields that the spec omits and whose previous, more secure values remain in effect.
     pub left_out: Vec<&'static str>,
 }
 
-/// What a cluster is to have; `None` if nobody ever asked for anything.
+/// Returns the effective security settings, or `None` if security was never configured.
 pub fn asked(cluster: &DynamoCluster, vault: Option<&Vault>) -> Option<Asked> {
     let (said, before) = (cluster.spec.security.as_ref(), before(cluster, vault));
     let mut security = said.or(before.as_ref())?.clone();
@@ -39,7 +40,8 @@ pub fn asked(cluster: &DynamoCluster, vault: Option<&Vault>) -> Option<Asked> {
     Some(Asked { security, left_out })
 }
 
-/// What the cluster had until now, by its status; else by what an earlier operator has written for the nodes.
+/// Returns the previous settings from the status, or else from the nodes' Secret that an earlier operator
+/// release wrote.
 fn before(cluster: &DynamoCluster, vault: Option<&Vault>) -> Option<Security> {
     let status = cluster
         .status
@@ -50,7 +52,8 @@ fn before(cluster: &DynamoCluster, vault: Option<&Vault>) -> Option<Security> {
         let name = names::backup_account(&cluster.metadata.name.clone()?);
         let policy = vault?.policy(cluster.metadata.name.as_ref()?)?;
         let tls = match policy.step {
-            // An earlier operator that takes a cluster back to plaintext comes by here last.
+            // `accept` is the last step when an earlier operator release migrates a cluster back to
+            // plaintext.
             TlsStep::Accept => Tls::Disabled,
             TlsStep::Dial | TlsStep::Guard => Tls::Optional,
             TlsStep::Require => Tls::Required,

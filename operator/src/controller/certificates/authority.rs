@@ -1,5 +1,5 @@
-//! How one CA gives way to the next: everybody trusts both, then the new one signs, then the old one is
-//! forgotten. Clients have `ca.overlap` for each.
+//! Certificate authority (CA) rotation in three phases: both CAs are trusted, then the new CA starts signing,
+//! then the old CA is no longer trusted. Clients have `ca.overlap` to adapt between phases.
 
 use std::collections::BTreeMap;
 
@@ -7,52 +7,52 @@ use dynamo_tls::files::Files;
 
 use super::Pair;
 
-/// A CA and what it gives way to, or took the place of. It stands in a Secret of its own.
+/// A CA with its successor or predecessor during a rotation. Each `Authority` is stored in its own Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authority {
-    /// The CA that signs now. Its key may be lost, and it may not be there yet.
+    /// The CA that signs now. Its key may be lost, or it may not exist yet.
     pub current: Signer,
     /// The CA that will sign next.
     pub next: Option<Signer>,
-    /// Roots of the CAs that signed before.
+    /// Root certificates of the previous CAs that are still trusted.
     pub old: String,
-    /// Since when it stands as it does, in seconds since 1970.
+    /// Start of the current rotation phase, in Unix seconds.
     pub since_s: i64,
-    /// `ca.generation` that the newest of them was made for.
+    /// The `ca.generation` that the newest CA was created for.
     pub generation: i32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Signer {
-    /// Its certificate and key.
+    /// The CA's certificate and key.
     pub pair: Pair,
-    /// What others have to trust.
+    /// The root certificate that verifiers must trust.
     pub root: String,
 }
 
-/// What has become of a CA.
+/// A phase transition of a CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// There is another one, which everybody is to trust from now on.
+    /// A new CA was added to the trust bundle.
     Begun,
-    /// The new one signs.
+    /// The new CA started signing.
     Signs,
-    /// The old one is forgotten.
+    /// The old CA was removed from the trust bundle.
     Completed,
 }
 
-/// Annotation of the Secret: since when its CAs stand as they do.
+/// Secret annotation with the start of the current rotation phase.
 const SINCE: &str = "dynamo.rs/since";
-/// Annotation of the Secret: `ca.generation` that its newest CA was made for.
+/// Secret annotation with the `ca.generation` that the newest CA was created for.
 const GENERATION: &str = "dynamo.rs/generation";
 
-/// Files of the Secret: first those that cert-manager writes, too.
+/// File names in the Secret. The current CA uses the same names as cert-manager.
 const CURRENT: [&str; 3] = ["tls.crt", "tls.key", "ca.crt"];
 const NEXT: [&str; 3] = ["next.crt", "next.key", "next-ca.crt"];
 const OLD: &str = "old-ca.crt";
 
 impl Signer {
-    /// One that signs its own certificate.
+    /// Wraps a self-signed CA, which is its own root.
     pub fn root(pair: Pair) -> Self {
         Self {
             root: pair.certificate.clone(),
@@ -60,7 +60,7 @@ impl Signer {
         }
     }
 
-    /// As cert-manager writes it, and this module.
+    /// Reads a CA in the Secret layout of cert-manager, which this module also uses.
     /// <https://cert-manager.io/docs/configuration/ca/>
     pub fn read(files: &Files) -> Self {
         Self::read_as(files, CURRENT)
@@ -89,14 +89,14 @@ impl Signer {
     }
 }
 
-/// A file; empty if it is not there or no text.
+/// Returns a file's contents, or an empty string if it is missing or not UTF-8.
 pub fn text(files: &Files, name: &str) -> String {
     let bytes = files.get(name).cloned().unwrap_or_default();
     String::from_utf8(bytes).unwrap_or_default()
 }
 
 impl Authority {
-    /// The first one: nobody knows another.
+    /// Creates an authority with a single CA and no rotation in progress.
     pub fn first(signer: Signer, generation: i32, now_s: i64) -> Self {
         Self {
             current: signer,
@@ -139,12 +139,12 @@ impl Authority {
         )
     }
 
-    /// All that others have to trust, as PEM.
+    /// Returns the PEM trust bundle: the roots of the current, next and old CAs.
     pub fn trusted(&self) -> String {
         let next = self.next.as_ref().map_or("", |next| next.root.as_str());
         let mut trusted = String::new();
         for root in [&self.current.root, next, &self.old] {
-            // A CA that was renewed with the same root.
+            // Skip duplicates: a renewed CA can have the same root.
             if !trusted.contains(root) {
                 trusted.push_str(root);
                 if !root.ends_with('\n') {
@@ -155,14 +155,16 @@ impl Authority {
         trusted
     }
 
-    /// The CA that can sign now. While the key of the present one is lost, nobody can.
+    /// Returns the CA that signs now, or `None` while the current CA's key is lost.
     pub fn signer(&self) -> Option<&Pair> {
         Some(&self.current.pair).filter(|pair| !pair.key.is_empty())
     }
 
-    /// Takes the next turn, if it is due. `spread`: all that are to trust `trusted` do, and show what
-    /// `signer` has signed. `waits_s`: how long the next one waits before it signs, and the old one before it
-    /// is forgotten. `another`: the CA that is to replace the present one, if any.
+    /// Advances the rotation by one phase if that is due.
+    ///
+    /// - `spread`: all peers have loaded the `trusted` bundle and present certificates signed by `signer`.
+    /// - `waits_s`: the delay before the next CA starts signing, and the delay before the old CA is dropped.
+    /// - `another`: returns the CA that should replace the current one, if any.
     pub fn turn<E>(
         &mut self,
         spread: bool,

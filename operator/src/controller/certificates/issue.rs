@@ -1,4 +1,4 @@
-//! Makes keys and certificates: all that is left to chance.
+//! Generates keys and certificates. This is the only source of randomness in certificate management.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,15 +12,15 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{DAY_S, Facts, LASTS_S, Pair, first};
 
-/// How long a CA lasts.
+/// Validity period of a CA.
 const CA_LASTS_S: i64 = 10 * LASTS_S;
-/// Clocks of nodes and clients may be behind by this much.
+/// Certificates are backdated by this much, to tolerate nodes and clients whose clocks are behind.
 const CLOCKS_DIFFER_S: i64 = 3600;
 
-/// Why there is no certificate.
+/// A failure to issue a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// Of the library.
+    /// An error from `rcgen`.
     #[error("cannot make a certificate: {0}")]
     Rcgen(#[from] rcgen::Error),
     /// The CA cannot sign.
@@ -28,16 +28,16 @@ pub enum IssueError {
     Ca(String),
 }
 
-/// What a certificate is for.
+/// The subject and key usage of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Purpose {
-    /// The name of its owner, up to 64 characters.
+    /// The subject's common name, up to 64 characters.
     pub common_name: String,
-    /// DNS names and addresses that it is valid for.
+    /// DNS names and IP addresses that the certificate is valid for.
     pub names: BTreeSet<String>,
-    /// It is shown to those who connect.
+    /// Whether the certificate is valid for server authentication.
     pub server: bool,
-    /// It is shown to those who are connected to.
+    /// Whether the certificate is valid for client authentication.
     pub client: bool,
 }
 
@@ -54,7 +54,8 @@ fn params(common_name: &str, now_s: i64, until_s: i64) -> Result<CertificatePara
     Ok(params)
 }
 
-/// Another CA. Its name is its own, too: a verifier that has to choose among several does so by their names.
+/// Generates a self-signed CA. Its subject name is made unique, because verifiers choose among several CAs by
+/// name.
 pub fn authority(name: &str, now_s: i64) -> Result<Pair, IssueError> {
     let key = KeyPair::generate()?;
     let name = format!("{name} {}", uuid::Uuid::new_v4().simple());
@@ -67,7 +68,7 @@ pub fn authority(name: &str, now_s: i64) -> Result<Pair, IssueError> {
     })
 }
 
-/// A certificate for a year, or for as long as its CA lasts, with a key of its own.
+/// Issues a certificate with a new key. It is valid for a year, or until the CA expires if that is sooner.
 pub fn certificate(purpose: &Purpose, signer: &Pair, now_s: i64) -> Result<Pair, IssueError> {
     let authority =
         Facts::of(&signer.certificate).ok_or_else(|| IssueError::Ca("it has no certificate".into()))?;
@@ -102,8 +103,8 @@ pub fn certificate(purpose: &Purpose, signer: &Pair, now_s: i64) -> Result<Pair,
     })
 }
 
-/// The key of a CA in any of the usual forms. With ring, rcgen itself reads PKCS #8 alone, and cert-manager
-/// writes others, unless told otherwise.
+/// A CA key in any common encoding. With the ring backend, rcgen reads only PKCS #8, but cert-manager uses
+/// other encodings by default.
 /// <https://cert-manager.io/docs/reference/api-docs/#cert-manager.io/v1.PrivateKeyEncoding>
 struct AnyKey {
     signer: Arc<dyn Signer>,

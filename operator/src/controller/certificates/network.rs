@@ -1,13 +1,13 @@
-//! Pure: whether the NetworkPolicy can go that earlier operators wrote. It kept others out of the port of nodes while
-//! that took plaintext, and opened all other ports to everybody.
+//! Helps decide whether the NetworkPolicy created by earlier operator releases can be deleted. No I/O. That
+//! policy restricted the peer port while it accepted plaintext, and opened all other ports to everyone.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::core::{Selector, SelectorExt as _};
 
-/// Whether one of these policies, of one namespace, limits who reaches pods with these labels. If none does, everybody
-/// reaches them.
+/// Returns true if any of a namespace's `policies` restricts ingress to pods with these labels. If none does,
+/// all ingress is allowed.
 /// <https://kubernetes.io/docs/concepts/services-networking/network-policies/#the-two-sorts-of-pod-isolation>
 pub fn limits(policies: &[NetworkPolicy], labels: &BTreeMap<String, String>) -> bool {
     let mut specs = policies.iter().filter_map(|policy| policy.spec.as_ref());

@@ -1,4 +1,4 @@
-//! What clients see instead of the nodes' certificate, if the user brings something.
+//! The client-facing server certificate, if the user provides a certificate or a CA.
 
 use dynamo_tls::nodes::{PUBLIC_CERTIFICATE, PUBLIC_KEY};
 
@@ -11,8 +11,8 @@ use super::{
 use crate::{controller::names, crd::Security};
 
 impl Work<'_> {
-    /// What clients see instead of the nodes' certificate: the user's own one, or one that the user's CA
-    /// signs. And what they have to trust for it.
+    /// Returns the certificate that clients see instead of the node certificate, and the roots that they must
+    /// trust for it. It is either the user's own certificate or one signed by the user's CA.
     pub(super) fn public(&mut self) -> Result<Signer, IssueError> {
         let Security {
             public_certificate,
@@ -61,7 +61,7 @@ impl Work<'_> {
             });
         }
         if given.root == given.pair.certificate {
-            // Without a CA beside it, it is signed by one that everybody knows.
+            // Without a `ca.crt`, assume that a publicly trusted CA signed the certificate.
             return Signer {
                 root: String::new(),
                 ..given
@@ -77,7 +77,7 @@ impl Work<'_> {
             (Some(stored), _) => Authority::read(&stored.files, &stored.annotations),
             (None, None) => return Ok(Signer::default()),
             (None, Some(given)) if folder.is_empty() => Authority::first(given.clone(), 0, self.now_s),
-            // There are clients who have not been told yet whom to trust.
+            // Existing clients do not trust this CA yet, so introduce it through a rotation.
             (None, Some(_)) => Authority::first(Signer::default(), 0, self.now_s),
         };
         let overlap_s = self.security.ca.overlap_s().unwrap_or(7 * DAY_S);

@@ -1,4 +1,4 @@
-//! From what there is to the Secrets that are to be written, in the order in which they need each other.
+//! Computes the Secrets to write from the existing ones, in dependency order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,21 +26,22 @@ use crate::{
     crd::{Grant, Security},
 };
 
-/// A CA is replaced when it has this long left: its certificates last as long.
+/// A CA is rotated when it has this much validity left, which equals the validity period of the certificates
+/// that it signs.
 const CA_ENDS_SOON_S: i64 = 365 * DAY_S;
 
-/// A Secret.
+/// A Secret as read from the API server.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Which one of its name.
+    /// The Secret's UID.
     pub uid: String,
     pub resource_version: String,
     pub annotations: BTreeMap<String, String>,
-    /// What it holds.
+    /// The Secret's data.
     pub files: Files,
 }
 
-/// No key gets into a log.
+/// Omits the file contents so that private keys are never logged.
 impl fmt::Debug for Stored {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let files: Vec<&String> = self.files.keys().collect();
@@ -51,24 +52,26 @@ impl fmt::Debug for Stored {
     }
 }
 
-/// What there is.
+/// The observed Secrets and other security state of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Vault {
-    /// Secrets that the operator made for this very DynamoCluster, by name.
+    /// Secrets that the operator created for this DynamoCluster, by name.
     pub own: BTreeMap<String, Stored>,
-    /// Those that it made for another one of this name: one that is gone, or that this one is a copy of.
+    /// Secrets that the operator created for another DynamoCluster of the same name, which was deleted or
+    /// from which this one was copied.
     pub foreign: BTreeMap<String, Stored>,
-    /// The user's Secrets that the spec names, as far as they are there.
+    /// The user's Secrets that the spec references, if they exist.
     pub given: BTreeMap<String, Stored>,
-    /// What the API server says about tokens, if it does.
+    /// The API server's token issuer and signing keys, if available.
     pub tokens: Option<Tokens>,
-    /// The NetworkPolicy of an earlier operator is there. False: without it, the users' own policies would close what
-    /// it opens, perhaps to clients or to the operator.
+    /// `Some` if the NetworkPolicy of an earlier operator release exists. `Some(false)` means that it must
+    /// stay: without it, the user's own policies would block ports that it opens, possibly for clients or the
+    /// operator.
     pub earlier_policy: Option<bool>,
 }
 
 impl Vault {
-    /// What is written for the nodes of this cluster.
+    /// Returns the revision and TLS step of the nodes' Secret.
     pub fn written(&self, cluster: &str) -> Option<Written> {
         let stored = self.own.get(&names::nodes_secret(cluster))?;
         let before = stored.annotations.get(names::STEP_BEFORE);
@@ -79,45 +82,45 @@ impl Vault {
         })
     }
 
-    /// What that says of who may do what.
+    /// Returns the security policy, including the grants, from the nodes' Secret.
     pub fn policy(&self, cluster: &str) -> Option<Policy> {
         nodes::policy(&self.own.get(&names::nodes_secret(cluster))?.files).ok()
     }
 }
 
-/// What is to be written, and what became of it.
+/// The Secret changes that a cluster needs, and the resulting security state.
 #[derive(Clone, Debug, Default)]
 pub struct Renewal {
-    /// The Secrets that are not as they should be, by name.
+    /// The Secrets to create or update, in dependency order.
     pub writes: Vec<Write>,
-    /// Own Secrets that nobody needs any more.
+    /// Operator-owned Secrets that are no longer needed.
     pub obsolete: Vec<String>,
-    /// What clients have to trust, as PEM.
+    /// The PEM trust bundle for clients.
     pub trusted: String,
-    /// The certificates, by Secret and file.
+    /// The certificates, keyed by Secret and file name.
     pub ends: BTreeMap<String, Facts>,
-    /// What the user gave and cannot be used: why, for people.
+    /// A user-facing message if a user-provided Secret is unusable.
     pub rejected: Option<String>,
-    /// What the nodes are told.
+    /// The security policy for the nodes.
     pub policy: Option<Policy>,
-    /// Nobody goes by earlier grants any more.
+    /// True once no node uses outdated grants.
     pub grants_hold: bool,
-    /// The NetworkPolicy of an earlier operator protects nothing any more.
+    /// True if the NetworkPolicy of an earlier operator release is no longer needed.
     pub policy_obsolete: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
     pub name: String,
-    /// What it is to hold.
+    /// The desired data.
     pub files: Files,
     /// The operator's annotations.
     pub annotations: BTreeMap<String, String>,
-    /// What to tell when it is written: a word for programs, and a sentence for people.
+    /// Events to emit after the write, as reason and message.
     pub news: Vec<(&'static str, String)>,
 }
 
-/// Works out what a cluster needs now; `None` if it has nothing to do with TLS.
+/// Computes the Secret changes that a cluster needs now. Returns `None` if the cluster does not use TLS.
 pub fn of(cluster: &ValidatedCluster, observed: &Observed) -> Option<Result<Renewal, IssueError>> {
     let (way, vault) = (
         cluster.way.as_ref().filter(|_| cluster.founded)?,
@@ -125,7 +128,7 @@ pub fn of(cluster: &ValidatedCluster, observed: &Observed) -> Option<Result<Rene
     );
     let mut security = cluster.spec.security.clone().unwrap_or_default();
     if cluster.spec.paused {
-        // Only time passes for it. What the spec asks for comes later.
+        // A paused cluster only gets time-based renewals. Keep its current grants and defer spec changes.
         let grants = vault.policy(&cluster.name).map(|policy| policy.grants);
         security.grants = Some(grants.unwrap_or_default().into_iter().map(granted).collect());
     }
@@ -136,7 +139,7 @@ pub fn of(cluster: &ValidatedCluster, observed: &Observed) -> Option<Result<Rene
     }))
 }
 
-/// Every node that runs refuses other nodes without TLS.
+/// Returns true if there are pods and all of their nodes reject plaintext from other nodes.
 fn all_guard(observed: &Observed) -> bool {
     let guards = |member: &String| {
         let report = observed
@@ -149,10 +152,10 @@ fn all_guard(observed: &Observed) -> bool {
     !observed.pods.is_empty() && observed.pods.keys().all(guards)
 }
 
-/// Works out what a cluster with TLS needs now.
+/// Computes the Secret changes that a cluster with TLS needs at time `now_s`.
 ///
 /// # Errors
-/// If a certificate cannot be made.
+/// Fails if a certificate cannot be issued.
 pub fn renew(
     cluster: &ValidatedCluster,
     security: &Security,
@@ -187,8 +190,8 @@ pub fn renew(
     Ok(work.renewal)
 }
 
-/// Every name that nodes are known by: those of their own Service, one by one and all together, and of the
-/// clients' Service; and this machine, for `kubectl port-forward`.
+/// Returns the subject alternative names of the node certificate: the headless Service and its per-pod names,
+/// the client Service, and localhost for `kubectl port-forward`.
 fn node_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
     let mut names: BTreeSet<String> = client_names(cluster);
     let service = format!(
@@ -204,7 +207,7 @@ fn node_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
     names
 }
 
-/// The clients' Service, as pods of this and of other namespaces call it.
+/// Returns the DNS names of the client Service, as seen from the same and from other namespaces.
 /// <https://kubernetes.io/docs/concepts/services-networking/dns-pod-service/#namespaces-of-services>
 pub(super) fn client_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
     let (service, namespace) = (names::client_service(&cluster.name), &cluster.namespace);
@@ -212,7 +215,7 @@ pub(super) fn client_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
     within.into_iter().chain([service]).collect()
 }
 
-/// A renewal as it is worked out.
+/// The working state for computing a [`Renewal`].
 pub(super) struct Work<'a> {
     pub(super) cluster: &'a ValidatedCluster,
     pub(super) security: &'a Security,
@@ -220,7 +223,7 @@ pub(super) struct Work<'a> {
     pub(super) vault: &'a Vault,
     pub(super) now_s: i64,
     pub(super) renewal: Renewal,
-    /// Names of Secrets that are needed.
+    /// Names of the Secrets that are still needed.
     kept: BTreeSet<String>,
 }
 
@@ -233,7 +236,7 @@ impl Work<'_> {
             .unwrap_or_default()
     }
 
-    /// The Secret is to be like this.
+    /// Declares the desired state of a Secret, and queues a write if the stored Secret differs.
     pub(super) fn put(&mut self, mut write: Write) {
         write
             .annotations
@@ -254,15 +257,16 @@ impl Work<'_> {
         }
     }
 
-    /// One of the operator's own CAs. `file` is where nodes read whom to trust for it.
+    /// Loads or creates one of the operator's CAs, and advances its rotation. `file` is that CA's trust
+    /// bundle in the nodes' Secret.
     fn authority(&mut self, name: String, file: &'static str) -> Result<Authority, IssueError> {
         let (generation, now_s) = (self.security.ca.generation, self.now_s);
         let made = || issue::authority(&name, now_s).map(Signer::root);
         let folder = self.files(&names::nodes_secret(&self.cluster.name));
         let mut authority = match self.vault.own.get(&name) {
             Some(stored) => Authority::read(&stored.files, &stored.annotations),
-            // Whom the members trust is still known: the next CA takes the place of the lost one as of any
-            // other.
+            // If the CA's Secret was lost but its certificate is still in the members' trust bundle, replace
+            // it through a normal rotation.
             None => match self.known(&folder, file) {
                 known if known.is_empty() => Authority::first(made()?, generation, now_s),
                 known => {
@@ -279,7 +283,8 @@ impl Work<'_> {
             && text(&folder, file) == authority.trusted()
             && (authority.old.is_empty() || shown);
         let overlap_s = self.security.ca.overlap_s().unwrap_or(7 * DAY_S);
-        // Clients' certificates are checked by nodes alone, which say whom they trust.
+        // No wait is needed before a new client CA signs: only nodes verify client certificates, and they
+        // report which trust bundle they have loaded.
         let learn_s = if file == CLIENTS_CA { 0 } else { overlap_s };
         let turn = authority.turn(spread, [learn_s, overlap_s], now_s, |present| {
             let ends_s = Facts::of(&present.current.pair.certificate).map_or(0, |facts| facts.not_after_s);
@@ -312,7 +317,7 @@ impl Work<'_> {
         Ok(authority)
     }
 
-    /// Whom the members trust, though the CA's own Secret is gone.
+    /// Recovers the members' trust bundle from other Secrets after the CA's own Secret was lost.
     fn known(&self, folder: &Files, file: &str) -> String {
         match text(folder, file) {
             known if known.is_empty() && file == PEERS_CA => {
@@ -322,7 +327,8 @@ impl Work<'_> {
         }
     }
 
-    /// This certificate if it is still good, else another one; true if it is another one.
+    /// Returns `present` if it is still usable, otherwise a newly issued certificate. The flag is true if the
+    /// certificate is new.
     pub(super) fn kept_or_new(
         &self,
         present: Pair,
@@ -341,7 +347,7 @@ impl Work<'_> {
                 signer
             }
             (Some(signer), None) => signer,
-            // The key of the CA is lost. What it signed is good until the next one signs.
+            // The CA's key is lost. Keep the unexpired certificate until the next CA starts signing.
             (None, Some(facts)) if facts.not_after_s > self.now_s => return Ok((present, false)),
             (None, _) => authority
                 .next
@@ -351,7 +357,7 @@ impl Work<'_> {
         Ok((issue::certificate(purpose, signer, self.now_s)?, true))
     }
 
-    /// All that nodes need.
+    /// Computes the nodes' Secret: certificates, trust bundles and the security policy.
     fn nodes(&mut self, peers: &Authority, clients: &Authority, public: &Pair) -> Result<(), IssueError> {
         let name = names::nodes_secret(&self.cluster.name);
         let folder = self.files(&name);
@@ -370,8 +376,8 @@ impl Work<'_> {
             key: text(&folder, KEY),
         };
         let (mut pair, renewed) = self.kept_or_new(present, &purpose, peers)?;
-        // Every step has a revision of its own: a node that says that it knows that one has taken this step,
-        // and has not only been at it earlier. The same holds for grants.
+        // Give every change of step or grants a unique revision. A node that reports this revision has then
+        // applied this change, not an identical earlier state.
         if (moves || changed) && !renewed {
             pair.certificate = marked(&pair.certificate);
         }
@@ -419,10 +425,10 @@ impl Work<'_> {
         }
         let stored = self.vault.own.get(&name);
         let marked = stored.and_then(|stored| stored.annotations.get(names::GRANTS_CHANGED));
-        // An earlier operator has left no mark, and may have changed them a moment ago.
+        // Earlier operator releases did not set this annotation, and may have just changed the grants.
         let pending = changed || marked.is_none_or(|mark| mark == "true") && !self.way.spread;
         self.renewal.grants_hold = !pending;
-        // An annotation that is left out stays as it is.
+        // Write empty values to clear these annotations, because an omitted annotation keeps its value.
         let annotations = [
             (names::STEP_BEFORE, self.way.before.map_or("", TlsStep::name)),
             (names::GRANTS_CHANGED, if pending { "true" } else { "" }),
@@ -439,7 +445,7 @@ impl Work<'_> {
     }
 
     fn operator(&mut self, peers: &Authority) -> Result<(), IssueError> {
-        // Not `localhost`: that is what nodes know each other by.
+        // Not `localhost`, which is the name that identifies a certificate as a node's.
         let common_name = "dynamo-operator".to_owned();
         let purpose = Purpose {
             names: [common_name.clone()].into(),
@@ -470,7 +476,7 @@ impl Work<'_> {
         )
     }
 
-    /// A Secret with a certificate, and with whom its owner has to trust.
+    /// Computes a Secret with a leaf certificate and the trust bundle for its owner.
     fn leaf(
         &mut self,
         name: String,
@@ -501,8 +507,9 @@ impl Work<'_> {
     }
 }
 
-/// The same certificate in a text that was never written before. What stands in front of a certificate is no
-/// part of it. <https://www.rfc-editor.org/rfc/rfc7468#section-2>
+/// Prefixes the PEM certificate with an incremented counter, so that the text is unique while the certificate
+/// is unchanged. Parsers ignore text before the certificate.
+/// <https://www.rfc-editor.org/rfc/rfc7468#section-2>
 fn marked(certificate: &str) -> String {
     let begins = certificate.find("-----BEGIN").unwrap_or(0);
     let (mark, certificate) = certificate.split_at(begins);
@@ -521,7 +528,7 @@ fn grant(grant: &Grant) -> nodes::Grant {
     }
 }
 
-/// As the spec had it.
+/// Converts a grant from the nodes' format back to the spec's.
 pub(super) fn granted(grant: nodes::Grant) -> Grant {
     Grant {
         service_account: grant.service_account,

@@ -1,16 +1,16 @@
-//! Pure: the way from plaintext to TLS and back, one step at a time.
+//! The stepwise migration from plaintext to TLS and back. No I/O.
 //!
 //! ```text
-//!            takes of clients   takes of nodes   speaks to nodes
-//! (plain)    plaintext          plaintext        plaintext         has no folder of certificates
-//! accept     both               both             plaintext
-//! dial       both               both             TLS
-//! guard      both               TLS              TLS               older releases take it for `dial`
-//! require    TLS                TLS              TLS
+//!            from clients   from nodes   to nodes
+//! (plain)    plaintext      plaintext    plaintext   no certificate directory
+//! accept     both           both         plaintext
+//! dial       both           both         TLS
+//! guard      both           TLS          TLS         older releases treat it as `dial`
+//! require    TLS            TLS          TLS
 //! ```
 //!
-//! Neighbours in this table understand each other, others need not. So members may be at two steps that are
-//! neighbours, and never at three.
+//! Only adjacent steps are guaranteed to interoperate. The members may therefore be spread over two adjacent
+//! steps, but never over three.
 
 pub use dynamo_tls::nodes::TlsStep;
 
@@ -19,61 +19,65 @@ use crate::{
     crd::{DynamoCluster, DynamoClusterSpec, Tls},
 };
 
-/// Clients that lost all nodes at once are back after this long.
+/// Seconds that clients may need to reconnect after all nodes were down.
 const AWAY_S: i64 = 60;
 
-/// What is written for the nodes.
+/// The TLS rollout state in the nodes' Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Names the content. No two steps are written with the same one.
+    /// Identifies the Secret's contents. Every step is written with a unique revision.
     pub revision: String,
-    /// The step that all are to take.
+    /// The step that all members should be at.
     pub step: TlsStep,
-    /// The step that members may still be at which have not said that they know this one.
+    /// The previous step, at which members that have not confirmed this revision may still be.
     pub before: Option<TlsStep>,
 }
 
-/// What is known of a member.
+/// The observed TLS state of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Told {
-    /// Its pod has the folder of certificates, and its node knows what that is. `None` while it has no pod.
+    /// True if the pod mounts the certificate directory and its node supports TLS. `None` while the member
+    /// has no pod.
     pub mounted: Option<bool>,
-    /// Revision and step of what it has taken over.
+    /// The revision and step that the member has loaded.
     pub taken: Option<(String, TlsStep)>,
 }
 
-/// Where a cluster is on its way.
+/// The decided state of the TLS migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
-    /// The step that the nodes are to take.
+    /// The step that the nodes should be at.
     pub step: TlsStep,
     /// See [`Written`].
     pub before: Option<TlsStep>,
-    /// New pods get the folder.
+    /// Whether new pods mount the certificate directory.
     pub mount: bool,
-    /// Every member has taken over all that is written, or none runs.
+    /// True if every member has loaded the current Secret, or no member is running.
     pub spread: bool,
 }
 
-/// What there is of a cluster.
+/// The observed TLS state of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Present {
-    /// What is written for the nodes.
+    /// The state in the nodes' Secret.
     pub written: Option<Written>,
-    /// Every member.
+    /// The state of each member.
     pub members: Vec<Told>,
-    /// Of each StatefulSet, whether its new pods get the folder.
+    /// For each StatefulSet, whether its pod template mounts the certificate directory.
     pub templates: Vec<bool>,
-    /// No pod runs, or is being made: whatever members knew, they will read again.
+    /// True if no pod is running or being created, so all members will read the Secret afresh when they
+    /// start.
     pub idle: bool,
-    /// Clients come without TLS, or may not be back yet, and nobody has said that they may be shut out.
+    /// True if plaintext clients are connecting or may not have reconnected yet, and the user has not allowed
+    /// locking them out.
     pub plaintext: bool,
-    /// The step that counts if the Secret is gone and no member says where it is, by the status.
+    /// The step according to the status. It is the fallback if the Secret is lost and no member reports its
+    /// step.
     pub last: Option<TlsStep>,
 }
 
 impl Present {
-    /// As it was observed.
+    /// Derives the TLS state from an observation.
     pub fn of(source: &DynamoCluster, cluster: &ValidatedCluster, observed: &Observed) -> Self {
         let told = |id: String| {
             let report = observed.answers.get(&id).and_then(|answer| answer.as_ref().ok());
@@ -81,7 +85,7 @@ impl Present {
             let taken = own
                 .and_then(|report| report.security.as_ref())
                 .and_then(|security| Some((security.revision.clone(), TlsStep::named(&security.step)?)));
-            // A node that is too old for certificates speaks plaintext, whatever its pod has.
+            // A node that is too old for TLS uses plaintext regardless of its pod's mounts.
             let knows = !observed.too_old.contains(&id);
             Told {
                 mounted: observed.pods.get(&id).map(|pod| pod.mounted && knows),
@@ -91,7 +95,7 @@ impl Present {
         let sets = &observed.stateful_sets;
         let reports = observed.answers.values().flatten();
         let mut reports = reports.filter_map(|report| report.security.as_ref());
-        // Older nodes tell no more than how many connections there are.
+        // Older nodes report only the connection count.
         let come = reports.any(|told| told.plaintext_connections > 0 || !told.plaintext_clients.is_empty());
         let annotations = source.metadata.annotations.as_ref();
         let shut_out = annotations.and_then(|annotations| annotations.get(names::REFUSE_PLAINTEXT));
@@ -101,7 +105,8 @@ impl Present {
         let status = source.status.as_ref();
         let status = status.and_then(|status| status.security.as_ref());
         let last = status.and_then(|status| match TlsStep::named(&status.step)? {
-            // Nobody speaks plaintext to other nodes any more. The status calls both steps `dial`.
+            // The status reports both `dial` and `guard` as `dial`. If no member is pending, no node uses
+            // plaintext with other nodes.
             TlsStep::Dial if status.waits_for.is_empty() => Some(TlsStep::Guard),
             step => Some(step).filter(|step| *step == TlsStep::Require),
         });
@@ -119,7 +124,7 @@ impl Present {
     }
 }
 
-/// Where the spec wants the cluster to be; `None` for plaintext.
+/// Returns the final step that the spec requires, or `None` for plaintext.
 pub fn goal(spec: &DynamoClusterSpec) -> Option<TlsStep> {
     match spec.security.as_ref()?.tls? {
         Tls::Disabled => None,
@@ -128,8 +133,8 @@ pub fn goal(spec: &DynamoClusterSpec) -> Option<TlsStep> {
     }
 }
 
-/// The next step towards `goal`, which is `None` for plaintext. `None` if the cluster has nothing to do with
-/// TLS, or no more.
+/// Returns the next step towards `goal`, which is `None` for plaintext. Returns `None` if the cluster does
+/// not use TLS, or no longer does.
 pub fn next(goal: Option<TlsStep>, present: &Present) -> Option<Way> {
     let Present {
         written,
@@ -164,21 +169,21 @@ pub fn next(goal: Option<TlsStep>, present: &Present) -> Option<Way> {
     let (step, before) = match written {
         None => recovered(members, templates, *last),
         Some(written) => {
-            // Clients without TLS are not shut out.
+            // Do not lock out plaintext clients.
             let waits = *plaintext && target == TlsStep::Require && written.step < target;
             let towards = towards(written.step, if waits { TlsStep::Guard } else { target });
-            // Back to where some still are is always possible. So nobody is stuck half-way whose certificates
-            // or clients turn out not to be ready.
+            // Going back to the step at which some members still are is always safe. A rollout therefore
+            // cannot get stuck halfway if certificates or clients turn out not to be ready.
             let back = towards < written.step && written.before == Some(towards);
             if towards != written.step && (spread || back) {
                 (towards, Some(written.step))
             } else {
-                // Once all have taken the step, nobody is at the one before.
+                // Once all members have confirmed the step, none is at the previous step.
                 (written.step, written.before.filter(|_| !spread))
             }
         }
     };
-    // A node that no longer reads its folder understands only peers that speak plaintext.
+    // A node without the certificate directory can only communicate with peers that use plaintext.
     let all_speak_plaintext = written.as_ref().is_some_and(|written| {
         let mut others = members.iter().filter(|member| member.mounted != Some(false));
         written.step == TlsStep::Accept
@@ -204,10 +209,12 @@ fn towards(step: TlsStep, target: TlsStep) -> TlsStep {
     }
 }
 
-/// The step of a cluster whose Secret is gone, and the one that members may still be at: it follows from what
-/// they say. If nobody does, as without its other Secrets the operator cannot ask: the last one that keeps
-/// others out, so that nobody gets in meanwhile; else `dial`, because a node at that step understands its
-/// neighbours. `accept`, if some are still without certificates.
+/// Reconstructs the current and previous step after the nodes' Secret was lost.
+///
+/// Returns `accept` if some members have no certificates yet. Otherwise returns the highest step that a
+/// member reports. If no member reports one, for example because the operator's own Secrets were lost too,
+/// falls back to `last`, so that plaintext stays locked out, and then to `dial`, which interoperates with
+/// both adjacent steps.
 fn recovered(members: &[Told], templates: &[bool], last: Option<TlsStep>) -> (TlsStep, Option<TlsStep>) {
     if templates.contains(&false) || members.iter().any(|member| member.mounted == Some(false)) {
         return (TlsStep::Accept, None);
@@ -218,6 +225,6 @@ fn recovered(members: &[Told], templates: &[bool], last: Option<TlsStep>) -> (Tl
         .max()
         .or(last)
         .unwrap_or(TlsStep::Dial);
-    // A silent node may be one step further.
+    // An unresponsive node may be one step ahead.
     (step, (step == TlsStep::Accept).then_some(TlsStep::Dial))
 }

@@ -1,4 +1,4 @@
-//! Pure: the keys that the API server signs tokens with.
+//! Tracks the public keys that verify the API server's ServiceAccount tokens. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -6,31 +6,32 @@ use serde_json::{Value, json};
 
 use super::DAY_S;
 
-/// A key that the API server does not name any more counts for this long: others may still be told of it.
+/// Seconds for which a key stays trusted after the API server stops publishing it, because other clients may
+/// still be served that key.
 const DROPPED_AFTER_S: u64 = 3600;
-/// When the time at which the keys were read is written again, though they are the same. Each write is one of
-/// all nodes' folders.
+/// Interval for refreshing the read timestamp when the keys are unchanged. Each refresh rewrites the
+/// certificate directory of every node.
 const NOTED_EVERY_S: u64 = 3600;
 /// The keys are stale if they could not be read for this long.
 pub const STALE_AFTER_S: u64 = 3 * NOTED_EVERY_S;
 const _: () = assert!(STALE_AFTER_S < DAY_S as u64);
 
-/// On a key: since when the API server has not named it. A reader that does not know a member of a key
-/// ignores it. <https://www.rfc-editor.org/rfc/rfc7517#section-4>
+/// Custom JWK member with the time since which the API server has not published the key. Readers ignore
+/// unknown members. <https://www.rfc-editor.org/rfc/rfc7517#section-4>
 const ABSENT: &str = "absentSince";
 
 /// The issuer of tokens, and its keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tokens {
-    /// As tokens name it.
+    /// The issuer, as in the tokens' `iss` claim.
     pub issuer: String,
     /// A JSON Web Key Set.
     pub keys: Value,
-    /// When that was read, in seconds since 1970; 0 for never.
+    /// Time at which the keys were read, in Unix seconds, or 0 if never.
     pub read_s: u64,
 }
 
-/// What kinds of keys these are, if nodes can check none of them (`node/src/security/token.rs`).
+/// Returns a list of the key types if nodes support none of the keys (`node/src/security/token.rs`).
 pub fn unknown(keys: &Value) -> Option<String> {
     let keys = keys["keys"].as_array().filter(|keys| !keys.is_empty())?;
     let mut kinds = BTreeSet::new();
@@ -44,7 +45,8 @@ pub fn unknown(keys: &Value) -> Option<String> {
 }
 
 impl Tokens {
-    /// What nodes are to know, from what they were told before and what the API server says, if it does.
+    /// Merges the keys that the nodes already have (`self`) with the API server's current keys (`said`), if
+    /// those could be read. Returns the keys to distribute.
     #[must_use]
     pub fn with(self, said: Option<&Self>) -> Self {
         let Some(said) = said else { return self };

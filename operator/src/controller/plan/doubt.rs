@@ -1,5 +1,7 @@
-//! What the members themselves say that they cannot get over: above all stores that wait for each other, since each of them may
-//! lack the last copy of a write.
+//! Handles problems that the members report as needing manual intervention.
+//!
+//! The main case is a recovery deadlock: several suspect stores wait for each other, because an acknowledged
+//! write may be missing from all of them.
 
 use super::{MemberView, Planner, Stance, Step, proposers};
 use crate::{
@@ -11,7 +13,8 @@ use crate::{
 };
 
 impl Planner<'_> {
-    /// What only a person can fix, whether the operator may act or not.
+    /// Returns the reason and message of a problem that needs manual intervention, even if the cluster is
+    /// paused.
     pub(super) fn urgent(&self) -> Option<(&'static str, String)> {
         let claims = || {
             self.left_to_people()?;
@@ -21,7 +24,8 @@ impl Planner<'_> {
         Some((reason, shortened(message, 1000)))
     }
 
-    /// What the members say, if they name a command.
+    /// Returns the problem in the members' availability report, if the report includes a command for an
+    /// administrator to run.
     fn told(&self) -> Option<(&'static str, String)> {
         let word = told(self.members).filter(|word| !word.command.is_empty())?;
         if self.cluster.stops || (word.stuck > 0 && self.continues()) {
@@ -38,7 +42,8 @@ impl Planner<'_> {
         } else {
             format!(". Type: {}", word.command)
         };
-        // What the others lack may be on the disk of one that is away. Once the loss is accepted, that disk is given up.
+        // The missing writes may be on the disk of an unreachable member. Accepting the loss abandons that
+        // disk's data.
         let away = self.members.iter();
         let away = away.filter(|member| member.in_ring && member.report.is_none());
         let away: Vec<String> = away.map(MemberView::label).collect();
@@ -48,21 +53,22 @@ impl Planner<'_> {
             let away = named(away.iter().map(String::as_str));
             format!(". First bring back {away}: what the others lack may be there")
         };
-        // The members do not know what people call their cluster.
+        // The nodes do not know the DynamoCluster's namespace and name, so add them to the commands.
         let (namespace, name) = (&self.cluster.namespace, &self.cluster.name);
         let from_anywhere = format!("dynamoctl --cluster {namespace}/{name} ");
         let message = format!("{sentence}{first}{command}").replace("dynamoctl ", &from_anywhere);
         Some((reason, message))
     }
 
-    /// The user puts availability first, and lets the operator act.
+    /// Returns true if the operator may accept data loss in favor of availability: `storage.whenSeveralLost`
+    /// is `Continue`, and the cluster is not paused.
     fn continues(&self) -> bool {
         let spec = &self.cluster.spec;
         spec.storage.when_several_lost == WhenSeveralLost::Continue && !spec.paused
     }
 
-    /// Goes on without what may be lost, once nobody can bring it any more: everybody is there with what it has, and has got
-    /// all that others can give.
+    /// Accepts possible data loss once no member can supply the missing writes: every member of the ring is
+    /// responsive, and has recovered all that its peers can provide.
     pub(super) fn accept_loss(&self) -> Option<(Step, Stance)> {
         let word = told(self.members).filter(|word| word.stuck > 0 && self.continues())?;
         let listed = || self.members.iter().filter(|member| member.in_ring);

@@ -1,4 +1,5 @@
-//! What is waited for in vain: it comes only after a person has changed something.
+//! Detects pending pods that cannot start without manual intervention: a zone that does not exist, an
+//! unusable image or container configuration, or a missing storage class.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +12,24 @@ use crate::controller::{
     validate::ValidatedZone,
 };
 
-/// Seconds that must have passed. What is missing may come in a moment, such as a Secret that is applied after the cluster, and
-/// tools that wait for a cluster give up as soon as it is Stalled.
+/// Grace period, in seconds, before a problem is reported as `Stalled`. The cause may be transient, such as a
+/// Secret that is applied after the cluster, and tools that wait for a cluster fail as soon as it is
+/// `Stalled`.
 pub(super) const PATIENCE_S: i64 = 30;
-/// Why a kubelet cannot create a container, and says that trying again does not help.
+/// Container waiting reasons for which a retry by the kubelet does not help.
 /// <https://github.com/kubernetes/kubernetes/blob/master/pkg/kubelet/images/types.go>
 const NEVER: [&str; 3] = [
     "InvalidImageName",
     "ErrImageNeverPull",
     "CreateContainerConfigError",
 ];
-/// It tries to pull an image,
+/// Container waiting reason after a failed image pull.
 const PULLS: &str = "ErrImagePull";
-/// and waits between two attempts. Since Kubernetes 1.32 it repeats why.
+/// Container waiting reason between image pull attempts. Since Kubernetes 1.32 its message includes the pull
+/// error.
 const PULLS_LATER: &str = "ImagePullBackOff";
-/// Words of registries that do not have an image, or do not give it to everybody. Others may answer in a moment.
+/// Fragments of registry errors which mean that an image does not exist or that access is denied. Other
+/// errors may be transient.
 const HAS_NOT: [&str; 8] = [
     "not found",
     "manifest unknown",
@@ -38,7 +42,8 @@ const HAS_NOT: [&str; 8] = [
 ];
 
 impl Planner<'_> {
-    /// Its pod waits for a k8s node, or to be ready, for long enough.
+    /// Returns true if the member's pod has been unschedulable or not ready for at least `PATIENCE_S`, or for
+    /// an unknown time.
     fn waits_long(&self, member: &MemberView) -> bool {
         let since = member
             .pod
@@ -46,8 +51,9 @@ impl Planner<'_> {
         since.is_none_or(|since| self.observed.at.duration_since(since).as_secs() >= PATIENCE_S)
     }
 
-    /// Zones of the spec without a k8s node in which no member has ever been. One that is away, with its members, may return;
-    /// and an autoscaler may make the first one.
+    /// Reports zones in `spec.zones` that have no Kubernetes node and whose pending members have never been
+    /// in the ring. A zone with ring members may only be down temporarily. Reports nothing while an
+    /// autoscaler is adding nodes, because it may create the zone's first node.
     pub(super) fn no_such_zone(&self) -> Option<(&'static str, String)> {
         if self.cluster.zones_discovered() || self.observed.scales_up {
             return None;
@@ -61,7 +67,8 @@ impl Planner<'_> {
             };
             members.any(|member| member.stateful_set == zone.layout.stateful_set && waits(member))
         };
-        // That is in the selector of each zone, too, and no matter of zones.
+        // Each zone's selector includes `placement.nodeSelector`. Ignore those labels, which do not identify
+        // the zone.
         let placement = &self.cluster.spec.placement.node_selector;
         let empty = |zone: &&ValidatedZone| {
             let fits = |node: &K8sNode| {
@@ -97,7 +104,7 @@ impl Planner<'_> {
         ))
     }
 
-    /// Containers that cannot start with what the spec says.
+    /// Reports containers that cannot start with the image or configuration in the spec.
     pub(super) fn cannot_start(&self) -> Option<(&'static str, String)> {
         let futile = |member: &&MemberView| {
             let container = member.pod.map(|pod| &pod.container);
@@ -113,7 +120,7 @@ impl Planner<'_> {
         (!members.is_empty()).then_some(("PodCannotStart", message))
     }
 
-    /// Claims that nobody provides a volume for.
+    /// Reports PVCs for which no volume can be provisioned.
     pub(super) fn no_volume(&self) -> Option<(&'static str, String)> {
         let why = self.observed.unprovided.as_ref()?;
         let unscheduled =
@@ -135,11 +142,12 @@ fn is_futile(why: &str) -> bool {
         || (reason == PULLS_LATER && (has_not() || !why.contains(PULLS)))
 }
 
-/// What is to be said of members, each sentence once: `demo-a-0, demo-b-0: why; demo-c-0: why`.
+/// Formats the members' messages, grouping members with the same message: `demo-a-0, demo-b-0: why; demo-c-0:
+/// why`.
 pub(super) fn said_once(members: &[&MemberView]) -> String {
     let mut groups: Vec<(String, &str, Vec<String>)> = Vec::new();
     for member in members {
-        // Kubernetes names the pod in its sentence.
+        // Kubernetes includes the pod's name in its messages, so remove the name before comparing.
         let sentence = member.message.replace(&member.id, "");
         match groups.iter_mut().find(|(known, ..)| *known == sentence) {
             Some((.., labels)) => labels.push(member.label()),

@@ -1,5 +1,5 @@
-//! Whom the others can do without. Every step that ends a member's pod, gives up its volume or empties it
-//! asks here first.
+//! Safety checks that decide whether the cluster can tolerate losing a member's data. Every step that stops a
+//! member's pod, or abandons or erases its volume, consults these checks first.
 
 use super::{MemberView, Planner};
 use crate::{
@@ -9,8 +9,9 @@ use crate::{
 };
 
 impl Planner<'_> {
-    /// Why this member may not go now, with what is on its volume. None: enough others have all of it, and none of them is
-    /// getting data back, which may take this very member.
+    /// Returns the reason why the member and its volume cannot be removed now. Returns `None` if all of its
+    /// partitions have enough other intact replicas, and no other member is recovering, since a recovery may
+    /// need this member as a source.
     pub(super) fn needed(&self, member: &MemberView<'_>) -> Option<String> {
         if let Some(rebuild) = self.rebuild(member) {
             return Some(rebuild);
@@ -34,7 +35,8 @@ impl Planner<'_> {
         })
     }
 
-    /// The others that get their data back, and how far they are. Volumes are never lost to two members within one rebuild.
+    /// Describes the progress of the other members that are recovering their data, or returns `None` if there
+    /// are none. Callers use this to avoid discarding a second volume during a recovery.
     pub(super) fn rebuild(&self, member: &MemberView<'_>) -> Option<String> {
         let fills = |other: &&MemberView| {
             let fills = [
@@ -53,13 +55,13 @@ impl Planner<'_> {
         })
     }
 
-    /// No key has a second copy.
+    /// Returns true if the replication factor is 1, so that no key has a second replica.
     pub(super) fn alone(&self) -> bool {
         self.cluster.spec.replication.factor < 2
     }
 
-    /// How many whole copies the others must have: what a request needs, and a majority, as far as there are
-    /// that many others.
+    /// Returns the number of intact replicas that other members must hold: the larger of the request quorum
+    /// and a majority, capped at N - 1, and at least 1.
     fn copies(&self) -> u32 {
         let factor = u32::try_from(self.cluster.spec.replication.factor).unwrap_or(1);
         let needed = self.cluster.quorum_needed().max(factor / 2 + 1);
@@ -71,8 +73,11 @@ impl Planner<'_> {
         members.any(|member| member.id == id && member.state == MemberState::Valid)
     }
 
-    /// Another member cannot become whole without what is on this one's disk, so that waiting for the other one has no end. Nor
-    /// has it where nobody else has the data, or where another disk may return, too: each would wait for the other.
+    /// Returns true if waiting for the other members to recover would never end. That is the case if:
+    ///
+    /// - another member cannot recover without this member's disk,
+    /// - the data has no other replica, or
+    /// - another member's lost disk may also return, so that each member would wait for the other.
     pub(super) fn waited_for(&self, member: &MemberView<'_>) -> bool {
         let off = |other: &MemberView| {
             let loss = self.lost_volume(other).filter(|loss| loss.may_return);
@@ -82,7 +87,8 @@ impl Planner<'_> {
             return true;
         }
         let factor = u32::try_from(self.cluster.spec.replication.factor).unwrap_or(1);
-        // As `node/core/src/recovery.rs` has it: any set of this size overlaps any W replicas.
+        // The number of recovery sources, as in `node/core/src/recovery.rs`: any set of this size intersects
+        // every write quorum.
         let sources = (factor + 1)
             .saturating_sub(self.cluster.write_quorum)
             .min(factor - 1);
@@ -97,12 +103,14 @@ impl Planner<'_> {
             .is_some_and(|ring| others.any(|other| stuck(ring, other)))
     }
 
-    /// Somebody has deleted its claim, and only its pod keeps the volume: it goes as soon as the pod does.
+    /// Returns true if the member's PVC has been deleted and only its pod still protects the volume.
+    /// Kubernetes deletes the volume as soon as the pod terminates.
     pub(super) fn terminating(&self, member: &MemberView<'_>) -> bool {
         self.cluster.terminating.contains(&member.id)
     }
 
-    /// As [`terminating`](Self::terminating), of all members: which claims, and what comes of it.
+    /// Returns a message that lists the PVCs of all [`terminating`](Self::terminating) members and explains
+    /// the next action, or `None` if there are none.
     pub(super) fn claims_terminating(&self) -> Option<String> {
         let claims: Vec<String> = self
             .cluster
@@ -128,7 +136,8 @@ impl Planner<'_> {
         ))
     }
 
-    /// Why the operator gives no new volumes to members whose claims are deleted, and what a person can do.
+    /// Explains why the operator does not replace the volumes of members with deleted PVCs, and gives the
+    /// manual procedure. Returns `None` if the operator replaces them, or if there are none.
     pub(super) fn left_to_people(&self) -> Option<String> {
         let first = self.cluster.terminating.first()?;
         if self.alone() {
@@ -157,7 +166,7 @@ impl Planner<'_> {
     }
 }
 
-/// `demo-a-0 (zone a): suspect: 12 partitions are still to be got back from other members`.
+/// Formats a member's label and status message, as in `demo-a-0 (zone a): its pod is not ready yet`.
 fn said(member: &MemberView<'_>) -> String {
     format!("{}: {}", member.label(), member.message)
 }

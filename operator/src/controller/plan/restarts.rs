@@ -1,4 +1,5 @@
-//! Pods that are otherwise than the spec asks: made again one by one, or resized.
+//! Plans rolling restarts and in-place resizes of outdated pods, one pod at a time, and takes pods out of
+//! service for volume repair.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -17,24 +18,25 @@ use crate::{
     ring,
 };
 
-/// What a pod lacks.
+/// The reason why a pod is outdated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outdated {
-    /// What only a new pod has.
+    /// The pod must be recreated from the current template.
     Template,
-    /// CPU and memory, with their hash: a running pod can get them.
+    /// Only the CPU and memory differ, which can be changed in place. Holds the hash of the desired values.
     Resources(String),
-    /// Another volume: somebody has deleted the claim of the one that it has.
+    /// The pod's PVC was deleted, so the pod needs a new volume.
     Volume,
 }
 
-/// Seconds that hints may keep the next pod from its restart, after the last one is ready. Some are for
-/// members that stay away, and under load there are always some.
+/// Maximum time, in seconds after the last pod became ready, for which undelivered hints delay the next
+/// restart. The limit is needed because some hints are for members that stay down, and under load there are
+/// always some hints.
 const HINTS_PATIENCE_S: i64 = 300;
 
 impl Planner<'_> {
-    /// Outdated pods that run, one at a time, while all others are valid; and not while the ring changes,
-    /// which would have to wait for each of them.
+    /// Restarts or resizes the next outdated running pod, if all other ring members are valid. Does nothing
+    /// during a ring transition, which would have to wait for each restart.
     pub(super) fn restart(&self) -> Option<(Step, Stance)> {
         if self.cluster.rings.change.is_some() {
             return None;
@@ -45,13 +47,14 @@ impl Planner<'_> {
             .filter(|member| member.in_ring)
             .filter_map(|member| Some((member, self.due(member)?)))
             .collect();
-        // What a member lacks may be just what its new pod brings: it goes first, and costs nothing that is there.
+        // A recovering member goes first: the new pod may fix its problem, and its restart does not reduce
+        // availability.
         let recovers = |(member, _): &&(&MemberView, Outdated)| member.state == MemberState::Recovering;
         let (next, lacks) = outdated.iter().find(recovers).or(outdated.first())?;
         if !self.others_valid(next) || self.undelivered().is_some() {
             return None;
         }
-        // With R or W equal to N no restart keeps the quorum: then it is announced instead.
+        // If R or W equals N, every restart loses quorum. In that case restart anyway and report the impact.
         let needed = self.cluster.quorum_needed();
         let lost = self
             .ring
@@ -97,10 +100,11 @@ impl Planner<'_> {
         Some((step, Stance::Progressing("RollingRestart", message)))
     }
 
-    /// A pod whose volume somebody wants to repair ends, if every partition keeps its quorum without it. It
-    /// comes back to a gate.
+    /// Evicts a pod whose PVC is annotated for repair, if every partition keeps its quorum without the pod. A
+    /// scheduling gate then holds back the replacement pod:
     /// <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-scheduling-readiness/>
-    /// Or what it waits for.
+    ///
+    /// Returns `Some(Err(stance))` if the eviction has to wait.
     pub(super) fn repair(&self) -> Option<Result<(Step, Stance), Stance>> {
         let member = self.members.iter().find(|member| {
             let gated = self.observed.stateful_sets.get(member.stateful_set);
@@ -109,7 +113,7 @@ impl Planner<'_> {
         })?;
         self.ring?;
         let label = member.label();
-        // One that only the operator does not hear may serve clients and other members.
+        // A ready pod that the operator cannot reach may still be serving clients and peers.
         let runs = matches!(member.state, MemberState::Valid | MemberState::Recovering)
             || member.pod.is_some_and(|pod| pod.ready);
         if let Some(why) = self.needed(member).filter(|_| runs || self.terminating(member)) {
@@ -124,7 +128,7 @@ impl Planner<'_> {
         Some(Ok((step, Stance::Progressing("Repairing", why))))
     }
 
-    /// Pods that wait at a gate for no reason: their volumes are not, or no more, under repair.
+    /// Removes the scheduling gate from pods whose volumes are not, or no longer, under repair.
     pub(super) fn open(&self) -> Option<(Step, Stance)> {
         let gated = self
             .members
@@ -142,8 +146,8 @@ impl Planner<'_> {
         claim.is_some_and(|claim| claim.repair)
     }
 
-    /// A pod whose container does not run, by the word of Kubernetes, loses nothing by being made again; and
-    /// a bad image is never left otherwise.
+    /// Restarts an outdated pod whose container Kubernetes reports as not running. This does not reduce
+    /// availability, and without it a cluster could never recover from a bad image.
     pub(super) fn restart_stopped(&self) -> Option<(Step, Stance)> {
         let stopped = |member: &&MemberView| {
             let stopped = |pod: &PodFacts| !pod.gated && matches!(pod.container, Container::Stopped(_));
@@ -153,7 +157,7 @@ impl Planner<'_> {
             .members
             .iter()
             .filter(stopped)
-            // With its pod would go what is on its volume.
+            // If the PVC was deleted, restarting the pod also destroys the volume's data.
             .filter(|member| !self.terminating(member) || self.may_be_emptied(member))
             .find(|member| {
                 let another_volume = self.ring.is_some() && self.terminating(member);
@@ -162,7 +166,7 @@ impl Planner<'_> {
         restart_step(next, "its container does not run")
     }
 
-    /// Why the next pod waits for its restart.
+    /// Returns the reason why the next restart is delayed.
     pub(super) fn held_restart(&self) -> String {
         match self.undelivered() {
             Some(hints) => format!(
@@ -172,7 +176,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Hints that members took for the pod that restarted last, as far as they are worth waiting for.
+    /// Returns the number of undelivered hints, which the members typically stored for the last restarted
+    /// pod. Returns `None` if there are none, or after `HINTS_PATIENCE_S`.
     fn undelivered(&self) -> Option<u64> {
         let hints: u64 = self
             .members
@@ -184,7 +189,8 @@ impl Planner<'_> {
         (hints > 0 && waited < HINTS_PATIENCE_S).then_some(hints)
     }
 
-    /// What a new pod is to bring. One that keeps a volume whose claim is deleted brings an empty one in any case.
+    /// Returns the update that the member's pod needs. If its PVC was deleted, any restart empties the
+    /// volume, so this returns `Outdated::Volume` if that is safe and `None` otherwise.
     fn due(&self, member: &MemberView) -> Option<Outdated> {
         if self.terminating(member) {
             return self.may_be_emptied(member).then_some(Outdated::Volume);
@@ -242,7 +248,7 @@ impl Planner<'_> {
         })
     }
 
-    /// StatefulSets are being written from which pods will then be recreated.
+    /// Returns true if a StatefulSet's pod template is being updated, which will make its pods outdated.
     pub(super) fn templates_change(&self) -> bool {
         self.desired.fault.is_none()
             && self.desired.stateful_sets.iter().any(|wanted| {
@@ -252,8 +258,8 @@ impl Planner<'_> {
             })
     }
 
-    /// The members that the ring lists, except this one, which at least answers. Members that are still to
-    /// join block nothing.
+    /// Returns true if all ring members report the same ring and are valid, except that `next` may be
+    /// recovering. Members that are not in the ring yet do not block a restart.
     fn others_valid(&self, next: &MemberView) -> bool {
         let listed = || self.members.iter().filter(|member| member.in_ring);
         let rings: BTreeSet<Option<(u64, u64)>> = listed().map(MemberView::ring).collect();

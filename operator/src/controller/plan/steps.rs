@@ -1,4 +1,5 @@
-//! The steps of a ring that changes: propose it, remove what it leaves behind, replace what was lost or evacuated.
+//! Plans the steps around ring changes: proposing a ring, removing the pods and zones that have left it, and
+//! replacing lost or evacuated volumes.
 
 use dynamo_proto::admin as pb;
 
@@ -14,21 +15,23 @@ use crate::{
     crd::{WhenLost, conditions::shortened},
 };
 
-/// What becomes of a member whose volume is lost.
+/// The action for a member whose volume is lost.
 enum Lost {
-    /// It gets another one.
+    /// Replace the volume.
     Replace(Replacement),
-    /// Nothing yet, for this reason.
+    /// Wait, for the given reason.
     Waits(String),
-    /// Nothing until a person decides; with the reason, and what to type.
+    /// Wait for an administrator's decision. Holds the reason and the command to run.
     Person(String),
 }
 
 impl Planner<'_> {
-    /// What keeps the spec from being followed until a person does something.
+    /// Returns the combined reason and message of the problems that block the spec until an administrator
+    /// intervenes.
     pub(super) fn blocked(&self) -> Option<(&'static str, String)> {
         let urgent = self.urgent();
-        // What helps a full disk may wait for a person itself: an approval, or a volume that cannot grow.
+        // Other problems take precedence over `MembersNeedHelp`, because the remedy for a full disk may
+        // itself be blocked, by a missing approval or by a volume that cannot be expanded.
         if urgent
             .as_ref()
             .is_some_and(|(reason, _)| *reason != "MembersNeedHelp")
@@ -57,7 +60,7 @@ impl Planner<'_> {
         together(ring.into_iter().chain(others.into_iter().flatten())).or(urgent)
     }
 
-    /// A lost volume that a person has to deal with.
+    /// Reports a lost volume that needs an administrator's decision.
     fn kept(&self) -> Option<(&'static str, String)> {
         let person = |(_, found)| match found {
             Lost::Person(why) => Some(("VolumeLost", why)),
@@ -66,8 +69,8 @@ impl Planner<'_> {
         self.lost().find_map(person)
     }
 
-    /// A pod that Kubernetes does not create: a quota, an admission webhook or a security policy is against
-    /// it.
+    /// Reports pods that Kubernetes cannot create because a quota, an admission webhook or a security policy
+    /// rejects them.
     fn refused(&self) -> Option<(&'static str, String)> {
         let refused = |member: &&MemberView| {
             member.state == MemberState::Absent && self.observed.refused.contains_key(&member.id)
@@ -76,7 +79,8 @@ impl Planner<'_> {
         (!members.is_empty()).then(|| ("PodRefused", said_once(&members)))
     }
 
-    /// The ring that is wanted is not the newest one: the latter gives way to it, at once.
+    /// Proposes the desired ring if it differs from the latest ring. The proposal immediately supersedes any
+    /// transition in progress.
     pub(super) fn commit(&self) -> Option<(Step, Stance)> {
         let NextRing::Ask(target) = self.change else {
             return None;
@@ -102,7 +106,8 @@ impl Planner<'_> {
         Some((step, Stance::Progressing("ProposingRing", why)))
     }
 
-    /// Pods that are to begin empty: evacuated ones that no ring lists any more, and those whose volume is lost.
+    /// Replaces the volume and pod of one member: an evacuated member that no ring lists any more, or else a
+    /// member whose volume is lost.
     pub(super) fn replace(&self) -> Option<(Step, Stance)> {
         let evacuated =
             change::evacuating(self.members, self.observed).find_map(|member| self.emptied(member));
@@ -122,7 +127,7 @@ impl Planner<'_> {
         Some((Step::Replace(replacement), stance))
     }
 
-    /// Its data are away, and its pod waits to be made again.
+    /// Returns true if the member's evacuation is complete and its pod is waiting to be recreated.
     pub(super) fn evacuated(&self, member: &MemberView<'_>) -> bool {
         member.wanted
             && !member.listed
@@ -152,7 +157,7 @@ impl Planner<'_> {
         (!claim.deleting).then(|| (claim.uid.clone(), claim.resource_version.clone()))
     }
 
-    /// Members that wait for a volume which is lost, positively, and what becomes of it.
+    /// Returns the members whose volumes are confirmed lost, each with the action to take.
     fn lost(&self) -> impl Iterator<Item = (&MemberView<'_>, Lost)> {
         self.members.iter().filter_map(|member| {
             let loss = self.lost_volume(member)?;
@@ -168,9 +173,9 @@ impl Planner<'_> {
         let claim = self.observed.claims.get(&names::claim(&member.id));
         match claim {
             _ if !stopped => None,
-            // As a deletion that was interrupted leaves it.
+            // An interrupted replacement leaves a pod without a PVC.
             None => Some(Loss::gone("its claim is gone")),
-            // No pod that has a k8s node uses it, so nothing keeps it any more.
+            // No scheduled pod uses the PVC, so nothing prevents its deletion.
             Some(claim) if claim.deleting => Some(Loss::gone("its claim is being deleted")),
             Some(claim) => claim.lost.clone(),
         }
@@ -196,12 +201,13 @@ impl Planner<'_> {
         let waited = self.observed.at.duration_since(since).as_secs();
         let patience = i64::from(storage.lost_after_seconds);
         if waited < patience {
-            // Times, not seconds to go: those would change the status in every pass.
+            // Report the start time instead of a countdown, which would change the status on every pass.
             return Lost::Waits(format!(
                 "{label}: {why}. The operator replaces the volume if the pod finds no k8s node within {patience} s, counted from {since}"
             ));
         }
-        // What is gone is no copy any more. A disk that can return may be the last but one that is whole.
+        // A volume that no longer exists is not a replica, so replacing it is always safe. A disk that may
+        // return could hold one of the last two intact replicas.
         let needed = if loss.may_return {
             self.needed(member)
         } else {
@@ -229,7 +235,7 @@ impl Planner<'_> {
         })
     }
 
-    /// The StatefulSet of a zone whose members have all left goes last.
+    /// Deletes the StatefulSet of a removed zone, after all of its members have left the ring.
     pub(super) fn remove_zone(&self) -> Option<(Step, Stance)> {
         let mut zones = self.cluster.zones.iter();
         let (zone, set) = zones.find_map(|zone| {
@@ -249,7 +255,8 @@ impl Planner<'_> {
         Some((step, Stance::Progressing("RemovingZone", message)))
     }
 
-    /// Why the ring is not as it is wanted, and what is waited for.
+    /// Returns the stance of a cluster that is waiting for a repair, a lost volume or a ring change, or
+    /// `None` if it is waiting for none of these.
     pub(super) fn changing(&self) -> Option<Stance> {
         if let Some(Err(waits)) = self.repair() {
             return Some(waits);
@@ -307,7 +314,8 @@ impl Planner<'_> {
         shortened(message, 900)
     }
 
-    /// Pods that are not wanted any more, and still there.
+    /// Reports pods of removed members that are still terminating. If there are none, reports volume
+    /// expansion or a steady cluster.
     fn ending(&self) -> Stance {
         let known = |pod: &&String| self.members.iter().any(|member| member.id == **pod);
         let pods = self.observed.pods.keys();
@@ -322,7 +330,8 @@ impl Planner<'_> {
         Stance::Progressing("RemovingPods", message)
     }
 
-    /// Pods of members that left go; those that keep hints for others go later.
+    /// Reports members that have left the ring but still have pods. A pod is removed once a majority confirms
+    /// the departure and its hints are delivered.
     pub(super) fn leftovers(&self) -> Stance {
         let left: Vec<&MemberView> = self.members.iter().filter(|member| !member.counts()).collect();
         let Some(first) = left.first() else {

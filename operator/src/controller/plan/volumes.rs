@@ -1,4 +1,4 @@
-//! Volumes that grow, and claims that never had one.
+//! Reports on volume expansion, and recreates outdated PVCs that were never bound.
 
 use super::{MemberView, Planner, Replacement, Stance, Step};
 use crate::controller::{
@@ -9,8 +9,8 @@ use crate::controller::{
 };
 
 impl Planner<'_> {
-    /// A claim that waits in vain, as for a storage class that there is not, is made again as it is wanted
-    /// now. Nothing was ever written on it.
+    /// Recreates an unbound PVC that no longer matches its StatefulSet, for example because it names a
+    /// storage class that does not exist. This is safe because the PVC never held data.
     pub(super) fn renew(&self) -> Option<(Step, Stance)> {
         let (member, claim) = self.claims().find(|(member, claim)| {
             let set = self.observed.stateful_sets.get(member.stateful_set);
@@ -35,7 +35,7 @@ impl Planner<'_> {
         Some((step, Stance::Progressing("ReplacingVolume", why)))
     }
 
-    /// Volumes that are on their way to the size that is wanted.
+    /// Reports volumes that are being expanded to the desired size.
     pub(super) fn growing(&self) -> Option<Stance> {
         let size = &self.cluster.spec.storage.size;
         let growing = self
@@ -49,7 +49,7 @@ impl Planner<'_> {
         })
     }
 
-    /// A volume that the storage cannot make as large as it is wanted.
+    /// Reports a volume whose expansion to the desired size has failed.
     pub(super) fn too_small(&self) -> Option<(&'static str, String)> {
         let size = &self.cluster.spec.storage.size;
         let (member, claim, why) = self.claims().find_map(|(member, claim)| {
@@ -64,7 +64,7 @@ impl Planner<'_> {
         Some(("VolumeNotChanged", message))
     }
 
-    /// All volumes have the size that is wanted.
+    /// Returns true if the volumes of all desired members have at least the desired size.
     pub(super) fn grown(&self) -> bool {
         let size = &self.cluster.spec.storage.size;
         let has = |claim: &ClaimFacts| claim.capacity.is_some() && !smaller(claim, size);
@@ -82,7 +82,7 @@ impl Planner<'_> {
     }
 }
 
-/// `demo-a-0 (zone a) has 1.0 GiB`.
+/// Formats a member's volume capacity, as in `demo-a-0 (zone a) has 1.0 GiB`.
 fn has(member: &MemberView<'_>, claim: &ClaimFacts) -> String {
     let capacity = claim.capacity.as_ref().and_then(crate::crd::Quantity::milli);
     let capacity = u64::try_from(capacity.unwrap_or(0) / 1000).unwrap_or(u64::MAX);

@@ -18,7 +18,8 @@ fn rejection(requested: &str, used: &str, limited: &str) -> String {
     )
 }
 
-/// Returns true if `new` can replace `old` under `quota`, which a full quota of pods hides in the dry run.
+/// Returns true if `new` can replace `old` under `quota`, when the dry run reported only another, exhausted
+/// pod count quota.
 fn fits(quota: Value, old: Value, new: Value) -> bool {
     let rejection = Rejection::parse(&rejection("pods=1", "pods=3", "pods=3")).unwrap();
     exceeded(&rejection, &[parse(quota)], &[], &parse(old), &parse(new)).is_none()

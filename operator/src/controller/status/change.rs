@@ -1,4 +1,4 @@
-//! What the status and the events say about changes of the ring.
+//! Status fields and events that describe ring transitions.
 
 use jiff::Timestamp;
 use kube::runtime::events::EventType;
@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// The change that is under way; its time is that of the first look at this ring.
+/// Returns the status of the ring transition in progress. Its `since` is the time at which the operator first
+/// observed the proposed ring.
 pub(super) fn transition(
     rings: &Rings,
     old: Option<&TransitionStatus>,
@@ -41,7 +42,8 @@ pub(super) fn transition(
     })
 }
 
-/// The plan that waits for a person's word; as it was, while no node can be asked.
+/// Returns the rebalance plan that awaits manual approval. Keeps the previous plan while no node can provide
+/// a preview.
 pub(super) fn plan_status(
     plan: &Plan<'_>,
     cluster: &ValidatedCluster,
@@ -75,11 +77,12 @@ pub(super) fn plan_status(
     })
 }
 
-/// A change that was under way is not any more.
+/// Returns a `RingChangeCompleted` event if the transition in the previous status has ended.
 pub(super) fn ended(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note> {
     let was = old.transition.as_ref()?;
     let ring = new.ring.as_ref().filter(|_| new.transition.is_none())?;
-    // Nobody told: that is no end.
+    // The transition is also absent from the status if no member responded, which does not mean that it has
+    // ended.
     let told = new.nodes.iter().any(|node| node.state == "Valid");
     told.then(|| Note {
         type_: EventType::Normal,

@@ -1,4 +1,5 @@
-//! Pure: what the conditions say.
+//! Computes the `Ready`, `Reconciling`, `Stalled`, `QuorumAvailable` and `RingBalanced` conditions. Performs
+//! no I/O.
 
 use std::collections::BTreeSet;
 
@@ -18,14 +19,15 @@ use crate::{
     ring,
 };
 
-/// A problem that a person has to fix.
+/// Reason and message of a problem that needs manual intervention, if there is one.
 type Stuck<'a> = Option<&'a (&'static str, String)>;
 
 pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, quorum: &Finding) -> Finding {
     let wanted = || plan.members.iter().filter(|member| member.wanted);
     let total = wanted().count();
-    // The Job of a restore begins when all members are Ready, and they lack data until it ends. Whoever sees to it takes the
-    // word back, so nobody hears it.
+    // The restore Job starts once the cluster is Ready, but members lack data until the Job ends, so
+    // recovering members count as serving here. `restore::advance` resets Ready to False before the status is
+    // written, so users never see this value.
     let restores = cluster.restore == Some(restore::State::Pending);
     let serves = |member: &&MemberView| match member.state {
         MemberState::Valid => true,
@@ -120,7 +122,7 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             .collect();
         shortened(labels.join(", "), 700)
     };
-    // A cluster that stops, or starts again, loses nothing.
+    // Stopping a cluster, or starting it again, is not reported as a loss of quorum.
     let before = conditions::find(&old.conditions, conditions::QUORUM_AVAILABLE);
     let starting = before.is_some_and(|before| matches!(before.reason.as_str(), "Stopped" | "Starting"));
     let unstarted = || {
@@ -155,7 +157,7 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             .any(|member| member.id == id && member.state == MemberState::Valid)
     };
     let lacks_data = |member: &MemberView| member.report.is_some_and(|report| report.partitions_suspect > 0);
-    // While the first members join, nothing that was there is lost.
+    // While the initial members join, there is no earlier quorum that could have been lost.
     let comes = |id: &str| {
         let comes = [
             MemberState::Valid,
@@ -166,14 +168,14 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
         let member = plan.members.iter().find(|member| member.id == id);
         member.is_some_and(|member| comes.contains(&member.state) && !lacks_data(member))
     };
-    // A member that is up and lacks data is not merely starting.
+    // A running member with suspect partitions does not count as starting.
     let starting = starting
         && plan
             .members
             .iter()
             .any(|member| member.counts() && member.state != MemberState::Valid && !lacks_data(member));
-    // Nodes know more than the operator: which bucket needs how many replicas, whose disk is full, and which
-    // nodes reach each other.
+    // Prefer the nodes' availability report. Unlike the operator, the nodes know how many replicas each
+    // bucket needs, which disks are full, and which nodes can reach each other.
     let told = told(&plan.members);
     let known = before.is_some_and(|condition| condition.status != Truth::Unknown.as_str())
         || plan.members.iter().any(lacks_data)

@@ -1,4 +1,5 @@
-//! Pure: what administrators are told of TLS, certificates and grants.
+//! Computes `status.security` and the `Secured` condition, which report on TLS, certificates and grants.
+//! Performs no I/O.
 
 use jiff::Timestamp;
 use kube::runtime::events::EventType;
@@ -23,7 +24,8 @@ use crate::{
     },
 };
 
-/// Adds it to the status of a cluster that has to do with TLS.
+/// Adds `status.security` and the `Secured` condition to the status of a cluster that uses TLS or is
+/// migrating to or from it.
 pub fn secure(
     source: &DynamoCluster,
     cluster: &ValidatedCluster,
@@ -33,7 +35,8 @@ pub fn secure(
 ) {
     let old = source.status.clone().unwrap_or_default();
     let (Some(way), Some(renewal)) = (&cluster.way, renewal) else {
-        // As long as this stands here, the operator looks for what is left to remove.
+        // Keep `status.security` until the operator's Secrets are deleted: while it is set, the operator
+        // keeps looking for Secrets to clean up.
         let vault = observed.vault.as_ref();
         status.security = old
             .security
@@ -94,7 +97,8 @@ fn told(
     }
 }
 
-/// `guard` is the second half of `dial`, by which people and their scripts know it.
+/// Returns the step name shown in the status. `guard` is shown as `dial`, because it is the second half of
+/// the step that users and their scripts know by that name.
 fn shown(step: TlsStep) -> &'static str {
     if step == TlsStep::Guard {
         TlsStep::Dial
@@ -110,8 +114,8 @@ fn time(seconds: i64) -> String {
         .to_string()
 }
 
-/// The old number unless the new one is less than half or more than twice of it: connections come and go, and
-/// each change would be a write.
+/// Dampens a connection count: returns the old value unless the new value is zero, or differs from it by more
+/// than a factor of two. Connection counts fluctuate, and every change would cause a status write.
 fn steadied(new: u64, old: Option<i64>) -> i64 {
     let new = i64::try_from(new).unwrap_or(i64::MAX);
     match old {
@@ -124,7 +128,8 @@ fn no(reason: &'static str, message: String) -> Finding {
     Finding::new(conditions::SECURED, Truth::False, reason, message)
 }
 
-/// What is wrong, wherever the cluster is on its way.
+/// Returns the first problem that applies at any TLS migration step: an image without TLS support, a rejected
+/// or expiring certificate, or unusable token signing keys.
 fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> Option<Finding> {
     if !observed.too_old.is_empty() {
         let members = named(observed.too_old.iter().map(String::as_str));
@@ -160,7 +165,8 @@ fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> O
     keys(renewal, now_s)
 }
 
-/// An earlier operator's NetworkPolicy opens ports that the users' own ones close.
+/// Reports a NetworkPolicy from an earlier operator release, which opens ports that the user's own policies
+/// close.
 fn earlier_policy(cluster: &ValidatedCluster, observed: &Observed) -> Option<Finding> {
     (observed.vault.as_ref()?.earlier_policy == Some(false)).then(|| {
         let message = format!(
@@ -172,7 +178,7 @@ fn earlier_policy(cluster: &ValidatedCluster, observed: &Observed) -> Option<Fin
     })
 }
 
-/// What is wrong with the keys that tokens are checked with, if service accounts have grants.
+/// Reports stale or unsupported token signing keys, if any grant names a service account.
 fn keys(renewal: &Renewal, now_s: i64) -> Option<Finding> {
     let policy = renewal.policy.as_ref()?;
     policy
@@ -200,7 +206,8 @@ fn keys(renewal: &Renewal, now_s: i64) -> Option<Finding> {
     Some(no("TokenKeysUnknown", message))
 }
 
-/// The cluster is not where `spec.security` wants it yet.
+/// Reports a TLS migration or a change of grants that has not completed. Returns `None` if the cluster
+/// matches `spec.security`.
 fn stepping(
     cluster: &ValidatedCluster,
     observed: &Observed,
@@ -256,7 +263,7 @@ fn stepping(
     })
 }
 
-/// The clients that connect without TLS, by member.
+/// Describes the clients that connect without TLS, by member.
 fn plaintext_clients(observed: &Observed) -> String {
     let members = observed.answers.iter().filter_map(|(member, answer)| {
         let told = answer.as_ref().ok()?.security.as_ref()?;
@@ -289,7 +296,7 @@ fn plaintext_clients(observed: &Observed) -> String {
     named(members.iter().map(String::as_str))
 }
 
-/// The cluster is where `spec.security` wants it.
+/// Returns the `Secured` condition of a cluster that matches `spec.security`.
 fn in_force(renewal: &Renewal, left_out: &[&str]) -> Finding {
     let mut grants = renewal.policy.iter().flat_map(|policy| &policy.grants);
     let open = grants.any(|grant| grant.everyone && grant.admin.iter().any(|bucket| bucket == "*"));
@@ -316,7 +323,8 @@ fn in_force(renewal: &Renewal, left_out: &[&str]) -> Finding {
     Finding::new(conditions::SECURED, Truth::True, "AsWanted", message)
 }
 
-/// What an administrator should look at, when it comes about.
+/// Returns a warning event when the reason of the `Secured` condition changes to one that needs an
+/// administrator's attention.
 pub(super) fn news(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note> {
     let reason =
         |status: &DynamoClusterStatus| Some(find(&status.conditions, conditions::SECURED)?.reason.clone());

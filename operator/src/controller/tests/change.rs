@@ -1,4 +1,4 @@
-//! Changes of the ring: what is asked for, what is waited for, what is refused, and what may go when.
+//! Tests of ring changes: when a ring is proposed, delayed or blocked, and when pods can be removed.
 
 use dynamo_proto::{admin as pb, v1};
 use jiff::Timestamp;
@@ -91,7 +91,7 @@ fn k5_one_new_member_that_does_not_come_holds_up_the_change_and_nobody_else() {
         pod.container = Container::Stopped("ErrImagePull".into());
     });
     assert!(matches!(world.ask(), NextRing::Wait("WaitingForPods", _)));
-    // Others are restarted for their image meanwhile.
+    // Outdated pods are still restarted while the ring change waits.
     for pod in world.observed.pods.values_mut() {
         pod.template_hash = Some("older".into());
     }
@@ -117,7 +117,7 @@ fn k6_members_leave_the_ring_before_their_pods_go() {
     assert_eq!(world.pods(), sets(&[1, 1, 1]));
     check(&world, "rest: RemovingPods");
     assert_eq!(words(&of(&world, None, NOW)).split(' ').next(), Some("True"));
-    // One that still keeps hints for others stays, and all below it.
+    // A member with undelivered hints keeps its pod, as do all lower ordinals.
     world.report("demo-b-1", |report| report.hints = 3);
     assert_eq!(world.pods(), sets(&[1, 2, 1]));
     let Stance::Progressing("RemovingPods", why) = world.plan().1 else {
@@ -126,7 +126,7 @@ fn k6_members_leave_the_ring_before_their_pods_go() {
     assert!(why.contains("demo-b-1") && why.contains("3 hints"), "{why}");
 }
 
-/// c2: what nobody said is no leave.
+/// A missing response never counts as confirmation that a member has left.
 #[test]
 fn k6_no_pod_goes_without_a_majority_that_says_so_now() {
     let done = || {
@@ -149,7 +149,7 @@ fn k6_no_pod_goes_without_a_majority_that_says_so_now() {
     let mut world = done();
     world.silence("demo-a-0");
     assert_eq!(world.pods(), sets(&[1, 1, 1]), "two of three are enough");
-    // One of them is behind, or knows of a proposal.
+    // One member reports a stale ring, or a proposed ring.
     let mut world = done();
     let behind = world
         .observed
@@ -175,7 +175,7 @@ fn k6_no_pod_goes_without_a_majority_that_says_so_now() {
     assert_eq!(world.pods(), sets(&[2, 2, 1]));
 }
 
-/// Nodes of a release that knows of no changes: they serve, and are restarted with a newer one, and nothing else.
+/// Nodes of a release without ring changes keep serving and can be upgraded, but their ring is not changed.
 #[test]
 fn k12_nodes_that_cannot_tell_of_changes_are_left_as_they_are_but_for_restarts() {
     let mut world = World::serving(json!({"members": 5}));
@@ -219,10 +219,10 @@ fn k7_what_does_not_fit_moves_nothing_and_says_the_numbers() {
         words(&of(&world, None, NOW)),
         "False False True True False ScaleDownBlocked"
     );
-    // Four members have room: 6.25 GiB each.
+    // Four members have enough disk space, with 6.25 GiB of data each.
     world.spec(&json!({"members": 4}));
     assert!(matches!(world.ask(), NextRing::Ask(_)));
-    // And what began goes on, whatever grows meanwhile.
+    // A transition that has started continues even if the data grows.
     world.propose();
     world.bytes(9 << 30);
     assert!(matches!(world.ask(), NextRing::Ask(_)));
@@ -257,7 +257,7 @@ fn k7_a_change_waits_for_members_that_are_down() {
         panic!()
     };
     assert!(why.contains("demo-c-0"), "{why}");
-    // Going back does not.
+    // Reverting a transition does not wait for members that are down.
     let mut world = World::serving(json!({"members": 5}));
     world.spec(&json!({"members": 3}));
     world.ask();
@@ -282,7 +282,7 @@ fn k8_a_change_of_mind_is_followed_at_once() {
         &world,
         "commit demo-a-0 demo-a-1 demo-b-0 demo-c-0: ProposingRing",
     );
-    // A pod that has left and is still there simply comes back.
+    // A member that has left the ring but still has its pod is added back.
     let mut world = World::serving(json!({"members": 5}));
     world.spec(&json!({"members": 3}));
     world.ask();
@@ -306,7 +306,7 @@ fn k9_an_evacuated_member_leaves_begins_empty_and_comes_back() {
     world.finish();
     world.ask();
     check(&world, "replace demo-b-0: Evacuated");
-    // Not without the word of most.
+    // The volume is not replaced without confirmation by a majority.
     let mut alone = World::serving(json!({"members": 4}));
     alone.pod("demo-b-0", |pod| pod.evacuate = true);
     alone.ask();
@@ -338,7 +338,7 @@ fn k9_an_evacuation_that_leaves_too_few_is_refused_with_the_way_out() {
         "{why}"
     );
     assert_eq!(world.plan().0, Step::Rest);
-    // Of two, one can go.
+    // Only one of the two annotated members can be evacuated.
     let mut world = World::serving(json!({"members": 4}));
     world.pod("demo-a-1", |pod| pod.evacuate = true);
     world.pod("demo-c-0", |pod| pod.evacuate = true);
@@ -373,7 +373,8 @@ fn k9_a_zone_that_is_taken_off_the_list_is_emptied_before_its_stateful_set_goes(
     check(&world, "rest: Steady");
 }
 
-/// A pod that finds no k8s node, since some seconds, with a claim whose volume is lost for this reason.
+/// Makes the member's pod unschedulable since `seconds` ago. If `lost` is set, its volume is lost for that
+/// reason.
 pub(super) fn waits(world: &mut World, member: &str, seconds: i64, lost: Option<&str>) {
     world.observed.at = NOW;
     world.observed.answers.remove(member);
@@ -392,7 +393,7 @@ pub(super) fn waits(world: &mut World, member: &str, seconds: i64, lost: Option<
     world.observed.claims.insert(names::claim(member), claim);
 }
 
-/// Lists of zones are merged by their names, in any order.
+/// Zone lists are merged by name, so their order can change.
 #[test]
 fn k9_zones_that_change_places_move_nothing() {
     let zones = |names: [&str; 3]| json!({"zones": names.map(|name| json!({"name": name}))});
@@ -424,10 +425,10 @@ fn k10_a_lost_volume_is_replaced_after_a_while_and_only_if_it_is_lost() {
     assert_eq!(replacement.claim, Some(("claim".into(), "5".into())));
     assert_eq!(replacement.pod, Some(("uid-1".into(), "1".into())));
     assert_eq!(world.ask(), NextRing::None, "the ring stays");
-    // As a deletion leaves it that was interrupted.
+    // An interrupted replacement leaves a pod without a PVC.
     world.observed.claims.clear();
     check(&world, "replace demo-b-0: ReplacingVolume");
-    // A pod that runs, or that has a k8s node, waits for nothing.
+    // The volume of a scheduled pod is never considered lost.
     world.pod("demo-b-0", |pod| pod.k8s_node = Some("worker-1".into()));
     check(&world, "rest: WaitingForPods");
 }
@@ -508,7 +509,7 @@ fn k26_nothing_is_proposed_before_its_plan_is_approved() {
     check(&world, "rest: Steady");
     world.spec(&json!({"approvedPlan": shown.hash}));
     check(&world, &format!("commit {FIVE}: ProposingRing"));
-    // The plan of another day is another.
+    // The approval does not apply to a later, different plan.
     world.propose();
     world.spec(&json!({"members": 4}));
     world.ask();
@@ -527,7 +528,7 @@ fn a_plan_is_known_by_the_hash_of_its_ring() {
     assert_eq!(plan_hash(&plan(0xab)), "00000000000000ab");
 }
 
-/// Volumes of members that left are no reason to refuse a DynamoCluster of the same name.
+/// Retained volumes of members that left the ring do not block a new DynamoCluster with the same name.
 #[test]
 fn k15_volumes_of_members_that_left_are_not_taken_over() {
     let mut world = World::new(json!({}));

@@ -1,4 +1,4 @@
-//! How the fixtures change: what nodes and Kubernetes do while a ring gives way to the next.
+//! Fixture helpers that simulate the nodes and Kubernetes during a ring transition.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{
 use crate::admin::NodeState;
 
 impl World {
-    /// The spec changes, and the API server takes it.
+    /// Replaces top-level fields of the spec.
     pub(super) fn spec(&mut self, change: &Value) {
         let mut spec = serde_json::to_value(&self.source.spec).unwrap();
         for (key, value) in change.as_object().unwrap() {
@@ -28,7 +28,7 @@ impl World {
         self.observed.ring.as_ref().unwrap().ring().clone()
     }
 
-    /// New nodes know who they are, and have heard of the ring.
+    /// Joins all unassigned nodes, so that they have an identity and know the ring.
     pub(super) fn join_all(&mut self) {
         let (valid, ring) = (self.validated().unwrap(), self.ring());
         for member in valid.members() {
@@ -52,7 +52,7 @@ impl World {
         }
     }
 
-    /// A node is asked what the wanted change comes to.
+    /// Computes the desired ring change, and stores a node's preview of it.
     pub(super) fn ask(&mut self) -> NextRing {
         let valid = self.validated().unwrap();
         let change = Roster::of(&valid, &self.observed).change;
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// The proposal of the last preview is under way.
+    /// Starts the transition to the ring of the last preview.
     pub(super) fn propose(&mut self) {
         let preview = self.preview.clone().unwrap().unwrap();
         let ring = preview.plan.ring.unwrap();
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// It has come to its end.
+    /// Completes the transition to the ring of the last preview.
     pub(super) fn finish(&mut self) {
         let preview = self.preview.take().unwrap().unwrap();
         let base = self.ring();
@@ -139,7 +139,7 @@ impl World {
         self.serve(ring);
     }
 
-    /// Everything that a spec asks for has come about.
+    /// Brings the cluster to its spec: creates the pods, joins the nodes and completes the ring transition.
     pub(super) fn settle(&mut self) {
         self.run_missing_pods();
         self.join_all();

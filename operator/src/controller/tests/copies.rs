@@ -1,4 +1,4 @@
-//! K9, K10, K12, K16, K22, K24: no copy of any data is taken away while the others are not whole.
+//! Tests that the operator never removes a replica while the other replicas are not intact.
 
 use dynamo_proto::admin::Availability;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ use crate::crd::conditions::find;
 
 const NOW: jiff::Timestamp = jiff::Timestamp::constant(1_700_000_000, 0);
 
-/// The ring lists it, and its volume is as good as empty.
+/// Makes a ring member recover all of its partitions, as if its volume were empty.
 fn empties(world: &mut World, member: &str) {
     world.report(member, |report| {
         report.partitions_suspect = 256;
@@ -29,7 +29,7 @@ fn empties(world: &mut World, member: &str) {
     world.pod(member, |pod| pod.ready = false);
 }
 
-/// The k8s node of its volume is gone, and may return.
+/// Removes the Kubernetes node that holds the member's volume. The node may return.
 fn off(world: &mut World, member: &str) {
     waits(world, member, 99_999, None);
     world.observed.claims.get_mut(&names::claim(member)).unwrap().lost = Some(Loss {
@@ -51,7 +51,8 @@ fn marked(world: &mut World, members: &[&str]) {
 
 const ALL: [&str; 3] = ["demo-a-0", "demo-b-0", "demo-c-0"];
 
-/// All ways in which a member can lack something, though the ring lists it and its node calls itself valid.
+/// Returns one fixture for each way in which a ring member can be not fully serving while its node reports
+/// itself as valid.
 fn lacking() -> Vec<World> {
     let mut worlds = Vec::new();
     for lacks in 0..4 {
@@ -93,7 +94,7 @@ fn k10_a_disk_that_may_return_is_kept_until_all_others_are_whole() {
     for mut world in lacking() {
         off(&mut world, "demo-b-0");
         check(&world, "rest: VolumeLost");
-        // The other one cannot become whole without it, so a person hears of it.
+        // The other member cannot recover without this disk, so the problem is reported to an administrator.
         let (reason, why) = world.blocked();
         assert_eq!(reason, "VolumeLost");
         for part in [
@@ -104,25 +105,27 @@ fn k10_a_disk_that_may_return_is_kept_until_all_others_are_whole() {
             assert!(why.contains(part), "{part}: {why}");
         }
     }
-    // Nobody else has these data at all.
+    // The data has no other replica.
     let mut world = World::serving(json!({"replication": {"factor": 1}}));
     off(&mut world, "demo-b-0");
     check(&world, "rest: VolumeLost");
     assert_eq!(world.blocked().0, "VolumeLost");
-    // Two that are off do not wait for each other, though the third has every write.
+    // Two members with missing disks must not wait for each other, even though the third has every write.
     let mut world = World::serving(json!({"replication": {"writeQuorum": 3}}));
     off(&mut world, "demo-a-0");
     off(&mut world, "demo-b-0");
     check(&world, "rest: VolumeLost");
     assert_eq!(world.blocked().0, "VolumeLost");
-    // One that rebuilds holds it up also where it shares no data, and goes on by itself then.
+    // A recovering member delays the replacement even if the two share no data. The replacement then proceeds
+    // without intervention.
     let mut world = World::serving(json!({"members": 6}));
     empties(&mut world, "demo-b-1");
     off(&mut world, "demo-b-0");
     check(&world, "rest: VolumeLost");
 }
 
-/// What is gone can be taken from nobody. And the others may wait for this very member.
+/// Replacing a volume that no longer exists loses no data, and the other members may be waiting for this
+/// member.
 #[test]
 fn k10_a_volume_that_is_gone_is_replaced_though_others_are_not_whole() {
     let mut world = World::serving(json!({}));
@@ -172,7 +175,7 @@ fn k5_k9_members_come_while_another_one_rebuilds_and_none_leaves() {
     assert!(matches!(world.ask(), NextRing::Ask(_)));
     world.spec(&json!({"members": 3}));
     assert!(matches!(world.ask(), NextRing::Wait("MembersNotValid", why) if why.contains("demo-a-0")));
-    // The one that rebuilds may leave itself: somewhere else it may go better.
+    // The recovering member itself may be evacuated, since its data may recover better elsewhere.
     let mut world = World::serving(json!({"members": 4}));
     world.pod("demo-a-0", |pod| pod.evacuate = true);
     empties(&mut world, "demo-a-0");
@@ -195,7 +198,7 @@ fn k10_pods_whose_claims_are_deleted_restart_one_by_one() {
         "{message}"
     );
 
-    // The first has another volume, and gets its data back.
+    // The first member has a new volume and is recovering its data.
     marked(&mut world, &ALL[1..]);
     world.observed.claims.remove("data-demo-a-0");
     empties(&mut world, "demo-a-0");
@@ -208,7 +211,7 @@ fn k10_pods_whose_claims_are_deleted_restart_one_by_one() {
             "a restart for another reason would take the volume, too"
         );
     }
-    // One whose container does not run keeps its volume all the same.
+    // A pod whose container is not running still protects its volume.
     let newest = world.observed.stateful_sets["demo-b"].template_hash.clone();
     world.pod("demo-b-0", |pod| {
         pod.container = Container::Stopped("ErrImagePull".into());
@@ -232,7 +235,8 @@ fn k22_a_cluster_whose_claims_are_deleted_does_not_stop() {
         .message
         .clone();
     assert!(message.contains("spec.stopped waits"), "{message}");
-    // One that restarts comes back to another volume. Those who stop already keep nothing.
+    // Pods that are restarting come back with new volumes, so the stop still waits. Pods that are already
+    // being scaled down protect no volume.
     for member in ALL {
         world.pod(member, |pod| pod.deleting = true);
     }
@@ -270,7 +274,7 @@ fn k10_deleted_claims_are_left_to_people_who_want_that_or_have_to() {
     );
 }
 
-/// What every member says of the whole cluster.
+/// Sets the cluster-wide availability that every member reports.
 fn say(world: &mut World, change: impl Fn(&mut Availability)) {
     for member in ALL {
         world.report(member, |report| {
@@ -304,7 +308,7 @@ fn k1_what_can_be_read_and_written_is_the_members_word() {
         message.contains("bucket orders") && message.contains("demo-a-0"),
         "{message}"
     );
-    // The worst of what they say counts.
+    // The worst report takes precedence.
     world.report("demo-b-0", |report| {
         report.availability = Some(Availability {
             sentence: "every key can be read and written now".into(),
@@ -315,7 +319,7 @@ fn k1_what_can_be_read_and_written_is_the_members_word() {
         words(&of(&world, None, NOW)),
         "False True False False True QuorumLost"
     );
-    // All disks are full: everybody is there, and a person has to do something.
+    // All disks are full: every member is up, but manual intervention is needed.
     let mut world = World::serving(json!({}));
     say(&mut world, |word| {
         word.unwritable = 256;
@@ -351,7 +355,7 @@ fn k10_a_loss_is_accepted_only_if_the_spec_says_so_and_nobody_can_bring_more() {
         "False True True False True DataInDoubt"
     );
     check(&doubt("Continue"), "accept demo-c-0: AcceptingLoss");
-    // The last whole copy may be the one that is away.
+    // The unreachable member may hold the last intact replica.
     let mut world = doubt("Wait");
     off(&mut world, "demo-c-0");
     let (reason, why) = world.blocked();

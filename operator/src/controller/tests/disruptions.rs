@@ -1,4 +1,4 @@
-//! Restarts and evictions: one at a time, or one zone (K12, K16, K22, K37).
+//! Tests that restarts and evictions affect only one member, or one zone, at a time.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use super::{
 
 const NOW: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
-/// What the budget says: how many, and of whom.
+/// Returns the PodDisruptionBudget's `maxUnavailable`, `minAvailable` and selector values.
 fn budget(world: &World) -> Value {
     let spec = serde_json::to_value(world.desired().pdb.spec).unwrap();
     let rules = spec["selector"]["matchExpressions"]
@@ -44,7 +44,7 @@ fn k16_one_member_may_go_and_then_its_whole_zone_and_no_other() {
         json!([1, null, []]),
         "one may go, and two are away"
     );
-    // A zone without which some keys have no quorum is not given up as a whole.
+    // A zone cannot be drained at once if some keys would lose their quorum without it.
     let two = json!({"members": 6, "zones": [{"name": "a"}, {"name": "b"}]});
     let mut world = World::serving(two);
     world.silence("demo-a-0");
@@ -63,7 +63,7 @@ fn k16_newcomers_that_serve_nothing_hold_up_no_drain() {
     assert_eq!(budget(&world), json!([1, null, []]));
 }
 
-/// Every pod was made from an older template than its StatefulSet has.
+/// Returns a cluster whose pods were all created from an outdated template.
 fn outdated() -> World {
     let mut world = World::serving(json!({}));
     world.observed.at = NOW;
@@ -88,7 +88,7 @@ fn k12_the_next_pod_waits_for_the_hints_of_the_last_one_but_not_for_ever() {
     check(&world, "restart demo-a-0: RollingRestart");
 }
 
-/// `kubectl wait --for=condition=Ready` right after a change.
+/// `kubectl wait --for=condition=Ready` must not return before a rolling restart has finished.
 #[test]
 fn k1_ready_waits_for_the_last_restart() {
     let mut world = outdated();
@@ -110,7 +110,7 @@ fn k12_k13_kubectl_rollout_restart_is_heeded_but_not_one_of_earlier_days() {
         .unwrap()
         .restarted_at
         .clone_from(&asked);
-    // Nobody heeded it when it was asked, and the cluster is new to this operator.
+    // The request predates this operator's first pass over the cluster, so it is ignored.
     check(&world, "rest: Steady");
     world.source.status = Some(of(&world, None, "2026-01-02T00:00:00Z".parse().unwrap()));
     check(&world, "rest: Steady");
@@ -145,7 +145,7 @@ fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
     };
     world.pod("demo-a-0", |pod| pod.resources_hash = Some(hash));
     check(&world, "resize demo-b-0: RollingRestart");
-    // Its k8s node has no room: another one may have.
+    // The pod's Kubernetes node is too small, but another node may be large enough.
     let infeasible = Resize {
         stage: ResizeStage::Infeasible,
         since: None,
@@ -248,7 +248,8 @@ fn k22_a_stopped_cluster_has_no_pods_and_starts_with_all_that_it_had() {
     let status = of(&world, None, NOW);
     assert_eq!(words(&status), "False False False Unknown Unknown Stopped");
     assert!(status.ring.is_some());
-    // Fewer are asked for meanwhile: whoever the ring lists has to come back first.
+    // The spec is scaled in while the cluster is stopped. All ring members must still start before any can
+    // leave.
     world.spec(&json!({"stopped": false, "members": 3}));
     assert_eq!(pods(&world), [2, 1, 1]);
 }

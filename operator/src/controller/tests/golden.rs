@@ -1,5 +1,8 @@
-//! DynamoCluster in, objects out: `tests/golden/<case>/{in,newest}.yaml`. `UPDATE_GOLDEN=1` rewrites the
-//! outputs. `out.yaml` is what the first operators made of the same. It never changes.
+//! Golden tests of the objects built from a DynamoCluster.
+//!
+//! `tests/golden/<case>/in.yaml` is the input and `newest.yaml` the expected output, which `UPDATE_GOLDEN=1`
+//! rewrites. `out.yaml` is the output of the first operator releases for the same input, and must never
+//! change.
 
 use std::path::{Path, PathBuf};
 
@@ -61,7 +64,7 @@ fn text(desired: build::Desired) -> String {
 }
 
 fn yaml(object: &impl Serialize) -> String {
-    // Through a value, whose keys are in order.
+    // Convert to a JSON value first, which sorts the keys.
     serde_yaml::to_string(&serde_json::to_value(object).unwrap()).unwrap()
 }
 
@@ -82,8 +85,9 @@ fn objects_are_those_in_the_golden_files() {
     }
 }
 
-/// K13: what an earlier operator made is what this one wants, to the last hash, though it brings another
-/// image and makes pods in another way. So it writes nothing, and no pod restarts.
+/// The desired objects must equal those of an earlier operator release, including all hashes, although this
+/// release has another default image and pod template. An operator upgrade then writes nothing and restarts
+/// no pod.
 #[test]
 fn k13_what_an_earlier_operator_made_stays_as_it_is() {
     for case in ["zones", "plain", "full"] {
@@ -175,7 +179,7 @@ fn k32_pods_are_restricted_and_without_a_token() {
                 Some(&["ALL".to_owned()][..])
             );
         }
-        // Longer than the node itself takes to drain.
+        // The grace period must exceed the node's own drain time.
         assert!(pod.termination_grace_period_seconds.unwrap() > build::SHUTDOWN_GRACE_S);
     }
 }

@@ -1,4 +1,4 @@
-//! Which zones a cluster gets, and that it keeps them.
+//! Tests of zone discovery and of the stability of a cluster's zones.
 
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
@@ -50,7 +50,7 @@ fn k4_zones_come_from_labels_and_members_are_spread_evenly() {
         &[("a", 1), ("b", 1), ("c", 1)],
     );
     check(k8s_nodes(&["", "", ""]), json!({}), &[("", 3)]);
-    // K8s nodes without the label are no zone of their own while others have one.
+    // Kubernetes nodes without a zone label are ignored if other nodes have one.
     check(
         k8s_nodes(&["a", "", "b"]),
         json!({"members": 4}),
@@ -84,7 +84,7 @@ fn k8s_nodes_that_cannot_run_a_member_are_no_zone() {
         json!({"placement": tolerations}),
         &[("a", 1), ("rebooting", 1), ("tainted", 1)],
     );
-    // A k8s cluster of a control plane alone, as laptops have it.
+    // A Kubernetes cluster with only a control plane node, as is common on laptops.
     check(vec![nodes[2].clone()], json!({}), &[("control", 3)]);
     let mut world = World::new(json!({"placement": {"nodeSelector": {"disk": "ssd"}}}));
     world.observed.k8s_nodes = Some(nodes);
@@ -102,7 +102,7 @@ fn k4_a_lost_zone_never_plans_the_cluster_anew() {
     world.observed.k8s_nodes = None;
     assert_eq!(zones(&world).len(), 3);
 
-    // The annotation is lost too: the StatefulSets remember.
+    // If the annotation is lost too, the layout is recovered from the StatefulSets.
     let mut world = World::started(json!({}));
     world.source.annotations_mut().clear();
     world.observed.k8s_nodes = Some(k8s_nodes(&["x"]));
@@ -147,7 +147,7 @@ fn k15_volumes_left_by_a_cluster_of_this_name_are_taken_over() {
     assert_eq!(zones(&world), [("x".into(), 1), ("y".into(), 1), ("z".into(), 1)]);
     assert_eq!(world.validated().unwrap().cluster_id.to_string(), EARLIER);
 
-    // A spec that asks for something else is told what the volumes hold.
+    // If the spec does not match the volumes, the error describes their layout.
     world.source.spec.members = 4;
     let error = world.validated().unwrap_err().to_string();
     assert!(

@@ -1,4 +1,4 @@
-//! Tests of the pure steps. Every fixture goes through the real validate.
+//! Tests of the reconciliation stages that perform no I/O. Every fixture goes through the real `validate`.
 
 mod change;
 mod changing;
@@ -56,7 +56,7 @@ fn cluster(spec: &Value) -> DynamoCluster {
     .unwrap()
 }
 
-/// A k8s node for each zone named; the empty name stands for no label.
+/// Returns one Kubernetes node per entry of `zones`. An empty name gives a node without a zone label.
 fn k8s_nodes(zones: &[&str]) -> Vec<K8sNode> {
     let node = |(index, zone): (usize, &&str)| K8sNode {
         name: format!("worker-{index}"),
@@ -70,7 +70,7 @@ fn k8s_nodes(zones: &[&str]) -> Vec<K8sNode> {
     zones.iter().enumerate().map(node).collect()
 }
 
-/// A cluster with everything that the operator would read about it.
+/// A test fixture: a DynamoCluster and its observed state.
 struct World {
     source: DynamoCluster,
     observed: Observed,
@@ -78,7 +78,7 @@ struct World {
 }
 
 impl World {
-    /// Nothing is there yet but k8s nodes in zones a, b and c.
+    /// Returns a new cluster. Only the Kubernetes nodes exist, in zones a, b and c.
     #[allow(clippy::needless_pass_by_value, reason = "takes what json! makes")]
     fn new(spec: Value) -> Self {
         let observed = Observed {
@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    /// Id and zones are written down.
+    /// Returns a cluster whose id and zones are recorded in its annotations.
     fn founded(spec: Value) -> Self {
         let mut world = Self::new(spec);
         world.found();
@@ -107,7 +107,7 @@ impl World {
         annotations.insert(names::CLUSTER_ID.into(), valid.cluster_id.to_string());
     }
 
-    /// StatefulSets and running pods are there, and every node is unassigned.
+    /// Returns a cluster with StatefulSets and running pods, in which every node is unassigned.
     fn started(spec: Value) -> Self {
         let mut world = Self::founded(spec);
         let valid = world.validated().unwrap();
@@ -130,7 +130,8 @@ impl World {
         world
     }
 
-    /// Kubernetes makes the StatefulSets as they are wanted, and the pods that they lack, with empty volumes.
+    /// Simulates Kubernetes: scales the StatefulSets as desired, and creates the missing pods with empty
+    /// volumes.
     fn run_missing_pods(&mut self) {
         let valid = self.validated().unwrap();
         let wanted = self.desired().stateful_sets;
@@ -172,7 +173,7 @@ impl World {
         }
     }
 
-    /// Every member is valid under one ring.
+    /// Returns a cluster whose members are all valid and have the same ring.
     fn serving(spec: Value) -> Self {
         let mut world = Self::started(spec);
         let valid = world.validated().unwrap();
@@ -185,7 +186,7 @@ impl World {
         world
     }
 
-    /// This ring serves, and everybody says so.
+    /// Makes all members report `ring` as the base ring.
     fn serve(&mut self, ring: Ring) {
         let told = pb::TransitionResponse {
             base_epoch: ring.epoch(),
@@ -212,7 +213,7 @@ impl World {
         change(self.observed.pods.get_mut(member).unwrap());
     }
 
-    /// The node is out of reach; Kubernetes still believes in its pod.
+    /// Makes the member's node unreachable, while Kubernetes still reports its pod as running.
     fn silence(&mut self, member: &str) {
         self.say(member, Err("nothing within 1000 ms"));
     }

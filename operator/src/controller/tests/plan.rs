@@ -1,4 +1,4 @@
-//! What is done next, and above all what is not.
+//! Tests of the planner's choice of the next step, especially of the steps that it must not take.
 
 use jiff::Timestamp;
 use serde_json::json;
@@ -96,7 +96,7 @@ fn k2_the_first_ring_waits_for_every_member() {
 
 #[test]
 fn k2_a_ring_is_never_minted_twice() {
-    // One node tells a ring: whatever the others say, there is one.
+    // If any node reports a ring, the cluster has one, regardless of the other nodes' reports.
     let serving = World::serving(json!({}));
     for member in ["demo-a-0", "demo-b-0", "demo-c-0"] {
         let mut world = World::started(json!({}));
@@ -106,7 +106,8 @@ fn k2_a_ring_is_never_minted_twice() {
             .insert(member.into(), serving.observed.answers[member].clone());
         assert!(matches!(world.plan().0, Step::Join(orders) if orders.len() == 2));
     }
-    // Nobody does, but there was one: silence is waited for, and emptiness is a person's matter.
+    // No node reports a ring, but the cluster had one. The planner stalls if all volumes are empty, and waits
+    // if a node is unreachable.
     let mut world = World::started(json!({}));
     world.source.status = serde_json::from_value(json!({"ring": {
         "epoch": 1, "hash": "00", "partitions": 256, "minOwned": 85, "maxOwned": 86,
@@ -211,7 +212,7 @@ fn k4_k17_a_node_learns_no_zone_that_its_k8s_node_denies() {
     check(&world, "rest: ZoneMismatch");
     world.observed.k8s_nodes = None;
     check(&world, "rest: ZoneMismatch");
-    // With named zones the names are the user's.
+    // Zone names from `spec.zones` are not checked against node labels.
     let named = json!({"zones": [{"name": "a"}, {"name": "b"}, {"name": "c"}]});
     let mut world = World::serving(named);
     world.say("demo-b-0", Ok(unassigned()));
@@ -250,7 +251,7 @@ fn k23_a_paused_cluster_is_left_alone() {
     }
 }
 
-/// Every pod was made from an older template than its StatefulSet has.
+/// Returns a cluster whose pods were all created from an outdated template.
 fn outdated(spec: serde_json::Value) -> World {
     let mut world = World::serving(spec);
     for pod in world.observed.pods.values_mut() {
@@ -314,7 +315,7 @@ fn k12_with_all_replicas_needed_a_restart_says_what_it_costs() {
 
 #[test]
 fn a_pod_stuck_on_a_bad_image_is_made_again_from_the_good_one() {
-    // Before there is a ring, with all of them stuck.
+    // There is no ring yet, and all pods are stuck.
     let mut world = outdated(json!({}));
     world.observed.ring = None;
     world.observed.answers.clear();
@@ -322,7 +323,7 @@ fn a_pod_stuck_on_a_bad_image_is_made_again_from_the_good_one() {
         pod.container = Container::Stopped("ErrImagePull".into());
     }
     check(&world, "restart demo-a-0: RollingRestart");
-    // With one, while another member is down: nothing is lost by it.
+    // There is a ring, and another member is down. Restarting the stuck pod does not reduce availability.
     let mut world = outdated(json!({}));
     world.silence("demo-a-0");
     world.observed.answers.remove("demo-b-0");
@@ -330,7 +331,7 @@ fn a_pod_stuck_on_a_bad_image_is_made_again_from_the_good_one() {
         pod.container = Container::Stopped("ErrImagePull".into());
     });
     check(&world, "restart demo-b-0: RollingRestart");
-    // But not one that runs and only does not answer.
+    // A running pod that is merely unresponsive is not restarted.
     let mut world = outdated(json!({}));
     world.silence("demo-a-0");
     assert_eq!(world.plan().0, Step::Rest);
@@ -356,7 +357,7 @@ fn a_zone_without_k8s_nodes_is_named() {
     );
 }
 
-/// Nothing that the operator could wait for ends this.
+/// Problems that waiting cannot resolve are reported once, with a remedy.
 #[test]
 fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
     let waiting = |zones: serde_json::Value, why: &str| {
@@ -392,7 +393,7 @@ fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
     assert_eq!(message.matches("x:1: not found").count(), 1, "{message}");
 }
 
-/// Tools that wait for a cluster give up as soon as it is Stalled.
+/// Tools that wait for a cluster fail as soon as it is `Stalled`, so transient problems must not stall it.
 #[test]
 fn what_may_come_by_itself_is_waited_for() {
     let blocked = |waited_s: i64, scales_up: bool| {

@@ -1,4 +1,4 @@
-//! What is refused stops nothing else, stands in a condition, and can be taken back (K14, K42).
+//! Tests that a rejected write blocks no other work, is reported in a condition, and can be reverted.
 
 use jiff::Timestamp;
 use kube::core::Status;
@@ -20,7 +20,7 @@ use crate::crd::conditions::find;
 
 const NOW: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
-/// As the API server answers.
+/// Returns an API server error with the given HTTP status code.
 fn refusal(code: u16) -> kube::Error {
     let status = Status::failure("by a policy", "Because").with_code(code);
     kube::Error::Api(Box::new(status))
@@ -75,7 +75,7 @@ fn k42_what_the_api_server_refuses_stands_in_a_condition_and_a_conflict_does_not
     }
 }
 
-/// The claim of another member cannot grow, and this one joins.
+/// A member joins even though the expansion of another member's PVC was rejected.
 #[test]
 fn k14_a_refused_claim_hides_nothing_that_goes_on() {
     let mut world = World::serving(json!({}));
@@ -154,7 +154,7 @@ fn k14_progress_and_failure_of_a_growth_are_told() {
     assert_eq!(of(&world, None, NOW).volume_size, Some("2Gi".into()));
 }
 
-/// A mistyped class: the claim waits for ever, until the spec names the right one.
+/// With a mistyped storage class, the PVC stays pending until the spec is corrected.
 #[test]
 fn k42_claims_that_never_had_a_volume_are_made_again_as_they_are_wanted() {
     let waiting = |class: Option<&str>, seconds: i64| {
@@ -181,10 +181,10 @@ fn k42_claims_that_never_had_a_volume_are_made_again_as_they_are_wanted() {
     };
     check(&waiting(Some("fast"), 0), "replace demo-a-0: ReplacingVolume");
     check(&waiting(Some("fsat"), 9), "rest: WaitingForPods");
-    // Without a class in the spec, the age tells.
+    // If the spec has no storage class, a PVC is outdated if it is older than its StatefulSet.
     check(&waiting(None, 9), "replace demo-a-0: ReplacingVolume");
     check(&waiting(None, -9), "rest: WaitingForPods");
-    // A volume that is there is left alone, whatever its class.
+    // A bound PVC is never replaced, regardless of its class.
     let mut bound = waiting(Some("fast"), 0);
     for claim in bound.observed.claims.values_mut() {
         claim.pending = false;
@@ -192,7 +192,7 @@ fn k42_claims_that_never_had_a_volume_are_made_again_as_they_are_wanted() {
     check(&bound, "rest: WaitingForPods");
 }
 
-/// `kubectl get -o yaml`, another name, `kubectl apply`.
+/// Simulates exporting a cluster with `kubectl get -o yaml` and applying it under another name.
 #[test]
 fn k41_k42_annotations_and_status_of_a_copied_manifest_do_no_harm() {
     const OTHER: &str = "11111111-2222-4333-8444-555555555555";

@@ -1,4 +1,4 @@
-//! What the status says, and which events tell of it.
+//! Tests of the cluster's status and events.
 
 use jiff::Timestamp;
 use kube::runtime::events::EventType;
@@ -27,7 +27,8 @@ pub(super) fn of(world: &World, error: Option<&ApplyError>, now: Timestamp) -> D
     status(&world.source, &valid, &plan, preview, errors, now)
 }
 
-/// `Ready Reconciling Stalled QuorumAvailable RingBalanced`, and Ready's reason.
+/// Returns the statuses of `Ready Reconciling Stalled QuorumAvailable RingBalanced`, followed by the reason
+/// of `Ready`.
 pub(super) fn words(status: &DynamoClusterStatus) -> String {
     let condition = |type_: &str| find(&status.conditions, type_).unwrap();
     let truths = [
@@ -68,7 +69,8 @@ fn k1_conditions_along_the_way_of_an_install() {
         &World::started(json!({})),
         "False True False Unknown Unknown Bootstrapping",
     );
-    // The first member has the ring, the others are still to be told: no quorum is lost, for none was there.
+    // Only the first member has the ring. The quorum is not reported as lost, because the cluster never had
+    // one.
     check(&first(), "False True False Unknown True Joining");
     check(
         &World::serving(json!({})),
@@ -76,7 +78,7 @@ fn k1_conditions_along_the_way_of_an_install() {
     );
 }
 
-/// As after the bootstrap.
+/// Returns a cluster just after bootstrap, in which only the first member has the ring.
 fn first() -> World {
     let mut world = World::serving(json!({}));
     for member in ["demo-b-0", "demo-c-0"] {
@@ -245,7 +247,7 @@ fn reasons(notes: &[Note]) -> Vec<&'static str> {
     notes.iter().map(|note| note.reason).collect()
 }
 
-/// The events on the way from one state to the next.
+/// Returns the reasons of the events that are emitted when the cluster changes from `from` to `to`.
 fn told(from: &World, to: &mut World, done: &[Done]) -> Vec<&'static str> {
     to.source.status = Some(of(from, None, NOW));
     let status = of(to, None, LATER);
@@ -297,7 +299,6 @@ fn events_tell_the_story_and_a_steady_cluster_is_silent() {
     assert_eq!(told(&shared, &mut still, &[]), Vec::<&str>::new());
 }
 
-/// K38: sums over those who answer.
 #[test]
 fn k38_hints_and_suspect_partitions_are_counted_over_the_members_that_answer() {
     let mut world = World::serving(json!({}));

@@ -1,5 +1,5 @@
-//! A newer operator changes nothing that runs (K13). What it wants of pods that an earlier one made:
-//! `golden`.
+//! Tests that upgrading the operator does not change running clusters. `golden` covers the objects that an
+//! earlier release created.
 
 use jiff::Timestamp;
 use serde_json::json;
@@ -16,7 +16,7 @@ use super::{
 
 const NOW: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
-/// All pods and StatefulSets have this image.
+/// Returns a serving cluster whose pods and StatefulSets all use `image`.
 fn running(image: &str) -> World {
     let mut world = World::serving(json!({}));
     for set in world.observed.stateful_sets.values_mut() {
@@ -45,7 +45,7 @@ fn k13_the_image_stays_until_the_spec_names_another() {
     assert_eq!(image(&world, "dynamo-node:2"), ("dynamo-node:2".into(), None));
 }
 
-/// K12: without `image` in the spec before, taking it out again is the way back.
+/// If the spec had no `image` before, removing the field again rolls back to the previous image.
 #[test]
 fn k12_k13_a_bad_image_is_taken_back_by_taking_it_out_of_the_spec() {
     let mut world = running("good:1");
@@ -54,7 +54,7 @@ fn k12_k13_a_bad_image_is_taken_back_by_taking_it_out_of_the_spec() {
         world.source.status.as_ref().unwrap().image.as_deref(),
         Some("good:1")
     );
-    // The StatefulSets have it, and the first pod is stuck on it.
+    // The StatefulSets have the bad image, and the first pod is stuck on it.
     for set in world.observed.stateful_sets.values_mut() {
         set.image = Some("bad:2".into());
     }

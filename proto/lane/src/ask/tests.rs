@@ -108,7 +108,7 @@ fn what_is_left_of_a_broken_stream_takes_nothing_of_the_next_one() {
     let waker = noop_waker();
     let mut context = Context::from_waker(&waker);
     assert!(matches!(old.poll_next_unpin(&mut context), Poll::Ready(None)));
-    // Others have their turn first.
+    // The first poll yields, so that other tasks can add to the batch.
     assert!(new.poll_next_unpin(&mut context).is_pending());
     let sent = new.poll_next_unpin(&mut context).map(ids);
     assert_eq!(sent, Poll::Ready(vec![id]));

@@ -18,10 +18,10 @@ const TERMS: Terms = Terms {
     message_bytes_max: 1 << 20,
     silence_max: Duration::from_secs(2),
 };
-/// Less than a message, so that each takes several turns.
+/// Smaller than the large test messages, so that they take several writes.
 const PIPE_BYTES: usize = 1000;
 
-/// Answers each read with its key, a silent one never.
+/// Responds to each read with its key. Never responds to the key `SILENT`.
 struct Echo;
 
 const SILENT: &[u8] = b"silent";
@@ -53,7 +53,7 @@ impl Serves for Echo {
     }
 }
 
-/// A connection that is served.
+/// Returns a connection to an `Echo` server, and the server's task.
 fn served() -> (DuplexStream, JoinHandle<()>) {
     let (near, mut connection) = duplex(PIPE_BYTES);
     let serving = tokio::spawn(async move {
@@ -88,7 +88,7 @@ async fn ask(
     }
 }
 
-/// No connection: for requests that must find one open.
+/// Returns a closed connection, for requests that must reuse an open link.
 fn none() -> DuplexStream {
     duplex(1).0
 }
@@ -117,7 +117,7 @@ async fn a_link_without_answers_is_given_up_and_the_next_request_opens_another()
     };
     assert!(status.message().contains("no answer for 2000 ms"), "{status}");
     assert_eq!(begun.elapsed().as_secs(), 2);
-    // What nobody waits for is not gone on with.
+    // The server cancels the abandoned request and exits.
     serving.await.unwrap();
     assert_eq!(ask(&lane, "again", served().0).await.unwrap(), b"again");
 }
@@ -131,7 +131,7 @@ async fn a_link_that_nobody_needs_ends_and_nobody_notices() {
     sleep(UNUSED * 9 / 10).await;
     ask(&lane, "in time", none()).await.unwrap();
     serving.await.unwrap();
-    // It looks every two seconds.
+    // The link checks for idleness every two seconds.
     assert_eq!(begun.elapsed(), UNUSED * 2);
     assert_eq!(ask(&lane, "again", served().0).await.unwrap(), b"again");
 }

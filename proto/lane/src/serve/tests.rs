@@ -18,7 +18,7 @@ const BOUNDS: Bounds = Bounds {
     bytes: 1 << 20,
 };
 
-/// Answers as many requests as there are permits; the answer repeats the number.
+/// Responds to one request per permit, echoing the request's id.
 #[derive(Clone)]
 struct Echo {
     permits: Arc<Semaphore>,
@@ -82,7 +82,7 @@ async fn next(serving: &mut Serving<Clients>) -> Option<Vec<u64>> {
     Some(message.responses.iter().map(|response| response.id).collect())
 }
 
-/// Lets the work do all that it can.
+/// Yields until the server task can make no more progress.
 async fn settled() {
     for _ in 0..100 {
         tokio::task::yield_now().await;

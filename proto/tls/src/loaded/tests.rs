@@ -9,7 +9,7 @@ use super::*;
 use crate::nodes::POLICY;
 use crate::{Credentials, Refusal, connect_judged, refusal};
 
-/// An authority, and its certificate.
+/// A CA and its PEM certificate.
 struct Signs(Issuer<'static, KeyPair>, String);
 
 impl Signs {
@@ -21,7 +21,7 @@ impl Signs {
         Self(Issuer::new(params, key), pem)
     }
 
-    /// A certificate for a host, and its key.
+    /// Issues a certificate for `host`. Returns the certificate and its key as PEM.
     fn sign(&self, host: &str) -> [String; 2] {
         self.sign_as(host, |_| {})
     }
@@ -119,7 +119,8 @@ fn the_public_certificate_is_shown_to_those_who_ask_for_its_names() {
     }
 }
 
-/// What a client with this certificate is told, that trusts this authority and asks for this name.
+/// Connects to `host` with the client certificate `shown`, trusting the CA `trusts`. Returns the rejection,
+/// if any.
 async fn told(server: &Loaded, trusts: &Signs, shown: [String; 2], host: &str) -> Option<Refusal> {
     let [certificate, key] = shown;
     let files = [
@@ -132,7 +133,7 @@ async fn told(server: &Loaded, trusts: &Signs, shown: [String; 2], host: &str) -
     let (near, far) = duplex(1 << 16);
     let accept = TlsAcceptor::from(Arc::clone(&server.everybody)).accept(far);
     let served = async move {
-        // As a server of HTTP/2 it speaks first, and then stays.
+        // Like an HTTP/2 server, send first and keep the connection open.
         let mut stream = accept.await.ok()?;
         stream.write_all(b"settings").await.ok()?;
         Some(stream)

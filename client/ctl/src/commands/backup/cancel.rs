@@ -1,4 +1,5 @@
-//! cancel-restore: has a cluster answer reads without the backup that is being restored.
+//! `backup cancel-restore`: abandons a full restore, so that the cluster serves reads without the backup's
+//! data.
 
 use std::process::ExitCode;
 

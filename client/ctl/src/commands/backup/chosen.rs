@@ -1,4 +1,5 @@
-//! Which backup is restored: `latest` is looked up once, so that a command that is run again goes on with the same one.
+//! Selects the backup to restore. `latest` is resolved only once per restore, so that a rerun resumes with
+//! the same backup.
 
 use dynamo_backup::{
     Name,
@@ -10,23 +11,23 @@ use dynamo_proto::admin::{RestoringResponse, restoring_response::Stage};
 use super::{Reading, restore::ATTEMPTED, shelf, wanted};
 use crate::{cli::backup::BackupRestore, failure::Failure, output::Output};
 
-/// What to do.
+/// The action that a full restore takes.
 pub(super) enum Chosen {
     Restore {
         reading: Box<Reading>,
-        /// Another restore has begun, and is given up.
+        /// True if an unfinished restore of another backup must be cancelled first.
         instead: bool,
     },
-    /// The cluster began with this backup, which is not in its place any more.
+    /// The cluster was already restored from this backup, which has since been deleted from the destination.
     Before(String),
 }
 
-/// Names a restore: the same for each attempt.
+/// Returns the restore id for a backup. It is the same on every attempt.
 pub(super) fn id(name: &Name) -> u64 {
     digest_u64(name.to_string().as_bytes())
 }
 
-/// For people.
+/// Describes the backup that the members are restoring, for messages.
 pub(super) fn shown(told: &RestoringResponse) -> String {
     if told.backup.is_empty() {
         return "another backup".to_owned();
@@ -34,7 +35,7 @@ pub(super) fn shown(told: &RestoringResponse) -> String {
     format!("the backup {}", told.backup)
 }
 
-/// `told`: what the members are restoring, or have restored.
+/// Selects the backup. `told` is the restore that the members report as in progress or finished, if any.
 pub(super) async fn choose(
     told: Option<RestoringResponse>,
     options: &BackupRestore,
@@ -77,7 +78,7 @@ pub(super) async fn choose(
         None if stage == Stage::Over && wanted == Wanted::Latest && is_of_place => {
             Ok(Chosen::Before(shown(&told)))
         }
-        // The members say that they hold data.
+        // The members will reject the restore, because they already hold data.
         None if stage == Stage::Over => open(shelf, options, &wanted, false, output).await,
         None if options.instead => open(shelf, options, &wanted, true, output).await,
         None => {

@@ -1,4 +1,4 @@
-//! The members of a cluster, each reached at its own admin address.
+//! Connections to all members of a cluster, each at its own admin address, for backup and restore.
 
 use std::{
     collections::HashMap,
@@ -19,35 +19,35 @@ use crate::{
     failure::Failure,
 };
 
-/// Records with the largest values that a node may allow, and all their siblings.
+/// Response size limit. It fits records with the largest configurable values and all their siblings.
 const RECEIVE_BYTES_MAX: usize = 1 << 30;
-/// Who could not be reached is not asked again for so long: each attempt costs a second.
+/// How long an unreachable member is skipped, because each connection attempt can take a second.
 const DOWN: Duration = Duration::from_secs(3);
-/// How often all are asked before it is said that none can be reached.
+/// Number of attempts to connect to all members before reporting that none is reachable.
 const ROUNDS: u32 = 3;
 
 pub(super) type Stub = BackupClient<Way>;
 
-/// A cluster while a backup is made or restored.
+/// The partition layout and cached connections of a cluster that is being backed up or restored.
 pub(super) struct Cluster<'a> {
     global: &'a Global,
     layout: Mutex<Arc<HoldersResponse>>,
     links: Mutex<HashMap<String, Link>>,
 }
 
-/// The way to an address.
+/// The cached connection state for one admin address.
 #[derive(Clone)]
 enum Link {
-    /// With the credentials that it was made with.
+    /// Connected, with the modification times of the credentials that were used.
     Up(Written, Box<Stub>),
     Down(Instant, String),
 }
 
-/// When the files of the caller's credentials were written. Tokens have a new one before they end.
+/// Modification times of the caller's credential files. A token file is rewritten before the token expires.
 type Written = [Option<SystemTime>; 3];
 
 impl<'a> Cluster<'a> {
-    /// Asks the first node that can be reached who there is.
+    /// Fetches the members and partition layout from the first reachable node.
     pub(super) async fn ask(global: &'a Global) -> Result<Self, Failure> {
         Ok(Self {
             global,
@@ -56,7 +56,8 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Fails if none can be reached where it says that it is. Through a forwarded port a node answers, but none of these addresses.
+    /// Fails if no member is reachable at its advertised admin address. This happens behind a port-forward,
+    /// where one node responds but the advertised addresses do not.
     pub(super) async fn reach(&self) -> Result<(), Failure> {
         let layout = self.layout();
         for round in 0..ROUNDS {
@@ -83,12 +84,12 @@ impl<'a> Cluster<'a> {
         ["token", "tls.crt", "ca.crt"].map(|file| written(file).ok())
     }
 
-    /// Who holds what, as far as is known.
+    /// Returns the last known mapping of partitions to members.
     pub(super) fn layout(&self) -> Arc<HoldersResponse> {
         Arc::clone(&self.layout.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Asks again: members may have joined, left, or moved to other addresses.
+    /// Refreshes the layout, because members may have joined, left, or changed their addresses.
     pub(super) async fn look_again(&self) -> Result<(), Failure> {
         let layout = Arc::new(layout(self.global).await?);
         *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = layout;
@@ -140,13 +141,14 @@ impl Members for Cluster<'_> {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => status,
         };
-        // As in `Refused::of`: the connection has failed.
+        // As in `Refused::of`, a source error means that the connection failed.
         if let Some(source) = std::error::Error::source(&status) {
             self.put(holder, Link::Down(Instant::now(), source.to_string()));
         }
         let mut refused = Refused::of(&status);
         if status.code() == Code::Unauthenticated {
-            // The token was taken when this began, and has ended. Its file has a new one, or will have.
+            // The token that was read when connecting has expired. Reconnect, because its file has a renewed
+            // token or soon will.
             let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
             links.remove(&holder.admin_address);
             refused.may_pass = true;

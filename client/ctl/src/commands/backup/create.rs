@@ -1,4 +1,5 @@
-//! create: makes a backup that shares files with older ones, and becomes visible when it is whole.
+//! `backup create`: writes an incremental backup that shares files with older backups. The backup becomes
+//! visible only when its manifest is published, after all of its files are written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,13 +27,14 @@ use crate::{
     values,
 };
 
-/// Between two notes of what is done, for `--resume`: each costs a little.
+/// Minimum interval between progress checkpoints for `--resume`, because each one has a cost.
 const NOTE_PAUSE: Duration = Duration::from_secs(1);
-/// An older backup of up to so many bytes is read whole before a new one shares its files. Of a larger one it is another part each time.
+/// A previous backup up to this size is verified in full before its files are reused. For a larger one, each
+/// new backup verifies a different subset.
 const CHECKED_BYTES: u64 = 1 << 30;
-/// So many backups have read all of it.
+/// Number of consecutive backups that together verify all of a large backup.
 const CHECKED_BY: u64 = 32;
-/// How often files that others have deleted meanwhile are written anew.
+/// Maximum number of rounds of rewriting files that were deleted concurrently.
 const ROUNDS: usize = 3;
 
 pub(super) async fn create(
@@ -53,7 +55,7 @@ pub(super) async fn create(
     };
     let mut made = making.make(options.resume.as_deref()).await;
     if made.as_ref().is_err_and(|unmade| unmade.full) {
-        // What is not to stay may take the room: older backups, and what others have left behind.
+        // Backups beyond `--keep` and orphaned files may be using the space, so delete them and retry.
         match making.delete_old().await {
             Ok(Some(deleted)) => {
                 output.note(&format!("the place was full; {deleted}. Trying again"));
@@ -105,7 +107,7 @@ fn summary(backup: &Backup, seconds: f64) -> String {
     )
 }
 
-/// What an interrupted backup has done. The new mark takes the place of its own.
+/// Loads the progress of an interrupted backup, and moves it from the old lease to the new one.
 async fn resumed(shelf: &Shelf, opened: &Opened, id: &str, new: &Backup) -> Result<Backup, Failure> {
     let attempted = format!("cannot go on with the backup {id}");
     let mut backup = shelf.interrupted(id).await.map_err(|error| match error.kind {
@@ -124,7 +126,7 @@ async fn resumed(shelf: &Shelf, opened: &Opened, id: &str, new: &Backup) -> Resu
     let replace = async {
         opened.say(backup.encode()?);
         opened.save().await?;
-        // If it stays, the newer one counts.
+        // If the old lease cannot be deleted, the newer lease takes precedence.
         let _ = shelf.forget(id).await;
         Ok(())
     };
@@ -132,7 +134,7 @@ async fn resumed(shelf: &Shelf, opened: &Opened, id: &str, new: &Backup) -> Resu
     Ok(backup)
 }
 
-/// Everything that the steps of a backup need.
+/// State shared by the steps of creating a backup.
 struct Making<'a> {
     global: &'a Global,
     options: &'a BackupCreate,
@@ -141,10 +143,10 @@ struct Making<'a> {
     output: Output,
 }
 
-/// Why there is no backup.
+/// The error of a failed backup attempt.
 struct Unmade {
     failure: Failure,
-    /// The place had no room.
+    /// True if the destination ran out of space.
     full: bool,
 }
 
@@ -155,7 +157,8 @@ impl Making<'_> {
             full: self.shelf.place.was_full(),
         };
         let cannot = |error: &Error| failed(super::failed("cannot make a backup", error));
-        // The mark first, then the look for older backups: whoever deletes goes the other way.
+        // Write the lease before looking for older backups. Deletion works in the opposite order, so one side
+        // always sees the other.
         let mark = new_id();
         let cluster_id = values::show_cluster_id(&self.cluster.layout().cluster_id);
         let mut backup = Backup::new(0, mark.clone(), cluster_id, values::now_ms());
@@ -166,7 +169,7 @@ impl Making<'_> {
             match resumed(self.shelf, &opened, id, &backup).await {
                 Ok(older) => backup = older,
                 Err(failure) => {
-                    // A mark that says nothing would only keep files.
+                    // Release the empty lease, which would only block the deletion of files.
                     let _ = opened.close().await;
                     return Err(failed(failure));
                 }
@@ -177,7 +180,7 @@ impl Making<'_> {
             failure = interrupted("cannot finish the backup") => Err(failure),
         };
         match made {
-            // A mark that stays keeps nothing that this backup does not name.
+            // A leftover lease protects only files that this backup references anyway.
             Ok(()) => {
                 if let Err(error) = opened.close().await {
                     self.output
@@ -189,7 +192,8 @@ impl Making<'_> {
         }
     }
 
-    /// Leaves nothing in a full place, and otherwise what somebody can go on with.
+    /// Cleans up after a failed attempt. If the destination is full or no slice was finished, deletes the
+    /// partial backup. Otherwise saves its progress for `--resume`.
     async fn stop(&self, mut backup: Backup, opened: Opened, mark: &str, unmade: Unmade) -> Unmade {
         if unmade.full || backup.slices.is_empty() {
             let _ = opened.close().await;
@@ -197,7 +201,8 @@ impl Making<'_> {
             return unmade;
         }
         backup.stopped = true;
-        // If it takes no last word, the mark is a little older, and its owner is found to be gone.
+        // If the final write fails, the lease has slightly older progress, and expires because its heartbeat
+        // stops.
         let mark = match backup.encode() {
             Ok(contents) => opened.leave(contents).await.unwrap_or_else(|_| mark.to_owned()),
             Err(_) => mark.to_owned(),
@@ -239,7 +244,8 @@ impl Making<'_> {
         });
         let open = open.collect();
         self.take(backup, opened, open).await?;
-        // Somebody who was away for a moment may be there now. This costs little: nearly everything is known.
+        // Retry the incomplete slices, because a member that was briefly down may be back. This is cheap,
+        // since almost all records are already backed up.
         let lacking = backup.slices.iter().filter(|(_, slice)| !slice.lacks.is_empty());
         let lacking = lacking.map(|(number, slice)| {
             let slice = slice.clone();
@@ -250,20 +256,20 @@ impl Making<'_> {
         self.is_there(backup, opened).await?;
         backup.ended_ms = values::now_ms();
         backup.shares = None;
-        // Others may have made backups meanwhile.
+        // Other backups may have been published concurrently.
         let names = self.shelf.names().await.map_err(|error| cannot(&error))?;
         let newest = names.last().map_or(0, |name| name.number);
         backup.number = backup.number.max(newest + 1);
         self.shelf.publish(backup).await.map_err(|error| cannot(&error))?;
         for (mark, _) in left {
-            // Else it goes within a day.
+            // If this fails, the lease is deleted within a day.
             let _ = self.shelf.forget(&mark).await;
         }
         Ok(())
     }
 
-    /// Backups of this cluster that others have begun since the last one and will not finish: what they have done needs not be done
-    /// again.
+    /// Returns this cluster's abandoned backups that started after its last finished one, oldest first, so
+    /// that their files can be reused.
     async fn left_behind(
         &self,
         backup: &Backup,
@@ -279,12 +285,14 @@ impl Making<'_> {
         Ok(left)
     }
 
-    /// Slices with a file that is missing or known as damaged are written anew.
+    /// Removes the slices that have a missing or known-damaged file, so that they are written again. Returns
+    /// true if there were any.
     async fn leave_out_damaged(&self, slices: &mut BTreeMap<u32, Slice>) -> Result<bool, Failure> {
         if slices.is_empty() {
             return Ok(false);
         }
-        // They stay where they are: who is interrupted here, or gets no answer, leaves what is done to the next one.
+        // Clone the slices instead of taking them, so that progress is still saved if the check is
+        // interrupted or fails.
         let named = Backup {
             slices: slices.clone(),
             ..Backup::new(0, String::new(), String::new(), 0)
@@ -300,7 +308,8 @@ impl Making<'_> {
         Ok(!unusable.is_empty())
     }
 
-    /// While the place did not answer, others may have taken this backup for given up, and deleted files that it shares.
+    /// Checks that all files of the backup still exist, and rewrites the slices of those that do not. If the
+    /// lease expired while the destination was unavailable, another process may have deleted shared files.
     async fn is_there(&self, backup: &mut Backup, opened: &Opened) -> Result<(), Failure> {
         for _ in 0..ROUNDS {
             Self::say(backup, opened)?;
@@ -325,7 +334,8 @@ impl Making<'_> {
         Ok(())
     }
 
-    /// Deletes what is not to stay, and says what that came to, if anything.
+    /// Deletes unreferenced files and the backups beyond `--keep`. Returns a summary, or `None` if nothing
+    /// was deleted.
     async fn delete_old(&self) -> Result<Option<String>, Error> {
         let cluster = values::show_cluster_id(&self.cluster.layout().cluster_id);
         let all = match self.options.keep {
@@ -343,7 +353,7 @@ impl Making<'_> {
         Ok(Some(format!("deleted {}{}", numbers.join(", "), freed(&deleted))))
     }
 
-    /// The number of this backup, and the last one of the same cluster.
+    /// Returns the next backup number, and the newest readable backup of the same cluster.
     async fn older(&self, cluster: &str) -> Result<(u64, Option<(Name, Backup)>), Failure> {
         let cannot = |error: &Error| failed("cannot look for older backups", error);
         let names = self.shelf.names().await.map_err(|error| cannot(&error))?;
@@ -365,7 +375,7 @@ impl Making<'_> {
         Ok((number, None))
     }
 
-    /// What people want to know of the cluster, and what its buckets are.
+    /// Records the cluster's topology (for information) and its bucket policies in the manifest.
     async fn describe(&self, backup: &mut Backup) -> Result<(), Failure> {
         let layout = self.cluster.layout();
         backup.partitions = layout.partitions.len() as u32;
@@ -425,7 +435,8 @@ impl Making<'_> {
     }
 }
 
-/// All slices, but not those beside each other one after the other: a node compares one partition at a time.
+/// Returns all slice numbers in an interleaved order. Adjacent slices may share a partition, and a node
+/// compares only one partition at a time.
 fn in_turn() -> impl Iterator<Item = u32> {
     (0..SLICES).map(|turn| turn % 16 * 16 + turn / 16)
 }
@@ -448,7 +459,7 @@ fn policy(bucket: &admin::Bucket) -> Bucket {
     }
 }
 
-/// Slices whose files are read whole before anything is built on them.
+/// Returns the slices whose files are read in full and verified before backup `number` reuses them.
 fn checked(number: u64, before: &BTreeMap<u32, Slice>) -> BTreeSet<u32> {
     let files = before.values().flat_map(|slice| &slice.files);
     let all = files.map(|file| file.bytes).sum::<u64>() <= CHECKED_BYTES;
@@ -456,7 +467,7 @@ fn checked(number: u64, before: &BTreeMap<u32, Slice>) -> BTreeSet<u32> {
     before.keys().copied().filter(due).collect()
 }
 
-/// Backups of this cluster that are older than its newest `keep` complete ones.
+/// Returns this cluster's backups that are older than its newest `keep` complete ones.
 fn beyond(all: &[(Name, Result<Backup, Error>)], cluster: &str, keep: usize) -> Vec<Name> {
     let own = all.iter().filter_map(|(name, backup)| {
         let backup = backup.as_ref().ok()?;

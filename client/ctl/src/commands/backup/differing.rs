@@ -1,28 +1,30 @@
-//! Finds out which parts of a node's records a backup has to ask about, from sums alone.
+//! Uses checksums to find the hash ranges in which a node's records differ from the previous backup, so that
+//! only those ranges are requested.
 
 use std::ops::{Range, RangeInclusive};
 
 use dynamo_backup::{Fingerprint, SLICES};
 use dynamo_proto::admin::Fingerprints;
 
-/// Records that one question names at most, but for the last range of hashes; nodes take twice as many.
+/// Maximum number of known records in one request. The last hash range may exceed it; nodes accept twice as
+/// many.
 const KNOWN_MAX: usize = 64 << 10;
 
-/// A part of a slice that one partition has: all of the slice, or of the partition, whichever is smaller.
+/// The intersection of a slice and a partition, which is the whole of whichever is smaller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) partition: u32,
     pub(super) hashes: RangeInclusive<u64>,
 }
 
-/// One question: ranges of hashes, and which of the known records lie there.
+/// One request for changes: hash ranges, and the fingerprints of the already backed-up records in them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Question {
     pub(super) ranges: Vec<u64>,
     pub(super) known: Fingerprints,
 }
 
-/// The spans of a slice, in a ring of `partitions`, a power of two.
+/// Returns the spans of a slice in a ring with `partitions` partitions, which must be a power of two.
 pub(super) fn spans(slice: u32, partitions: u32) -> Vec<Span> {
     let parts = partitions.max(SLICES);
     let per_slice = parts / SLICES;
@@ -37,19 +39,22 @@ pub(super) fn spans(slice: u32, partitions: u32) -> Vec<Span> {
     (slice * per_slice..(slice + 1) * per_slice).map(span).collect()
 }
 
-/// Those of the known records, which are ascending, whose keys have these hashes.
+/// Returns the index range of the records whose key hashes are in `hashes`. `known` must be sorted by key
+/// hash.
 pub(super) fn within(known: &[Fingerprint], hashes: &RangeInclusive<u64>) -> Range<usize> {
     let first = known.partition_point(|print| print.key < *hashes.start());
     first..known.partition_point(|print| print.key <= *hashes.end())
 }
 
-/// What has to be asked, if these are the sums of equal parts of a span on a node. Equal sums need no question.
+/// Returns the requests for the parts of `span` that differ from `known`. `sums` holds the node's checksums
+/// for equal-sized parts of the span; parts with matching checksums are skipped.
 pub(super) fn questions(span: &Span, sums: &[u64], known: &[Fingerprint]) -> Vec<Question> {
     let mut questions = vec![Question::default()];
     let (first, last) = (*span.hashes.start(), *span.hashes.end());
-    // The number of sums is a power of two, as are all ranges of a ring.
+    // The number of checksums is a power of two, as is the size of every range in a ring.
     let width = ((u128::from(last - first) + 1) / sums.len().max(1) as u128) as u64;
-    // Nobody has a record from here on. Each range costs the node a seek, so empty parts do not end one.
+    // Start of the current run of parts that are empty on both sides. Each range costs the node a seek, so
+    // empty parts do not split a range.
     let mut empty_from = None;
     for (part, sum) in (0..).zip(sums) {
         let start = first + part * width;
@@ -82,7 +87,8 @@ pub(super) fn questions(span: &Span, sums: &[u64], known: &[Fingerprint]) -> Vec
 }
 
 impl Question {
-    /// The last range grows if it ends right before `after`.
+    /// Adds a hash range with its known records. Extends the previous range instead if it ends just before
+    /// `after`.
     fn add(&mut self, hashes: &RangeInclusive<u64>, after: u64, known: &[Fingerprint]) {
         match self.ranges.last_mut() {
             Some(last) if last.checked_add(1) == Some(after) => *last = *hashes.end(),
@@ -124,7 +130,8 @@ mod tests {
         };
         let known = [print(0, 1), print(0, 2), print(1, 3), print(3, 4)];
         assert_eq!(questions(&span, &[3, 3, 0, 4], &known), []);
-        // Neighbours become one range; what the node has not is named all the same.
+        // Adjacent parts are merged into one range. Known records are listed even if the node no longer has
+        // them.
         let asked = questions(&span, &[3, 7, 9, 4], &known);
         assert_eq!(asked.len(), 1);
         assert_eq!(asked[0].ranges, [first + quarter, first + 3 * quarter - 1]);
@@ -135,7 +142,7 @@ mod tests {
             [first, first + quarter - 1, first + 3 * quarter, last]
         );
         assert_eq!(asked[0].known.records, [1, 2, 4]);
-        // What is empty on both sides ends no range, and begins none.
+        // Parts that are empty on both sides neither end nor start a range.
         assert_eq!(questions(&span, &[1, 0, 0, 2], &[])[0].ranges, [first, last]);
         let asked = questions(&span, &[0, 1, 0, 0], &[]);
         assert_eq!(asked[0].ranges, [first + quarter, first + 2 * quarter - 1]);

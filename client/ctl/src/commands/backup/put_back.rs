@@ -1,10 +1,11 @@
-//! restore --only: brings the keys of one bucket back into a running cluster, as writes of their own.
+//! `backup restore --only`: restores the keys of one bucket into a running cluster, as new writes.
 //!
-//! Merging the old records would be wrong: what was deleted since would stay deleted, and come back once the deletion is
-//! forgotten. So each key is created anew where the cluster has none (`create`). With `--replace` each is read first, and
-//! written with the context of that read.
+//! Merging the old records would be wrong: a key deleted since the backup would stay deleted, and then
+//! reappear once its tombstone is garbage collected. Instead, each key is created with a conditional write if
+//! it does not exist (`create`). With `--replace`, each key is read first and written with the context of
+//! that read.
 //!
-//! A damaged file costs what cannot be read of it, and nothing else.
+//! A damaged file loses only its unreadable records; the rest is still restored.
 
 use std::{collections::HashSet, process::ExitCode, time::Duration};
 
@@ -48,46 +49,46 @@ mod create;
 
 mod missing;
 
-/// Keys that are read and written together.
+/// Maximum number of keys in a batch.
 const BATCH_KEYS: usize = 100;
-/// Bytes of their values, reached by at most one key more.
+/// Limit on the value bytes in a batch. The last key may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
-/// Batches that the cluster gets at a time.
+/// Maximum number of batches in flight.
 const BATCHES: u32 = 8;
-/// Keys that are created at a time: of one slice, and of all.
+/// Maximum number of concurrent key creations, per slice and in total.
 const CREATED: usize = 16;
 const CREATED_MAX: u32 = (CREATED * READS) as u32;
 
-/// What a backup has under a key.
+/// A key and its values in the backup.
 struct Old {
     key: Bytes,
     plain: Vec<Plain>,
-    /// With the time from which it counts as deleted.
+    /// The CRDT value, with its expiry time in Unix milliseconds.
     typed: Option<(Typed, Option<u64>)>,
 }
 
-/// A plain value.
+/// A plain (non-CRDT) value.
 struct Plain {
     value: Bytes,
     stamp: Stamp,
-    /// From when on it counts as deleted.
+    /// Expiry time in Unix milliseconds.
     expires_at_ms: Option<u64>,
 }
 
-/// How it went.
+/// Counts of the restore's results.
 #[derive(Debug, Clone, Default)]
 struct Tally {
     restored: u64,
-    /// Keys that are there, and were left alone.
+    /// Keys that already existed and were left unchanged.
     there: u64,
-    /// Keys that were deleted, or expired, when the backup was made or since.
+    /// Keys that are deleted in the backup, or have expired by now.
     gone: u64,
-    /// What is wrong with files of the backup.
+    /// Errors for damaged backup files.
     damage: Vec<String>,
 }
 
 impl Tally {
-    /// The backup has no such key, and never had.
+    /// Returns true if the backup has no matching key, not even a deleted one.
     fn is_nothing(&self) -> bool {
         self.restored + self.there + self.gone == 0 && self.damage.is_empty()
     }
@@ -184,8 +185,10 @@ pub(super) async fn put_back(
     ))
 }
 
-/// Finds out what the bucket's values were, and how the one that gets them keeps values. A bucket that nobody uses gets the
-/// policy of then. Any other keeps its own, since that decides how its clients write, and when their values end.
+/// Prepares the target bucket, and returns the conflict rules of the backed-up bucket and of the target.
+///
+/// An unused target gets the policy from the backup. Any other target keeps its own policy, which determines
+/// how its clients write and when their values expire.
 async fn prepare(
     global: &Global,
     reading: &Reading,
@@ -199,7 +202,7 @@ async fn prepare(
     into.clone_into(&mut then.name);
     let (admin, known) = match policies(global).await {
         Ok(known) => known,
-        // Nothing is to be set, and whoever restores need not be an administrator.
+        // There is no policy to restore, so the caller does not need admin access.
         Err(_) if !had_policy => return Ok((Conflict::Siblings, Conflict::Siblings)),
         Err(failure) => return Err(failure),
     };
@@ -216,7 +219,7 @@ async fn prepare(
             if (then.replicas, then.read_quorum, then.write_quorum) == (0, 0, 0) {
                 return Err(failure);
             }
-            // Numbers of a larger cluster.
+            // N, R and W may come from a larger cluster, so retry with the defaults.
             (then.replicas, then.read_quorum, then.write_quorum) = (0, 0, 0);
             set_bucket(&admin, then.clone()).await?;
             output.note(&format!(
@@ -255,7 +258,7 @@ async fn policies(global: &Global) -> Result<(Admin, Vec<Policy>), Failure> {
     Ok((admin, buckets))
 }
 
-/// Whether a bucket without a policy has nothing, nor had anything lately.
+/// Returns true if the bucket has neither keys nor tombstones.
 async fn is_unused(admin: &Admin, bucket: &str, output: Output) -> Result<bool, Failure> {
     let counted = contents::count(admin, bucket, output).await?;
     Ok(counted.is_some_and(|counted| {
@@ -282,7 +285,7 @@ struct Putter<'a> {
     prefix: &'a [u8],
     missing: &'a Missing<'a>,
     conflict: Conflict,
-    /// The bucket that gets the values keeps only the one that was written last.
+    /// True if the target bucket uses last-write-wins.
     keeps_last: bool,
 }
 
@@ -300,7 +303,8 @@ impl Putter<'_> {
                 let Some(position) = self.wanted(&record)? else {
                     continue;
                 };
-                // Older files do not know that a newer one has replaced a record if the file between is gone.
+                // If an intermediate file is missing, an older file may yield a record that a newer file has
+                // replaced. Skip such duplicates.
                 if slice.files.len() > 1 && !given.insert(record.position.clone()) {
                     continue;
                 }
@@ -323,7 +327,7 @@ impl Putter<'_> {
         Ok(tally)
     }
 
-    /// Whether the file that cannot be read may have had something of the bucket.
+    /// Returns true if the damaged file may have contained keys of the bucket.
     fn concerns(&self, slice: &Slice, damage: &Damage) -> bool {
         let file = slice.files.iter().find(|file| file.name == damage.file);
         let buckets = file.and_then(|file| file.buckets.as_ref());
@@ -339,7 +343,7 @@ impl Putter<'_> {
         Ok(wanted.then_some(position))
     }
 
-    /// What a get would show of it now, had nothing happened since.
+    /// Returns the values that a get of this record would return now, or `None` if it is deleted or expired.
     fn shown(&self, position: &Position, record: Record) -> Result<Option<Old>, Failure> {
         let state = KeyState::decode(record.state).map_err(|error| unreadable(&error))?;
         let shown = reading::show(self.conflict, &state, values::now_ms());
@@ -417,11 +421,11 @@ impl Putter<'_> {
     }
 }
 
-/// What the write is to supersede: just what was read.
+/// Returns the context of a read, so that the write supersedes exactly the values that were read.
 fn context(key: &Bytes, found: Result<(Found, Option<u64>), Error>) -> Result<Context, Failure> {
     match found {
         Ok((found, _)) => Ok(found.context),
-        // Of its deletion.
+        // The context covers the key's tombstones.
         Err(Error::NotFound { context }) => Ok(context),
         Err(error) => Err(Failure::client(
             format!("cannot get {:?}", values::show(key)),

@@ -1,4 +1,5 @@
-//! restore: brings a whole backup into a cluster without data, of any shape.
+//! `backup restore`: restores a full backup into an empty cluster of any topology. `--only` is handled by
+//! `put_back`.
 
 use std::process::ExitCode;
 
@@ -63,7 +64,8 @@ pub(super) async fn restore(
     restored
 }
 
-/// Whoever runs this by itself, such as a Job, may have missed that it had succeeded.
+/// Reports success for a backup that was already restored. An automated caller, such as a Job, may retry
+/// because it missed the earlier success.
 fn before(json: &Value, backup: &str, output: Output) -> Result<ExitCode, Failure> {
     let mut json = json.clone();
     json["before"] = json!(true);
@@ -114,7 +116,7 @@ async fn whole(
     }
     let ended = restorer.end(id, begun).await;
     if ended.is_err() && !taken.damages.is_empty() {
-        // The next run may find everything taken in, and does not see them.
+        // Report the damage now, because a rerun may skip the loading step and never see these files.
         output.note(&format!(
             "files of the backup are damaged, and records are missing or older:\n{}",
             told_of(&taken.damages)
@@ -145,15 +147,15 @@ async fn whole(
     Ok(ExitCode::SUCCESS)
 }
 
-/// What came of a part of the backup.
+/// The result of restoring one or more slices.
 #[derive(Default)]
 struct Taken {
-    /// Records that had expired.
+    /// Number of records that had already expired.
     expired: u64,
     damages: Vec<Damage>,
 }
 
-/// Brings one part of the backup to the members. Files that cannot be read are left out.
+/// Sends the records of one slice to the members. Skips unreadable files.
 async fn take_in(
     restorer: &Restorer<'_, Cluster<'_>>,
     id: u64,
@@ -175,7 +177,7 @@ async fn take_in(
     Ok(Taken { expired, damages })
 }
 
-/// With what the user can do about it.
+/// Converts a halted restore into a failure, with a hint for the step that failed.
 pub(super) fn halted(error: &Halted) -> Failure {
     let failure = Failure::new(ATTEMPTED, error.to_string());
     let Halted::Member { step, member, .. } = error else {
@@ -197,7 +199,7 @@ pub(super) fn halted(error: &Halted) -> Failure {
     }
 }
 
-/// Whether nothing shows of a record any more, since its time was over.
+/// Returns true if the record has no live value left and at least one of its siblings has expired.
 fn has_expired(record: &Record, now_ms: u64) -> bool {
     let state = KeyState::decode(record.state.clone());
     state.is_ok_and(|state| {
@@ -206,8 +208,9 @@ fn has_expired(record: &Record, now_ms: u64) -> bool {
     })
 }
 
-/// Sets the policies of the buckets that have none here. What does not fit a cluster with fewer replicas is left to the cluster,
-/// and told.
+/// Restores the policy of each bucket that has none in this cluster. If a policy's N, R or W exceeds
+/// `factor`, all three fall back to the cluster's defaults. Returns notes about the policies that differ from
+/// the backup.
 async fn set_buckets(global: &Global, buckets: &[Bucket], factor: u32) -> Result<Vec<String>, Failure> {
     let admin = Admin::first(global).await?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
@@ -251,7 +254,7 @@ pub(super) async fn set_bucket(admin: &Admin, policy: admin::Bucket) -> Result<(
     admin.call(attempted, request, send).await.map(drop)
 }
 
-/// As nodes take it.
+/// Converts a bucket policy from the backup manifest to its wire format.
 pub(super) fn policy(bucket: &Bucket) -> admin::Bucket {
     admin::Bucket {
         name: bucket.name.clone(),

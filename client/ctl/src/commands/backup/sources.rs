@@ -1,5 +1,5 @@
-//! Chooses which primary gives a partition to a backup. Each member gives at its own limited rate, so a backup takes as long
-//! as the member that gives most.
+//! Chooses the primary from which each partition is backed up. Each member is rate limited, so the busiest
+//! member determines the duration of the backup, and the load must be balanced.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -8,20 +8,21 @@ use std::{
 
 use dynamo_proto::admin::Holder;
 
-/// Who has been chosen so far.
+/// The source members chosen so far.
 #[derive(Default)]
 pub(super) struct Sources(Mutex<Chosen>);
 
 #[derive(Default)]
 struct Chosen {
     by_partition: HashMap<u32, String>,
-    /// Of each member.
+    /// Number of partitions assigned to each member.
     partitions: HashMap<String, u32>,
 }
 
 impl Sources {
-    /// The primary with the fewest partitions, of those that have not `refused`. A partition stays with its source, because
-    /// peers let one member at a time compare it.
+    /// Returns the source for `partition`: the primary with the fewest assigned partitions that is not in
+    /// `refused`. A partition keeps its previous source if possible, because peers allow only one member at a
+    /// time to compare it.
     pub(super) fn of<'a>(
         &self,
         partition: u32,
@@ -54,7 +55,8 @@ impl Sources {
             .copied()
             .unwrap_or_default();
         chosen.partitions.insert(source.member_id.clone(), level + 1);
-        // A member that is back must not get all the rest to catch up.
+        // Advance the counts of failed members too, so that a member that recovers is not assigned all
+        // remaining partitions.
         for member in refused {
             let count = chosen.partitions.entry(member.clone()).or_default();
             *count = level.max(*count);
@@ -73,7 +75,7 @@ mod tests {
             member_id: id.to_owned(),
             ..Holder::default()
         });
-        // "a" refuses the partitions before this one.
+        // Member "a" rejects the partitions before `back_at`.
         for (back_at, shares) in [(0, [30, 30, 30]), (90, [0, 45, 45]), (60, [10, 40, 40])] {
             let sources = Sources::default();
             let source = |partition: u32| {

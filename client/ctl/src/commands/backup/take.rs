@@ -1,4 +1,5 @@
-//! Takes one slice from the cluster: hints of all members first, then what one primary has and the backup has not.
+//! Backs up one slice. First all members deliver their hints to one primary; then the records that changed
+//! since the previous backup are fetched from that primary.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,40 +25,40 @@ use super::{
 };
 use crate::{failure::Failure, output::Output};
 
-/// A file is written once it has so many bytes.
+/// Size at which a file is written out and a new one is started.
 const FILE_BYTES: usize = 32 << 20;
-/// With more files a slice is written anew: reading it would take too long. For each slice at another number, so that no
-/// backup writes them all.
+/// Minimum file count at which a slice is rewritten, because reading it would be too slow. The threshold
+/// varies by slice, so that no single backup rewrites all slices.
 const FILES_MIN: usize = 16;
-/// Between two attempts, once all primaries have refused.
+/// Delay before retrying after all primaries have failed.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What all slices of a backup need.
+/// State shared by all slices of a backup.
 pub(super) struct Taker<'a> {
     pub(super) cluster: &'a Cluster<'a>,
     pub(super) place: &'a Place,
-    /// The backup that is being made.
+    /// The id of the backup being created.
     pub(super) id: &'a str,
-    /// How long no primary may answer.
+    /// How long to keep retrying a slice while no primary responds.
     pub(super) patience: Duration,
     pub(super) output: Output,
     pub(super) sources: Sources,
 }
 
-/// What an older backup has of a slice.
+/// A slice as stored in an earlier backup.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Before {
     pub(super) slice: Slice,
-    /// All of it is read before anything is built on it.
+    /// Whether to read and verify all of its files before reusing them.
     pub(super) check: bool,
 }
 
-/// Why an attempt failed.
+/// The reason why an attempt failed.
 enum Trouble {
     Place(Error),
-    /// Another primary, or the same one a little later, may do it.
+    /// The primary failed the request. Another primary, or a later retry, may succeed.
     Refused(String),
-    /// No primary of a partition is left to ask.
+    /// All primaries of a partition have failed.
     Nobody,
 }
 
@@ -74,7 +75,8 @@ impl From<Refused> for Trouble {
 }
 
 impl Taker<'_> {
-    /// The slice as it is now. The files of `before` are shared, unless one of them is damaged.
+    /// Backs up the current contents of a slice. Reuses the files of `before`, unless one of them is damaged
+    /// or the slice is due for a rewrite.
     pub(super) async fn take(&self, number: u32, before: &Before) -> Result<Slice, Failure> {
         let attempted = format!("cannot back up part {number} of the data");
         let nothing = Slice::default();
@@ -105,7 +107,7 @@ impl Taker<'_> {
                 Err(Trouble::Nobody) => {
                     refused.clear();
                     sleep(PAUSE).await;
-                    // If nobody can be asked, the old addresses are as good as any.
+                    // If the refresh fails, keep using the old addresses.
                     let _ = self.cluster.look_again().await;
                 }
             }
@@ -118,7 +120,7 @@ impl Taker<'_> {
         }
     }
 
-    /// A primary that fails is added to `refused`.
+    /// Makes one attempt to back up the slice. A primary that fails is added to `refused`.
     async fn attempt(
         &self,
         number: u32,
@@ -157,7 +159,8 @@ impl Taker<'_> {
         Ok(slice)
     }
 
-    /// Has all members bring their hints to a primary.
+    /// Makes all members deliver their hints for `span` to `primary`. Members that fail are recorded in
+    /// `lacks`.
     async fn hints(
         &self,
         layout: &HoldersResponse,
@@ -234,14 +237,15 @@ impl Taker<'_> {
     }
 }
 
-/// Whether more than half of what its files hold beside the slice itself is old, or there are too many of them.
+/// Returns true if the slice should be rewritten: it has too many files, or its obsolete records exceed half
+/// the number of live records.
 fn is_worn(number: u32, slice: &Slice) -> bool {
     let stored: u64 = slice.files.iter().map(|file| file.records).sum();
     slice.files.len() >= FILES_MIN + number as usize % FILES_MIN
         || stored > slice.records + slice.records / 2 + 1
 }
 
-/// The files of a slice while it is taken.
+/// The files of a slice that is being backed up.
 struct Files<'a> {
     place: &'a Place,
     prefix: String,
@@ -257,7 +261,8 @@ impl Files<'_> {
         self.writer.add(record)
     }
 
-    /// An attempt that fails leaves its files behind; no other one uses their names.
+    /// Writes the buffered records as a new file. A failed attempt leaves its files behind; the random suffix
+    /// keeps other attempts from reusing their names.
     async fn write(&mut self) -> Result<(), Error> {
         let writer = std::mem::take(&mut self.writer);
         let name = format!("{}-{:08x}", self.prefix, rand::random::<u32>());

@@ -1,4 +1,5 @@
-//! Members for which a change waits because their disks are full: only they can say so.
+//! Finds members that block a ring change because their disks are full. Only the member itself reports this,
+//! so each one is queried directly.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +8,10 @@ use futures::future::join_all;
 
 use crate::{cli::Global, commands::everyone, connect::Admin, failure::Failure};
 
-/// Members that are asked at most.
+/// Maximum number of members to query.
 const ASKED_MAX: usize = 16;
 
-/// Of these members those that take no writes, and why. Who cannot be asked is left out.
+/// Returns those of `members` that reject writes, each with its reason. Unreachable members are omitted.
 pub(super) async fn missing(global: &Global, admin: &Admin, members: &[String]) -> BTreeMap<String, String> {
     if members.is_empty() {
         return BTreeMap::new();

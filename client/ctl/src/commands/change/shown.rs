@@ -1,4 +1,4 @@
-//! Plans and transitions as people and programs see them.
+//! Formats plans and ring transitions as text and as JSON.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -14,15 +14,16 @@ use crate::{
     values,
 };
 
-/// Of those who are waited for; the rest are counted.
+/// Maximum number of pending members listed by name; the rest are only counted.
 const NAMED_MAX: usize = 3;
 
-/// The ring that a commit would propose.
+/// Returns the hash of the ring that a commit would propose.
 pub(super) fn planned_hash(plan: &PlanResponse) -> u64 {
     plan.ring.as_ref().map_or(0, |ring| ring.hash)
 }
 
-/// What to type next, with the admin addresses unless it finds the same ones by itself.
+/// Returns the command line that commits the plan, with the connection options needed to reach the same
+/// nodes.
 pub(super) fn commit_command(global: &Global, differences: &Differences, plan: &PlanResponse) -> String {
     let command = format!(
         "dynamoctl change commit {} --epoch {} --hash {:016x}",
@@ -55,7 +56,7 @@ pub(super) fn plan_json(planned: &Planned) -> Value {
     })
 }
 
-/// With `next`, the command that commits it.
+/// Formats a plan as text. If `next` is set, appends the command that commits it.
 pub(super) fn plan_text(planned: &Planned, next: bool, output: Output) -> String {
     let plan = &planned.plan;
     let header = [
@@ -114,7 +115,7 @@ pub(super) fn plan_text(planned: &Planned, next: bool, output: Output) -> String
     text
 }
 
-/// What becomes of a member; empty if it stays as heavy as it is.
+/// Returns the CHANGE column for a member. Empty if the member stays with the same weight.
 fn fate(planned: &Planned, member: &MemberChange) -> String {
     let mut listed = planned.target.members.iter();
     let listed = listed.find(|listed| listed.member_id == member.member_id);
@@ -131,7 +132,7 @@ fn fate(planned: &Planned, member: &MemberChange) -> String {
     }
 }
 
-/// A number before and after in one word, so that columns can be counted when piped.
+/// Formats a number as `before->after` without spaces, so that piped output keeps one field per column.
 fn both(before: u32, after: u32) -> String {
     if before == after {
         after.to_string()
@@ -167,7 +168,8 @@ pub(super) fn transition_json(said: &TransitionResponse) -> Value {
     })
 }
 
-/// How long this node still pulls, if it does and that can be told.
+/// Formats the estimated time until this node has pulled its partitions. Empty if it is not pulling or has no
+/// estimate.
 fn remaining(said: &TransitionResponse) -> String {
     let left = said.remaining_ms.filter(|left| *left > 0);
     left.map_or(String::new(), |left| {
@@ -222,7 +224,7 @@ pub(super) fn transition_text(said: &TransitionResponse) -> String {
     text
 }
 
-/// Who comes and who goes.
+/// Formats the members that are joining, leaving or dead.
 fn differ(said: &TransitionResponse) -> String {
     let lacks = |members: &[String], id: &String| !members.contains(id);
     let mut text = String::new();
@@ -243,7 +245,7 @@ fn differ(said: &TransitionResponse) -> String {
     text
 }
 
-/// In a line, for those who watch.
+/// Formats a transition's progress as one line, for `--watch` and `--wait`.
 pub(super) fn step_line(said: &TransitionResponse) -> String {
     if said.next_epoch == 0 {
         return format!("epoch {}: the node has not heard of the change", said.base_epoch);

@@ -1,4 +1,4 @@
-//! From the newest ring and what shall differ to the whole target.
+//! Builds the complete target membership from the newest ring and the requested changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,18 +9,19 @@ use dynamo_proto::{
 
 use crate::cli::change::{Added, Differences, Moved, Replaced, Weighed};
 
-/// What a target begins from.
+/// The newest ring, on which a target is based: the proposed ring during a change, otherwise the serving
+/// ring.
 #[derive(Debug, Default)]
 pub(super) struct Newest {
     pub(super) epoch: u64,
     pub(super) hash: u64,
-    /// Its members, in the ring's order.
+    /// Member ids, in ring order.
     members: Vec<String>,
-    /// Members of the ring that serves, which a change under way may take out.
+    /// Members of the serving (base) ring. A change in progress may be removing some of them.
     base: BTreeSet<String>,
-    /// Declared gone for good by the change under way.
+    /// Members declared dead by the change in progress.
     dead: Vec<String>,
-    /// A change is under way, whose place the next one takes.
+    /// True if a change is in progress, which the next commit would supersede.
     pub(super) under_way: bool,
 }
 
@@ -50,7 +51,7 @@ impl Newest {
         }
     }
 
-    /// No target can be told without the ring that serves: its weights, its zones or its number of partitions.
+    /// Returns true if building the target requires the serving ring's weights, zones or partition count.
     pub(super) fn needs_ring(differences: &Differences) -> bool {
         differences.double_partitions || !differences.replace.is_empty() || !differences.evacuate.is_empty()
     }
@@ -64,11 +65,12 @@ impl Newest {
     }
 }
 
-/// The members that the ring shall have, all of them; zones and weights are left to the node where they need not be told.
-/// `ring` is the ring that serves, if [`Newest::needs_ring`].
+/// Returns the complete member list of the new ring. Zones and weights that need not be specified are left
+/// unset, for the node to fill in. `ring` is the serving ring, required if [`Newest::needs_ring`] returns
+/// true.
 ///
 /// # Errors
-/// Why there is no such target.
+/// Returns a message if the options contradict each other or the newest ring.
 pub(super) fn target(
     newest: &Newest,
     ring: Option<&v1::Ring>,
@@ -94,7 +96,8 @@ pub(super) fn target(
                 "{new} cannot take the tokens of {old}: it is a member of the newest ring already"
             ));
         }
-        // Tokens pass only between equals: the new member gets the weight of the old one.
+        // Tokens transfer only between members of equal weight, so the new member inherits the old member's
+        // weight.
         let weight = ring.and_then(|ring| ring.members.iter().find(|member| member.member_id == *old));
         members.push(TargetMember {
             weight: weight.map_or(0, |member| member.weight),
@@ -148,7 +151,7 @@ pub(super) fn target(
     })
 }
 
-/// The members of a zone, by the ring that serves.
+/// Returns the members that the serving ring places in `zone`. Fails if there are none.
 fn evacuated(ring: Option<&v1::Ring>, zone: &str) -> Result<BTreeSet<String>, String> {
     let listed = || ring.into_iter().flat_map(|ring| &ring.members);
     let members = listed().filter(|member| member.zone == zone);
@@ -164,7 +167,8 @@ fn evacuated(ring: Option<&v1::Ring>, zone: &str) -> Result<BTreeSet<String>, St
     Ok(members)
 }
 
-/// Who is gone for good stays so in the change that takes the place of another, unless it is to be a member after all.
+/// Returns the dead members of the target. Members declared dead by a superseded change stay dead, unless the
+/// target includes them again.
 fn dead(newest: &Newest, members: &[TargetMember], differences: &Differences) -> Vec<String> {
     let stays = |id: &&String| members.iter().any(|member| member.member_id == **id);
     let before = newest.dead.iter().filter(|id| newest.known(id) && !stays(id));
@@ -172,7 +176,8 @@ fn dead(newest: &Newest, members: &[TargetMember], differences: &Differences) ->
     dead.into_iter().collect()
 }
 
-/// Each member has one fate; one that goes may also be dead.
+/// Checks that no member is named by conflicting options. A member that is removed or replaced may also be
+/// declared dead.
 fn named_once(differences: &Differences) -> Result<(), String> {
     let mut fates: BTreeMap<&str, &str> = BTreeMap::new();
     let removed = differences.remove.iter().map(|id| (id, "--remove"));
@@ -253,7 +258,7 @@ mod tests {
         ids.iter().map(ToString::to_string).collect()
     }
 
-    /// Three members, n2 of weight 2, 8 partitions.
+    /// Returns a ring with 8 partitions and three members, of which n2 has weight 2.
     fn ring() -> v1::Ring {
         let member = |id: &str, weight| v1::RingMember {
             member_id: id.to_owned(),
@@ -278,7 +283,7 @@ mod tests {
         })
     }
 
-    /// n4 comes, n3 goes and is dead.
+    /// Returns a change in progress that adds n4 and removes n3 as dead.
     fn under_way() -> Newest {
         Newest::new(&TransitionResponse {
             base_epoch: 3,
@@ -292,7 +297,7 @@ mod tests {
         })
     }
 
-    /// `ID[:ZONE][*WEIGHT][<OLD]` of each member, then the dead.
+    /// Formats the target as `ID[:ZONE][*WEIGHT][<OLD]` for each member, followed by the dead members.
     fn told(newest: &Newest, arguments: &str) -> Result<String, String> {
         let target = target(newest, Some(&ring()), &differences(arguments))?;
         let mut words: Vec<String> = target
@@ -330,7 +335,7 @@ mod tests {
             ("--dead n2", "n1 n3 +n2"),
             ("--remove n2 --dead n2", "n1 n3 +n2"),
             ("--replace n1=n4", "n2 n3 n4*1<n1"),
-            // As heavy as the one whose tokens it takes.
+            // The replacement inherits the weight of the member that it replaces.
             ("--replace n2=n4", "n1 n3 n4*2<n2"),
             ("--replace n2=n4 --dead n2", "n1 n3 n4*2<n2 +n2"),
             ("--weight n1=4 --weight n3=2", "n1*4 n2 n3*2"),
@@ -355,9 +360,9 @@ mod tests {
         for (arguments, expected) in [
             ("--add n5", "n1 n2 n4 n5 +n3"),
             ("--remove n4", "n1 n2 +n3"),
-            // Who is to be a member again is not dead.
+            // A member that is added back is no longer dead.
             ("--add n3 --remove n4", "n1 n2 n3"),
-            // Who goes may turn out to be gone for good.
+            // A member that is already being removed can still be declared dead.
             ("--dead n3", "n1 n2 n4 +n3"),
             ("--members n1,n2,n3", "n1 n2 n3"),
         ] {

@@ -1,4 +1,4 @@
-//! Asks a node again and again where a change stands, until none is under way.
+//! Polls a node for the progress of a ring change until no change is in progress.
 
 use std::time::Duration;
 
@@ -17,27 +17,29 @@ use crate::{
 pub(super) const STATUS: &str = "cannot read where the change stands";
 const PROGRESS: &str = "{bar:30} {pos}/{len} partitions {elapsed} {wide_msg}";
 const UNSEEN: &str = "the members go on with the change by themselves: `dynamoctl change status --watch --admin HOST:PORT` asks another node";
-/// Between two questions.
+/// Polling interval.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Without an answer: members may restart meanwhile.
+/// How long to keep polling without a response. Members may restart during a change.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// What was heard so far, from whichever nodes.
+/// State accumulated from all responses, which may come from different nodes.
 #[derive(Debug)]
 struct Heard {
-    /// The newest ring that is known to be proposed. A node that has not heard of it yet cannot say that it is done.
+    /// The highest ring epoch known to be proposed. A node that has not received this ring yet cannot confirm
+    /// that the change is complete.
     newest: u64,
 }
 
 impl Heard {
-    /// Whether no change is under way any more.
+    /// Records a response, and returns true if no change is in progress any more.
     fn is_done(&mut self, said: &TransitionResponse) -> bool {
         self.newest = self.newest.max(said.next_epoch);
         said.next_epoch == 0 && said.base_epoch >= self.newest
     }
 }
 
-/// The last answer. `epoch`: of a ring that was proposed; 0 if none is known.
+/// Polls until the change completes, and returns the last response. `epoch` is the epoch of the proposed
+/// ring, or 0 if unknown.
 pub(super) async fn watch(
     global: &Global,
     admin: Admin,
@@ -75,7 +77,7 @@ pub(super) async fn watch(
     }
 }
 
-/// Another node, or the same one anew, after a failure.
+/// Polls once. After a failure, reconnects to the first reachable node.
 async fn ask(global: &Global, admin: &mut Option<Admin>) -> Result<TransitionResponse, Failure> {
     let reached = match admin.take() {
         Some(admin) => admin,
@@ -91,7 +93,7 @@ fn show(bar: &ProgressBar, said: &TransitionResponse) {
     bar.set_position(said.pulled.into());
 }
 
-/// In the bar; where there is none, a line whenever it is another.
+/// Shows `line` in the progress bar. If the bar is hidden, prints the line whenever it changes.
 fn tell(bar: &ProgressBar, told: &mut String, line: String, output: Output) {
     if *told == line {
         return;
@@ -120,7 +122,7 @@ mod tests {
         let mut heard = Heard { newest: 4 };
         assert!(!heard.is_done(&said(3, 0)));
         assert!(!heard.is_done(&said(3, 4)));
-        // Another change took its place.
+        // Another change superseded the first one.
         assert!(!heard.is_done(&said(3, 5)));
         assert!(!heard.is_done(&said(3, 0)));
         assert!(!heard.is_done(&said(4, 0)));

@@ -1,4 +1,4 @@
-//! Where an export goes. A file takes the place of another one only when it is whole.
+//! The destination of an export. An existing file is replaced only once the new contents are complete.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
@@ -12,31 +12,32 @@ use std::{
 
 use tempfile::{Builder, NamedTempFile};
 
-/// Links that are followed, as the kernel does.
+/// Maximum number of symlinks to follow, the same as the kernel's limit.
 const LINKS_MAX: usize = 40;
-/// What anybody may do with a new file, before the mask of the process.
+/// Mode of a new file, before the umask is applied.
 const NEW_FILE_MODE: u32 = 0o666;
 
-/// Takes the bytes of an export.
+/// A writer for the output of an export.
 #[derive(Debug)]
 pub(super) enum Target {
-    /// Standard output, a pipe or a device: what is written is gone.
+    /// Standard output, a pipe or a device. Writes cannot be undone.
     Stream(BufWriter<File>),
     File(Part),
 }
 
-/// What is to become a file.
+/// A temporary file that becomes the destination file when it is complete.
 #[derive(Debug)]
 pub(super) struct Part {
     written: BufWriter<NamedTempFile>,
     file: PathBuf,
-    /// The file cannot be replaced without a loss, be it its owner or a second name: its content is.
+    /// True if the contents must be copied into the existing file, because a rename would lose its owner or
+    /// hard links, or is not possible.
     in_place: bool,
 }
 
 impl Target {
-    /// For `-` and all other names of standard output, for pipes and devices, and for files, which stay as
-    /// they are until [`keep`](Self::keep).
+    /// Opens standard output (`-` or an alias), a pipe, a device or a regular file. A regular file is not
+    /// modified until [`keep`](Self::keep).
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         if is_stdout(path) {
             let stdout = io::stdout().as_fd().try_clone_to_owned()?;
@@ -51,7 +52,7 @@ impl Target {
             return Ok(Self::Stream(BufWriter::new(out)));
         }
         if present.is_some() {
-            // Says now what would else be said at the end: that it is a folder, or may not be written.
+            // Fail now instead of at the end if the path is a directory or is not writable.
             drop(OpenOptions::new().append(true).open(&file)?);
         }
         let prefix = format!(".{}.", file.file_name().unwrap_or_default().to_string_lossy());
@@ -62,10 +63,10 @@ impl Target {
             return Ok(Self::part(builder.tempfile_in(folder)?, file, false));
         };
         let Ok(part) = builder.tempfile_in(folder) else {
-            // The file may be written, and nothing may be made beside it.
+            // The file is writable, but its directory is not.
             return Ok(Self::part(builder.tempfile()?, file, true));
         };
-        // Before the permissions, which a change of the owner may take back. Only some may do it.
+        // Set the owner first, because chown can clear permission bits. It may fail for unprivileged users.
         let owned = fchown(part.as_file(), Some(present.uid()), Some(present.gid())).is_ok();
         part.as_file().set_permissions(present.permissions())?;
         Ok(Self::part(part, file, !owned || present.nlink() > 1))
@@ -79,7 +80,7 @@ impl Target {
         })
     }
 
-    /// The file that would be replaced, if it holds anything.
+    /// Returns the file that would be replaced, if it exists and is not empty.
     pub(super) fn replaces(&self) -> Option<&Path> {
         match self {
             Self::Stream(_) => None,
@@ -92,7 +93,7 @@ impl Target {
         }
     }
 
-    /// Puts the file into its place, once all of it is on disk.
+    /// Syncs the output to disk and moves it to the destination path.
     pub(super) fn keep(self) -> io::Result<()> {
         let Part {
             written,
@@ -109,7 +110,7 @@ impl Target {
         part.as_file().sync_all()?;
         match part.persist(&file) {
             Ok(_) => File::open(folder_of(&file))?.sync_all(),
-            // A file that is mounted by itself, as in a container, cannot be replaced.
+            // A bind-mounted file, as in a container, cannot be replaced by a rename.
             Err(mut failed) if failed.error.kind() == io::ErrorKind::ResourceBusy => {
                 copy(&mut failed.file, &file)
             }
@@ -117,8 +118,8 @@ impl Target {
         }
     }
 
-    /// As [`keep`](Self::keep), for a file that is not whole: it takes no other one's place, but a name of
-    /// its own, which is returned.
+    /// Like [`keep`](Self::keep), for incomplete output. Instead of replacing a non-empty file, saves the
+    /// output with the suffix `.incomplete` and returns that path.
     pub(super) fn keep_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         let mut name = None;
         if self.replaces().is_some()
@@ -149,7 +150,7 @@ impl Write for Target {
     }
 }
 
-/// Standard output, by any of its names: it is written on, whatever it is and holds.
+/// Returns true if `path` is an alias of standard output, which is written to directly whatever it refers to.
 pub(super) fn is_stdout(path: &Path) -> bool {
     ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"]
         .map(Path::new)
@@ -176,7 +177,7 @@ fn copy(part: &mut NamedTempFile, file: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-/// The file that a path comes to, so that a link stays one.
+/// Resolves symlinks, so that the export replaces the link's target and not the link.
 fn follow(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
@@ -188,7 +189,7 @@ fn follow(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many links lead from one to another"))
 }
 
-/// Names in `/dev/fd` and its like stand for what the process has open already.
+/// Returns true for `/dev/fd` and similar directories, whose entries are the process's open file descriptors.
 fn is_open_file(folder: &Path) -> bool {
     folder.ends_with("fd") && (folder.starts_with("/dev") || folder.starts_with("/proc"))
 }
@@ -256,11 +257,11 @@ mod tests {
         assert!(at("link").is_symlink() && at("first").is_symlink());
         assert_eq!(fs::read(at("deep/real")).unwrap(), b"new");
         assert_eq!(mode(at("deep/real")) & 0o777, 0o640);
-        // A second name goes on to be the same file.
+        // A hard link still refers to the same file afterwards.
         fs::hard_link(at("deep/real"), at("second")).unwrap();
         write(&at("second"), "both").keep().unwrap();
         assert_eq!(fs::read(at("deep/real")).unwrap(), b"both");
-        // A link to what is not there yet makes it.
+        // Writing to a dangling symlink creates its target.
         symlink("deep/later", at("dangling")).unwrap();
         write(&at("dangling"), "made").keep().unwrap();
         assert_eq!(fs::read(at("deep/later")).unwrap(), b"made");
@@ -276,7 +277,7 @@ mod tests {
         let target = write(Path::new("/dev/null"), "gone");
         assert_eq!(target.replaces(), None);
         target.keep().unwrap();
-        // As a shell passes `>(command)`, or `3>>file`.
+        // This is how a shell passes `>(command)` or `3>>file`.
         let path = folder.path().join("open");
         fs::write(&path, "before ").unwrap();
         let open = OpenOptions::new().append(true).open(&path).unwrap();

@@ -1,26 +1,26 @@
-//! Records of a file, gathered to be stored together.
+//! Groups the records of a file into size-bounded batches.
 
 use crate::formats::{Content, Numbered, Record};
 
-/// Records of one batch.
+/// Maximum number of records in a batch.
 const BATCH_RECORDS: usize = 100;
-/// Bytes of one batch, reached by at most one record more.
+/// Byte limit of a batch. The last record may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Siblings that follow each other make a batch so many times as large, at most.
+/// Factor by which a batch may exceed its limits to keep consecutive siblings together.
 const SIBLINGS_FACTOR: usize = 10;
 
-/// Records that are stored together, with their lines.
+/// Records that are stored together, with their line numbers.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) records: Vec<(u64, Record)>,
-    /// Lines that hold no record.
+    /// Line numbers and errors of malformed lines.
     pub(super) malformed: Vec<(u64, String)>,
     bytes: usize,
 }
 
-/// Gathers records until a batch is full; siblings that follow each other stay together. Stops when nobody
-/// takes them any more.
+/// Groups `records` into batches and passes each to `take`, keeping consecutive siblings together. Stops when
+/// `take` returns false.
 pub(super) fn batches(records: impl Iterator<Item = Numbered>, mut take: impl FnMut(Batch) -> bool) {
     let mut batch = Batch::default();
     for Numbered { line, record, .. } in records {
@@ -48,7 +48,7 @@ pub(super) fn batches(records: impl Iterator<Item = Numbered>, mut take: impl Fn
     take(batch);
 }
 
-/// One of several values that the key has at once.
+/// Returns true if the record is one of several concurrent values of its key.
 fn is_sibling(record: &Record) -> bool {
     matches!(&record.content, Content::Plain(plain) if plain.sibling)
 }
@@ -105,7 +105,7 @@ mod tests {
             [100, 100, 50]
         );
         let repeated = |index: usize| format!("k{}", if (99..120).contains(&index) { 99 } else { index });
-        // Lines 100..=120 are siblings of one key, or one key again and again.
+        // Lines 100..=120 have the same key, first as siblings and then as plain repeats.
         assert_eq!(sizes(numbered(130, repeated, true)), [120, 10]);
         assert_eq!(sizes(numbered(130, repeated, false)), [100, 30]);
     }

@@ -1,22 +1,22 @@
-//! Batches with a key in common, one after the other, so that the last line of a key is also stored last.
+//! Serializes batches that share a key, so that a key's last line in the file is also stored last.
 
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-/// Keys that are remembered before those of finished batches are looked for.
+/// Minimum number of tracked keys before those of finished batches are evicted.
 const SWEEP_MIN: usize = 1 << 12;
 
-/// The last batch of each key that may still be under way.
+/// Tracks, for each key, the most recent batch that may still be in flight.
 #[derive(Debug, Default)]
 pub(super) struct Order {
-    /// Closed once the batch has ended.
+    /// Each semaphore is closed when its batch finishes.
     last: HashMap<Bytes, Arc<Semaphore>>,
     sweep_at: usize,
 }
 
-/// A batch's place. Dropped, it lets those go on that wait for it.
+/// A batch's position in the order. Dropping it unblocks the batches that wait for it.
 #[derive(Debug)]
 pub(super) struct Turn {
     after: Vec<Arc<Semaphore>>,
@@ -24,7 +24,7 @@ pub(super) struct Turn {
 }
 
 impl Order {
-    /// Puts a batch behind those that have one of its keys.
+    /// Registers a batch, ordered after all earlier batches that share a key with it.
     pub(super) fn enter<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) -> Turn {
         if self.last.len() >= self.sweep_at.max(SWEEP_MIN) {
             self.last.retain(|_, batch| !batch.is_closed());
@@ -46,10 +46,10 @@ impl Order {
 }
 
 impl Turn {
-    /// Waits for the batches before.
+    /// Waits until all earlier batches that share a key have finished.
     pub(super) async fn come(&self) {
         for earlier in &self.after {
-            // Nobody ever gives it a permit: this ends when it is closed.
+            // The semaphore never has permits, so this returns when it is closed.
             let _ = earlier.acquire().await;
         }
     }

@@ -1,4 +1,5 @@
-//! Stores batches: which records at once, with which contexts, and under which op ids.
+//! Stores batches of records: groups them into requests, and chooses their contexts and op ids so that an
+//! import can be repeated without creating siblings.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -16,33 +17,34 @@ use crate::{
     values,
 };
 
-/// What became of a record.
+/// The result of importing one record.
 #[derive(Debug)]
 pub(in crate::commands) enum Outcome {
     Stored,
-    /// It had expired before.
+    /// The record had already expired and was skipped.
     Expired,
     Refused(Failure),
-    /// The cluster did not take it for too long.
+    /// Transient errors persisted until the retries were exhausted.
     GivenUp(Failure),
 }
 
-/// What all batches of an import need.
+/// State shared by all batches of an import.
 pub(in crate::commands) struct Loader<'a> {
     pub(in crate::commands) client: Client,
     pub(in crate::commands) overwrite: bool,
     pub(in crate::commands) pace: Pace,
-    /// Tells that the cluster does not keep up, and how long it is waited for.
+    /// Notifies the user that the cluster is overloaded or unavailable, and how long the import keeps
+    /// retrying.
     pub(in crate::commands) waits: &'a dyn Fn(&Error, Duration),
-    /// Values of this bucket expire by themselves: storing one again is to renew it. Known after the first
-    /// record.
+    /// Whether the bucket has a default TTL, in which case importing a value again must renew it. Determined
+    /// after the first stored record.
     pub(in crate::commands) renews: OnceCell<bool>,
 }
 
-/// The bucket's data type; known once it has refused a plain value.
+/// The bucket's data type, probed once the bucket has rejected a plain value.
 pub(super) type BucketType = OnceCell<Option<DataType>>;
 
-/// A value on its way, and where its record stands in the batch.
+/// A plain value to write, with the index of its record in the batch.
 struct Put<'a> {
     index: usize,
     key: &'a Bytes,
@@ -50,7 +52,7 @@ struct Put<'a> {
 }
 
 impl Loader<'_> {
-    /// Stores a batch; an outcome for each record.
+    /// Stores a batch, and returns one outcome per record.
     pub(super) async fn store(&self, batch: &Batch, bucket_type: &BucketType) -> Vec<Outcome> {
         let mut outcomes: Vec<Outcome> = batch.records.iter().map(|_| Outcome::Stored).collect();
         let mut puts = Vec::new();
@@ -103,8 +105,9 @@ impl Loader<'_> {
         outcomes
     }
 
-    /// The data type of the bucket, if it has one: only an update of that type gets as far as its context, which belongs
-    /// to no key and is refused before anything is written.
+    /// Probes the bucket's data type, if any, by sending an update of each type with an invalid context. Only
+    /// the matching type gets as far as the context check, which rejects the update before anything is
+    /// written.
     async fn bucket_type(&self, key: &Bytes) -> Option<DataType> {
         let foreign = Context::from_bytes("none");
         let leaves = [
@@ -132,8 +135,8 @@ impl Loader<'_> {
         None
     }
 
-    /// Looks at a value that has just been stored: did the bucket give it an end? The first batch looks, the
-    /// others wait.
+    /// Reads back a value that was just stored, and returns true if the bucket gave it an expiry. Only the
+    /// first batch reads; the others wait for its result.
     async fn find_out(&self, puts: &[Put<'_>], outcomes: &[Outcome]) -> bool {
         let stored = puts
             .iter()
@@ -156,14 +159,15 @@ impl Loader<'_> {
         found.map(|found| Ok(found?.0)).collect()
     }
 
-    /// With the end of a value of a data type.
+    /// Reads keys with retries. Each result includes the expiry time of a CRDT value.
     pub(super) async fn read_until(&self, keys: &[&Bytes]) -> Vec<Result<(Found, Option<u64>), Error>> {
         let options = ReadOptions::default();
         let read = async |keys: Vec<&Bytes>| self.client.batch_get_until(keys, &options).await;
         self.pace.persist(keys, self.waits, read).await
     }
 
-    /// Gives those that the bucket takes in no such way.
+    /// Writes `puts` and records failures in `outcomes`. Returns the indexes of the puts that were rejected
+    /// as invalid, as happens in a bucket of a data type.
     async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
         let mut invalid = Vec::new();
         let mut contexts = HashMap::new();
@@ -177,7 +181,8 @@ impl Loader<'_> {
             for (key, found) in keys.into_iter().zip(found) {
                 let context = match (self.overwrite, found) {
                     (true, found) => context_of(found),
-                    // Only what this import has as well: nothing else is lost.
+                    // Supersede the stored values only if this import contains all of them, so that nothing
+                    // is lost.
                     (false, Ok(found)) if found.values().all(|value| values[key].contains(&value)) => {
                         Ok(found.context)
                     }
@@ -229,7 +234,7 @@ impl Loader<'_> {
     }
 }
 
-/// Why a record is not stored.
+/// Classifies a failed write: `GivenUp` for a transient error, otherwise `Refused`.
 pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
     let failure = Failure::client(format!("cannot put {:?}", values::show(key)), error);
     if passes(error) {
@@ -239,7 +244,7 @@ pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
     }
 }
 
-/// An absent key may still have tombstones to supersede.
+/// Returns the context of a read. An absent key may still have tombstones to supersede.
 fn context_of(found: Result<Found, Error>) -> Result<Context, Error> {
     match found {
         Ok(found) => Ok(found.context),
@@ -248,8 +253,9 @@ fn context_of(found: Result<Found, Error>) -> Result<Context, Error> {
     }
 }
 
-/// What is sent at once: siblings together, but one line of a key after the other, so that the last one is
-/// also the last where that matters. To overwrite, only what stands last is sent.
+/// Splits `puts` into rounds that are sent in sequence. Siblings share a round, but other repeats of a key go
+/// into later rounds, so that its last line is written last. With `overwrite`, only each key's last round is
+/// sent.
 fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
     let mut rounds: Vec<Vec<&Put>> = Vec::new();
     let mut last: HashMap<&Bytes, (usize, bool)> = HashMap::new();
@@ -274,8 +280,8 @@ fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
     vec![holds.map(|(_, put)| put).collect()]
 }
 
-/// The same record has the same id, so that an import that is begun again adds no siblings of what it already
-/// stored. One that supersedes what it has read is a write of its own each time.
+/// Derives the op id from the record, so that a repeated import does not create siblings of the values it
+/// already stored. A non-empty context is included, so each write that supersedes a read gets a new id.
 fn op_id(bucket: &str, key: &[u8], plain: &Plain, context: &Context) -> OpId {
     let expires_at_ms = plain.expires_at_ms.map(u64::to_be_bytes);
     let mut parts = vec![bucket.as_bytes(), key, &plain.value];
@@ -311,7 +317,8 @@ mod tests {
         };
         let first = id("b", "k", "v", None);
         assert_eq!(first, id("b", "k", "v", None));
-        // As every release has made it: what one has imported, the next one knows.
+        // The id must be stable across releases, so that a newer release recognizes records that an older one
+        // imported.
         assert_eq!(first[..4], [234, 247, 106, 173]);
         for other in [
             id("b", "kv", "", None),
@@ -359,7 +366,7 @@ mod tests {
         };
         assert_eq!(indexes(5, false), [vec![0, 1, 3], vec![2, 4]]);
         assert_eq!(indexes(5, true), [vec![2, 4]]);
-        // Siblings stay together.
+        // Siblings stay in the same round.
         assert_eq!(indexes(4, true), [vec![1, 3, 2]]);
     }
 }

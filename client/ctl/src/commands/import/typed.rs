@@ -1,5 +1,5 @@
-//! Brings a value of a data type to what a file says of it: nothing to do if it is that already, so that a
-//! file can be imported again.
+//! Imports a CRDT value by applying the difference between the stored value and the one in the file. An equal
+//! value needs no update, so the import is idempotent.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -14,12 +14,12 @@ use crate::{
     values,
 };
 
-/// Members, or fields, of one update; a field that is taken away counts as four.
+/// Maximum number of set members or map fields in one update. Removing a field counts as four operations.
 const PARTS_MAX: usize = 200;
-/// Bytes of one update, reached by at most one part more.
+/// Byte limit of one update. The last element may exceed it.
 const UPDATE_BYTES: usize = 512 << 10;
 
-/// A change to a value, or to one field of it.
+/// An operation on a CRDT value, or on one field of a map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Edit {
     Increment(i64),
@@ -27,15 +27,15 @@ enum Edit {
     Remove(Vec<Bytes>),
     Flag(bool),
     Register(Bytes),
-    /// Takes a field away.
+    /// Removes a map field.
     Drop,
 }
 
-/// All that has to be done, in this order. Of a map each with its field's name.
+/// The operations to apply, in order. For a map, each is paired with its field name.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Edits {
     all: Vec<(Bytes, Edit)>,
-    /// Something that is there would be gone.
+    /// True if the operations would discard existing data.
     loses: bool,
 }
 
@@ -77,7 +77,7 @@ pub(in crate::commands) async fn store(
             "pass --overwrite to replace it with the value in the file",
         );
     }
-    // Without an end in the file the bucket gives one anew.
+    // Update the expiry even if the value is unchanged. If the file has no expiry, the bucket's TTL restarts.
     if changes.all.is_empty() && (ends_ms.is_some() || expires_at_ms.is_some()) && ends_ms != expires_at_ms {
         changes.all.push(renewal(wanted));
     }
@@ -121,7 +121,7 @@ pub(in crate::commands) async fn store(
     Outcome::Stored
 }
 
-/// A change that leaves the value as it is: with it the value gets another end.
+/// Returns an operation that leaves the value unchanged, used to set a new expiry.
 fn renewal(value: &Typed) -> (Bytes, Edit) {
     let none = || Bytes::from_static(b"none");
     let change = match value {
@@ -140,7 +140,8 @@ fn renewal(value: &Typed) -> (Bytes, Edit) {
     (Bytes::new(), change)
 }
 
-/// What is empty is made by a removal, and that needs a context. This one covers nothing.
+/// Returns a context that covers no versions, or `None` if the client has no ring. An empty value is created
+/// by a removal, which requires a context.
 fn nothing_seen(client: &Client, key: &[u8]) -> Option<Context> {
     let cluster = client.ring()?.cluster_id();
     let hash = KeyHash::of(client.bucket(), key);
@@ -192,7 +193,7 @@ impl Edit {
     }
 }
 
-/// What makes `wanted` of what is there; none if a counter is too far away.
+/// Returns the operations that turn `present` into `wanted`, or `None` if a counter's difference overflows.
 fn changes(present: Option<&Typed>, wanted: &Typed) -> Option<Edits> {
     let mut changes = Edits::default();
     let Typed::Map(fields) = wanted else {
@@ -203,7 +204,7 @@ fn changes(present: Option<&Typed>, wanted: &Typed) -> Option<Edits> {
     let same_field = |(name, value): &&(Bytes, Typed), (other, wanted): &&(Bytes, Typed)| {
         name == other && type_name(value) == type_name(wanted)
     };
-    // A name is taken away with all that it names, of whatever type.
+    // Dropping a name removes the fields of every type that have this name.
     let gone = there
         .iter()
         .filter(|field| !fields.iter().any(|wanted| same_field(field, &wanted)));
@@ -237,7 +238,7 @@ impl Edits {
                 self.set(name, present.and_then(Typed::set), wanted);
                 return Some(());
             }
-            // There is no map in a map.
+            // Maps cannot be nested.
             (_, Typed::Map(_)) => return None,
         };
         self.loses |= present.is_some();
@@ -269,7 +270,7 @@ impl Edits {
     }
 }
 
-/// For each update that has to be sent, what is in it. Only fields of maps go together.
+/// Groups operations into update requests. Only operations on map fields can share a request.
 fn split(changes: Vec<(Bytes, Edit)>) -> Vec<Vec<(Bytes, Edit)>> {
     if changes.iter().all(|(name, _)| name.is_empty()) {
         return changes.into_iter().map(|change| vec![change]).collect();

@@ -1,4 +1,5 @@
-//! A node's admin service that says the same to everyone, and remembers tasks paused, buckets set and the ring committed.
+//! A fake admin service with canned responses. It remembers only paused tasks, bucket policies and the
+//! committed ring.
 
 use std::sync::Mutex;
 
@@ -28,7 +29,7 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-/// Starts it; its address. Its cluster serves.
+/// Starts the service for a healthy cluster, and returns its address.
 pub(crate) async fn start() -> String {
     start_with(Availability {
         partitions: 8,
@@ -38,7 +39,7 @@ pub(crate) async fn start() -> String {
     .await
 }
 
-/// The same for a node that says this of its cluster.
+/// Starts the service with the given cluster availability, and returns its address.
 pub(crate) async fn start_with(availability: Availability) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -67,13 +68,13 @@ struct Fake {
     finished: Mutex<bool>,
 }
 
-/// A ring that was committed, and how often it was asked where that stands: twice, then it is reached.
+/// A committed ring, and the number of status requests for it. The transition completes after two requests.
 struct Committed {
     target: RingTarget,
     asked: u32,
 }
 
-/// Of the ring that every target comes to.
+/// The hash of the planned ring, whatever the target.
 const PLANNED_HASH: u64 = 0xab;
 
 fn member(id: &str, zone: &str) -> v1::RingMember {
@@ -228,7 +229,7 @@ impl Admin for Fake {
             admin_address: "127.0.0.1:9".into(),
             ..Default::default()
         };
-        // Reachable for n1 alone.
+        // Only n1 can reach this member.
         let behind = PeerInfo {
             member_id: "n3".into(),
             member: true,
@@ -285,7 +286,7 @@ impl Admin for Fake {
         let partition = request.into_inner().partition;
         Ok(Response::new(RepairResponse {
             exchanged: vec!["n3".into()],
-            // Of the partitions that the tests repair, one cannot be exchanged with everybody.
+            // For partition 2, the anti-entropy exchange with one replica fails.
             failed: Vec::from_iter((partition == 2).then(|| "n2: unreachable".to_owned())),
             keys_pulled: 4,
             keys_pushed: 5,
@@ -296,7 +297,8 @@ impl Admin for Fake {
         &self,
         request: Request<NewClusterRequest>,
     ) -> Result<Response<NewClusterResponse>, Status> {
-        // Without a name this node begins one; it belongs already to the one that is named.
+        // Without a cluster ID, the node creates a new cluster. With an ID, it reports that it already
+        // belongs to that cluster.
         let asked = request.into_inner().cluster_id;
         let created = asked.is_empty();
         let cluster_id = if created {
@@ -319,7 +321,7 @@ impl Admin for Fake {
         &self,
         request: Request<AcceptLossRequest>,
     ) -> Result<Response<AcceptLossResponse>, Status> {
-        // Partition 3 is the only one that this node waits for.
+        // Partition 3 is the only one that this node is waiting to recover.
         let asked = request.into_inner().partitions;
         let accepted = Vec::from_iter((asked.is_empty() || asked.contains(&3)).then_some(3));
         Ok(Response::new(AcceptLossResponse {
@@ -349,7 +351,7 @@ impl Admin for Fake {
         let SalvageRequest { store, dry_run } = request.into_inner();
         let progress = |records, percent| SalvageProgress {
             records,
-            // One of them is never taken.
+            // One record is never merged.
             merged: if dry_run { 0 } else { records - 1 },
             damaged: 2,
             gaps: 1,

@@ -1,4 +1,4 @@
-//! Keys of a backup that come back into a running cluster: `backup restore --only`.
+//! Partial restores into a running cluster, with `backup restore --only`.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use crate::rings::{client, ctl, files, put, ring, values};
 
-/// A backup in a folder of its own.
+/// A backup in its own temporary directory.
 struct Backup(TempDir);
 
 impl Backup {
@@ -28,7 +28,7 @@ impl Backup {
         format!("{}/latest", self.path().display())
     }
 
-    /// Those that hold records.
+    /// Returns the backup's data files.
     fn files(&self) -> Vec<PathBuf> {
         let folders = files(&self.path().join("files")).into_iter();
         let folders = folders.map(|folder| self.path().join("files").join(folder));
@@ -109,7 +109,7 @@ async fn a_restore_leaves_the_policy_of_a_bucket_in_use_as_it_is() {
             .contains("dynamoctl bucket set orders --conflict set"),
         "{refused}"
     );
-    // Plain values fit; that they would end otherwise is said.
+    // Plain values are compatible with the bucket. The command warns that the policies differ.
     let restored = into("sessions", "orders").await.good();
     assert!(
         restored
@@ -120,7 +120,7 @@ async fn a_restore_leaves_the_policy_of_a_bucket_in_use_as_it_is() {
     orders.put("order-1", "sent", &Context::none()).await.unwrap();
     assert_eq!(values(&orders, "order-1").await, ["paid", "sent"]);
     assert_eq!(values(&orders, "s").await, ["old"]);
-    // One that nobody uses gets the policy of then.
+    // An unused bucket gets the policy from the backup.
     into("tags", "old-tags").await.good();
     let listed = ctl(&ring, &["bucket", "list", "-o", "json"]).await.good().json();
     let policies = listed["buckets"].as_array().unwrap().iter();
@@ -148,7 +148,7 @@ async fn a_damaged_backup_gives_back_all_that_is_in_its_other_files() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     let backup = {
-        // Whose one file stays whole.
+        // This bucket's only file stays intact.
         put(&client.with_bucket("other"), "key", "v", &Context::none()).await;
         let backup = Backup::of(&ring).await;
         let others = backup.files();
@@ -179,7 +179,7 @@ async fn a_damaged_backup_gives_back_all_that_is_in_its_other_files() {
         let name = file.file_name().unwrap().to_str().unwrap();
         assert!(restored.stderr.contains(name), "{name}: {restored}");
     }
-    // Which files have nothing of a bucket is known.
+    // The restore knows which files have no records of a bucket, so damage to those does not affect it.
     let arguments = [
         "backup", "restore", &latest, "--only", "other", "--into", "others",
     ];
@@ -189,6 +189,6 @@ async fn a_damaged_backup_gives_back_all_that_is_in_its_other_files() {
     for key in 0..KEYS {
         there += values(&then, &format!("k{key}")).await.len();
     }
-    // A file has the keys of one part in 256 of the hash space.
+    // Each file covers 1/256 of the hash space.
     assert!((KEYS as usize - 6..KEYS as usize).contains(&there), "{there}");
 }

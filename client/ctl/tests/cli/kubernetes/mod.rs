@@ -1,4 +1,4 @@
-//! `--cluster`: from a kubeconfig to the members.
+//! `--cluster`: reaching a cluster's members through a kubeconfig.
 
 mod server;
 
@@ -37,7 +37,7 @@ fn pods(ring: &LocalRing) -> Vec<Pod> {
     pods.collect()
 }
 
-/// With an exec plugin, and a context that is not the current one.
+/// Writes a kubeconfig with an exec plugin and a second context that is not the current one.
 fn kubeconfig(folder: &Path, server: &ApiServer) -> PathBuf {
     let credential = json!({
         "apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": {"token": TOKEN},
@@ -65,14 +65,15 @@ fn kubeconfig(folder: &Path, server: &ApiServer) -> PathBuf {
     path
 }
 
-/// Knows nothing but a kubeconfig, and has variables of another cluster.
+/// Returns a command that must use the kubeconfig, because its other environment variables point to another
+/// cluster.
 fn at(kubeconfig: &Path) -> Command {
     let mut command = command(&["127.0.0.1:1".to_owned()]);
     command
         .env("DYNAMO_ADMIN", "127.0.0.1:1")
         .env("DYNAMO_CREDENTIALS", "/nowhere")
         .env("HTTPS_PROXY", "http://127.0.0.1:1")
-        // As kubectl takes it: one of the files is not there.
+        // As with kubectl, a missing file in the list is ignored.
         .env("KUBECONFIG", format!("/nowhere:{}", kubeconfig.display()));
     command
 }
@@ -142,7 +143,7 @@ async fn all_commands_reach_a_cluster_by_its_name() {
         run(&format!("--cluster demo {command}")).await.good();
     }
 
-    // While it loads, all connections end once, as when pods restart.
+    // Drop all connections once during the import, as a pod restart would.
     let records =
         (0..20_000).map(|number| format!("{{\"key\": \"k{number}\", \"value\": \"{}\"}}\n", "x".repeat(500)));
     let records = records.collect::<Vec<_>>().concat();
@@ -216,7 +217,7 @@ async fn who_cannot_reach_a_cluster_learns_why() {
     says("--cluster demo status", &["cannot do this", "these rights"]).await;
     let nobody = ran(Path::new("/nowhere/either"), "--cluster demo status").await;
     assert!(nobody.stderr.contains("cannot use the kubeconfig"), "{nobody}");
-    // An address that is typed means that, whatever the variables say.
+    // An address on the command line takes precedence over the environment.
     let mut command = at(&config);
     command
         .env("DYNAMO_CLUSTER", "demo")
@@ -225,7 +226,8 @@ async fn who_cannot_reach_a_cluster_learns_why() {
     assert!(typed.stderr.contains("a node at 127.0.0.1:9"), "{typed}");
 }
 
-/// A ring that admits whoever the `DynamoCluster` grants something, and what the operator has written about it.
+/// Starts a TLS cluster that enforces the `DynamoCluster`'s grants. Also returns the credentials that the
+/// operator would have written.
 async fn secure_ring() -> (LocalRing, [TempDir; 2], Secured) {
     let security = tempfile::tempdir().unwrap();
     let (peers, issuer) = (Authority::new("peers").unwrap(), Issuer::new("P-256"));
@@ -252,7 +254,7 @@ async fn secure_ring() -> (LocalRing, [TempDir; 2], Secured) {
         let files: Vec<_> = files.iter().map(|(name, text)| (*name, text.as_str())).collect();
         exchange(&folder, &files).unwrap();
     };
-    // Whoever starts the ring speaks plaintext.
+    // The test harness starts the cluster over plaintext.
     write(
         "accept",
         &json!([{"everyone": true, "read": all, "write": all, "admin": all}]),
@@ -282,7 +284,7 @@ async fn with_tls_the_user_is_whom_kubernetes_lets_them_be() {
     let config = kubeconfig(folders[0].path(), &server);
     let run = async |line: &str| ran(&config, line).await;
 
-    // Until the node has read its new folder.
+    // Wait until the node has reloaded its TLS directory.
     let began = Instant::now();
     let plaintext = format!("--admin http://{} status", local.nodes()[0].addresses().admin);
     while run(&plaintext).await.code == 0 {

@@ -1,4 +1,4 @@
-//! An API server that knows one cluster, `shop/demo`, and forwards the ports of its pods to nodes on this machine.
+//! A fake API server with one cluster, `shop/demo`. It forwards the ports of its pods to local nodes.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ use tokio_tungstenite::{
     tungstenite::{Message, handshake::derive_accept_key, protocol::Role},
 };
 
-/// What the kubeconfig's exec plugin gives.
+/// The token that the kubeconfig's exec plugin returns.
 pub(crate) const TOKEN: &str = "of-the-user";
 
 pub(crate) struct Pod {
@@ -30,14 +30,14 @@ pub(crate) struct Pod {
     pub(crate) admin: SocketAddr,
 }
 
-/// What the operator has written for a cluster with TLS.
+/// The grants and credentials that the operator writes for a cluster with TLS.
 pub(crate) struct Secured {
     pub(crate) grants: Value,
     pub(crate) ca: String,
-    /// In base64, as in a Secret.
+    /// Base64-encoded, as in a Secret.
     pub(crate) certificate: String,
     pub(crate) key: String,
-    /// Of every service account.
+    /// The token that is issued for any service account.
     pub(crate) token: String,
 }
 
@@ -52,9 +52,9 @@ struct State {
     forbidden: Mutex<BTreeSet<&'static str>>,
     asked: Mutex<Vec<String>>,
     deployments: Mutex<Vec<Value>>,
-    /// Counts how often all connections to pods were cut.
+    /// Incremented to drop all connections to pods.
     cuts: watch::Sender<u32>,
-    /// Bytes that went to pods.
+    /// Bytes forwarded to pods.
     forwarded: AtomicU64,
 }
 
@@ -81,12 +81,12 @@ impl ApiServer {
         Self { address, state }
     }
 
-    /// Refuses all paths from now on that have this in them.
+    /// Forbids all future requests whose path contains `part`.
     pub(crate) fn forbid(&self, part: &'static str) {
         self.state.forbidden.lock().unwrap().insert(part);
     }
 
-    /// From now on the only Deployment is one with these arguments, and so many pods that are ready.
+    /// Replaces all Deployments with one that has these arguments and `ready` ready pods.
     pub(crate) fn deploy(&self, arguments: &[&str], ready: u32) {
         let pod = json!({"containers": [{"name": "operator", "args": arguments}]});
         *self.state.deployments.lock().unwrap() = vec![json!({
@@ -95,7 +95,7 @@ impl ApiServer {
         })];
     }
 
-    /// As when the pods restart.
+    /// Drops all connections to pods, as a pod restart would.
     pub(crate) fn cut(&self) {
         self.state.cuts.send_modify(|cuts| *cuts += 1);
     }
@@ -115,7 +115,7 @@ impl ApiServer {
 }
 
 impl State {
-    /// One request a connection.
+    /// Serves one request per connection.
     async fn serve(&self, mut stream: BufReader<TcpStream>) -> Option<()> {
         let (mut head, mut body) = (Vec::new(), 0);
         loop {
@@ -189,7 +189,7 @@ impl State {
 
     fn object(&self, path: &str) -> Option<Value> {
         let cluster = || {
-            // Its manifest leaves the grants out, so that they stay as they were.
+            // The spec omits the grants, so the previous grants in the status stay in effect.
             let status = self
                 .secured
                 .as_ref()
@@ -231,7 +231,7 @@ impl State {
         }
     }
 
-    /// Where a port of a pod is on this machine, and its number there.
+    /// Returns the local address and the pod's port number for a port-forward request.
     fn pod_port(&self, path: &str) -> Option<(SocketAddr, u16)> {
         let (path, port) = path.split_once("/portforward?")?;
         let pod = self
@@ -247,8 +247,9 @@ impl State {
         Some((target, port))
     }
 
-    /// As a kubelet: <https://github.com/kubernetes/kubernetes/blob/master/staging/src/k8s.io/kubelet/pkg/cri/streaming/portforward/websocket.go>.
-    /// Channel 0 has the data, channel 1 an error; each begins with the port.
+    /// Implements the kubelet's port-forward protocol:
+    /// <https://github.com/kubernetes/kubernetes/blob/master/staging/src/k8s.io/kubelet/pkg/cri/streaming/portforward/websocket.go>.
+    /// Channel 0 carries data and channel 1 errors. Each starts with the port number.
     async fn forward(&self, stream: TcpStream, (target, port): (SocketAddr, u16)) -> Option<()> {
         let mut cuts = self.cuts.subscribe();
         let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, None).await;

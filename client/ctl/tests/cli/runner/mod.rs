@@ -1,4 +1,4 @@
-//! Runs the binary as users do.
+//! Helpers that run the `dynamoctl` binary.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 
 use crate::support::Cluster;
 
-/// What a run left behind.
+/// The exit code and output of a run.
 pub(crate) struct Ran {
     pub(crate) code: i32,
     pub(crate) stdout: Vec<u8>,
@@ -63,7 +63,7 @@ pub(crate) async fn run_with(mut command: Command, arguments: &[&str], input: &[
     let mut child = command.spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_vec();
-    // A command that fails early does not read all of it.
+    // A command that fails early does not read all of its input.
     tokio::spawn(async move { stdin.write_all(&input).await });
     let output = child.wait_with_output().await.unwrap();
     Ran {
@@ -77,14 +77,14 @@ pub(crate) async fn run(cluster: &Cluster, arguments: &[&str]) -> Ran {
     run_with(command(&cluster.addresses()), arguments, b"").await
 }
 
-/// Against the admin service alone.
+/// Runs `dynamoctl` with only the admin service reachable.
 pub(crate) async fn ask(admin: &str, arguments: &[&str]) -> Ran {
     let mut command = command(&["127.0.0.1:1".to_owned()]);
     command.env("DYNAMO_ADMIN", admin);
     run_with(command, arguments, b"").await
 }
 
-/// True if a line has these words in this order, whatever the columns' widths.
+/// Returns true if a line contains these words in sequence, ignoring column padding.
 pub(crate) fn has(text: &str, words: &str) -> bool {
     text.lines().any(|line| {
         line.split_whitespace()

@@ -1,4 +1,4 @@
-//! A bucket of S3 in memory, as far as backups use one. It refuses what a test wants it to.
+//! An in-memory S3 bucket with the operations that backups use. Tests can inject error responses.
 
 use std::{
     collections::BTreeMap,
@@ -15,19 +15,19 @@ use axum::{
     http::{HeaderMap, Method, Response, StatusCode, Uri},
 };
 
-/// What it is asked.
+/// A request to the bucket.
 pub(crate) struct Asked<'a> {
-    /// From 0 on.
+    /// The request's index, from 0.
     pub(crate) request: u32,
     pub(crate) method: &'a Method,
     pub(crate) path: &'a str,
     pub(crate) query: &'a str,
     pub(crate) headers: &'a HeaderMap,
-    /// There is an object of that name.
+    /// Whether an object exists at this path.
     pub(crate) is_there: bool,
 }
 
-/// A status, and what is said with it.
+/// An injected response: HTTP status and body.
 pub(crate) type Refusal = (u16, &'static str);
 
 type Rule = Arc<dyn Fn(&Asked<'_>) -> Option<Refusal> + Send + Sync>;

@@ -1,17 +1,17 @@
-//! Small gets with every answer of every node in every order. A model that knows only the answers judges
-//! them.
+//! Exhaustive tests of gets on small clusters: every response from every node, in every order. The results
+//! are checked against a model that sees only the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::membership::PeerLatency;
 
-/// What a node answers to a read.
+/// A node's response to a read.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Says {
     Nothing,
     Deleted,
-    /// It supersedes the deletion.
+    /// A value that supersedes the tombstone of `Deleted`.
     Value,
     SuspectNothing,
     SuspectValue,
@@ -28,11 +28,11 @@ struct Case {
     read_repair: ReadRepair,
     says: Vec<Says>,
     repairs_arrive: bool,
-    /// Primaries that are not needed are not asked at once.
+    /// True if the get is hedged: it first reads only as many primaries as the quorum needs.
     holds_back: bool,
 }
 
-/// One get of a case, and what has been seen of it.
+/// One execution of a case, and the observations so far.
 #[derive(Clone)]
 struct Run<'a> {
     case: &'a Case,
@@ -40,15 +40,15 @@ struct Run<'a> {
     asked: BTreeSet<usize>,
     answered: BTreeSet<usize>,
     rechecked: BTreeSet<usize>,
-    /// Who is being repaired, with what.
+    /// The repairs in progress: the state that was sent to each node.
     repairing: BTreeMap<usize, KeyState>,
-    /// What repairs have made of records.
+    /// The records after successful repairs.
     repaired: BTreeMap<usize, KeyState>,
     repair_failed: BTreeSet<usize>,
     reply: Option<GetOutcome>,
-    /// Primaries that were named instead of asked.
+    /// The primaries that were reported as `LeftOut` instead of being read.
     left_out: BTreeSet<usize>,
-    /// Who is asked has taken longer than it should.
+    /// True once the hedging delay has elapsed.
     late: bool,
     over: bool,
 }
@@ -86,12 +86,12 @@ impl Case {
         self.quorum.n as usize
     }
 
-    /// Answers that a get must wait for in any case.
+    /// Returns the minimum number of responses that a get needs.
     fn needed(&self) -> usize {
         self.quorum.r.max(self.quorum.pr) as usize
     }
 
-    /// Every run of this case; how many there were.
+    /// Checks every execution of this case, and returns the number of executions.
     fn explore(&self) -> u32 {
         let sign = |says: &Says| if *says == Unreachable { '-' } else { '+' };
         let mut nodes: String = self.says.iter().map(sign).collect();
@@ -120,8 +120,8 @@ impl Case {
         run.explore()
     }
 
-    /// Returns whether these answers show a live value, or `None` if there are too few. Fallbacks count only if
-    /// `is_settled`: no request to a primary is outstanding.
+    /// Returns whether these responses contain a live value, or `None` if there are too few. Fallbacks count
+    /// only if `is_settled`: no request to a primary is outstanding.
     fn due(&self, answers: &BTreeMap<usize, Says>, is_settled: bool) -> Option<bool> {
         let says = |index: &usize| answers.get(index).copied().filter(|says| says.counts());
         let count = |indexes: std::ops::Range<usize>, wanted: &dyn Fn(Says) -> bool| {
@@ -180,7 +180,7 @@ impl Run<'_> {
         runs
     }
 
-    /// After the deadline: the repairs that it brought come to an end, and all is over.
+    /// Completes the repairs that are in progress after the deadline, and checks that the get has finished.
     fn end(&mut self) {
         assert!(self.reply.is_some(), "{}", self.told());
         while let Some(index) = self.repairing.keys().next().copied() {
@@ -188,13 +188,13 @@ impl Run<'_> {
         }
         self.over = true;
         assert!(self.get.0.finished(), "{}", self.told());
-        // A repair that a later answer has outdated is not repeated after the deadline.
+        // A repair that a later response has made stale is not repeated after the deadline.
         if self.case.read_repair == ReadRepair::Async {
             self.judge_repairs();
         }
     }
 
-    /// D37: a reply names all primaries that it did not ask, so that they are brought up to date as well.
+    /// Checks that the get reports every primary that it did not read, so that these are repaired as well.
     fn judge_left_out(&self) {
         let outcome = self.reply.as_ref();
         let found = outcome.is_some_and(|reply| !matches!(reply.result, GetResult::Unavailable { .. }));
@@ -206,7 +206,7 @@ impl Run<'_> {
         assert_eq!(self.left_out, expected, "{}", self.told());
     }
 
-    /// D37: all that answered are current now, unless a repair has failed.
+    /// Checks that every primary that responded is up to date, unless its repair failed.
     fn judge_repairs(&self) {
         let outcome = self.reply.as_ref();
         let found = outcome.is_some_and(|reply| !matches!(reply.result, GetResult::Unavailable { .. }));
@@ -229,7 +229,8 @@ impl Run<'_> {
             result: self.case.says[index].result(),
         };
         self.event(event.clone());
-        // If this answer caused a recheck of the same node, a repetition would be the recheck's result.
+        // If this response caused a recheck of the same node, a duplicate would count as the recheck's
+        // result.
         if self.answered.contains(&index) {
             assert_eq!(self.get.step(event), [], "again: {}", self.told());
         }
@@ -328,7 +329,7 @@ impl Run<'_> {
                     .r
                     .saturating_sub(primaries.clone().filter(counts).count() as u32);
                 assert_eq!(outcome.fallbacks_counted, missing, "{}", told());
-                // A fallback counts only after every primary has answered, or has failed its recheck.
+                // A fallback counts only after every primary has responded or failed its recheck.
                 let is_final = |index: usize| {
                     self.answered.contains(&index)
                         && (self.case.says[index].answers() || self.rechecked.contains(&index))
@@ -360,7 +361,7 @@ impl Run<'_> {
         }
     }
 
-    /// No reply yet is right only if it cannot be given yet, and can be later.
+    /// Checks a get that has not replied yet: a reply must be impossible now, but still possible later.
     fn judge_silence(&self) {
         let told = || self.told();
         let due = self.due().is_some();
@@ -400,7 +401,8 @@ impl Run<'_> {
         }
     }
 
-    /// Primaries are held back as long as the others may suffice and none of them is late, and no longer.
+    /// Checks that primaries are held back only while the other primaries may suffice and none of them is
+    /// late.
     fn judge_held_back(&self) {
         let open = self.asked.difference(&self.answered).count();
         let setback = self.late || self.answered.iter().any(|index| !self.case.says[*index].counts());
@@ -410,7 +412,7 @@ impl Run<'_> {
         }
     }
 
-    /// True if the answers that are out could still bring a verdict, and blocking repair its end.
+    /// Returns true if the outstanding responses could still produce a result and complete a blocking repair.
     fn possible(&self) -> bool {
         let held_back = (0..self.case.n()).filter(|_| self.get.0.holds_back());
         let asked: BTreeSet<usize> = self.asked.iter().copied().chain(held_back).collect();
@@ -432,7 +434,8 @@ impl Run<'_> {
             })
     }
 
-    /// D37: with blocking repair, every set of R primaries has one that holds what is returned.
+    /// Returns true if every set of R primaries includes a primary with the returned record, as blocking
+    /// repair requires. Always true in the other repair modes.
     fn held(&self) -> bool {
         if self.case.read_repair != ReadRepair::Blocking || self.merged().is_none() {
             return true;
@@ -542,15 +545,16 @@ const ALL: [Says; 7] = [
     Unreachable,
 ];
 
-/// Of everybody.
+/// The latency estimate for every node.
 const PACE: PeerLatency = PeerLatency {
     mean_us: 500,
     late_us: 2_000,
     is_late: false,
 };
 
-/// D33, D37, D39: up to two primaries with up to two fallbacks. Not found is said only if no acknowledged write can be
-/// hidden; a value never takes longer than R answers; suspect stores and empty fallbacks fill nothing.
+/// Covers up to two primaries and two fallbacks. Not-found is returned only if no acknowledged write can have
+/// been missed. A value never needs more than R responses. Suspect stores and empty fallbacks do not satisfy
+/// a quorum.
 #[test]
 fn every_get_of_two_is_answered_once_early_and_truly() {
     let mut runs = 0;
@@ -565,7 +569,7 @@ fn every_get_of_two_is_answered_once_early_and_truly() {
     assert!(runs > 10_000, "{runs}");
 }
 
-/// The same with three primaries and no fallback.
+/// Covers three primaries without fallbacks.
 #[test]
 fn every_get_of_three_is_answered_once_early_and_truly() {
     let says = [Nothing, Deleted, Value, SuspectValue, Error];
@@ -577,7 +581,6 @@ fn every_get_of_three_is_answered_once_early_and_truly() {
     assert!(runs > 10_000, "{runs}");
 }
 
-/// The same with two fallbacks.
 #[test]
 fn every_get_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
     let chosen = [quorum(3, 1, 1), quorum(3, 2, 2), quorum(3, 3, 1)];
@@ -590,7 +593,7 @@ fn every_get_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
     assert!(runs > 10_000, "{runs}");
 }
 
-/// The same if primaries are held back that are not needed: they are asked as soon as others are late or no help, and not before.
+/// Held-back primaries are read as soon as another primary is late, fails or is suspect, and no earlier.
 #[test]
 fn every_get_that_holds_primaries_back_is_answered_once_early_and_truly() {
     let says = [Nothing, Deleted, Value, SuspectValue, Error];

@@ -1,11 +1,11 @@
-//! Small puts with every outcome at every node in every order. A model that knows only the answers judges
-//! them.
+//! Exhaustive tests of puts on small clusters: every outcome at every node, in every order. The results are
+//! checked against a model that sees only the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-/// What becomes of one node's part in a put.
+/// The outcome of the write on one node.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fate {
     Durable,
@@ -17,7 +17,7 @@ enum Fate {
 
 use Fate::{Buffered, Durable, Lost, Refused, Unreachable};
 
-/// The zones of primaries and fallbacks: the last fallback's is one of its own.
+/// The zones of the primaries and fallbacks. The last fallback is alone in its zone.
 const PRIMARY_ZONES: [&str; 3] = ["a", "b", "c"];
 const FALLBACK_ZONES: [&str; 2] = ["a", "d"];
 
@@ -29,19 +29,19 @@ struct Case {
     me: usize,
 }
 
-/// What has been seen of one node.
+/// The observed state of the request to one node.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Seen {
     Waiting,
     Answered,
 }
 
-/// One put of a case, and what has been seen of it.
+/// One execution of a case, and the observations so far.
 #[derive(Clone)]
 struct Run<'a> {
     case: &'a Case,
     put: Put,
-    /// Who was asked, and for which primary.
+    /// For each node that was sent the write: the primary that it acts for, and the state of the request.
     asked: BTreeMap<usize, (usize, Seen)>,
     rechecked: BTreeSet<usize>,
     timed_out: bool,
@@ -71,7 +71,7 @@ impl Case {
         let candidate = |index| Candidate {
             member: member(index),
             zone: Zone::new(self.zone(index)).unwrap(),
-            // The local node knows better.
+            // Mark the local node unreachable, which the coordinator must ignore.
             reachable: index != self.me && self.reachable(index),
         };
         let candidates = Candidates {
@@ -102,7 +102,7 @@ impl Case {
         }
     }
 
-    /// Every run of this case; how many there were.
+    /// Checks every execution of this case, and returns the number of executions.
     fn explore(&self) -> u32 {
         let mut run = self.start();
         run.event(PutEvent::Start);
@@ -113,7 +113,7 @@ impl Case {
         let mut at_once = run.clone();
         at_once.event(PutEvent::LocalPrepared);
         let runs = at_once.explore();
-        // The local end stands for its preparation.
+        // A successful `LocalDone` implies `LocalPrepared`.
         run.answer(self.me);
         runs + run.explore()
     }
@@ -134,7 +134,7 @@ impl Run<'_> {
         runs
     }
 
-    /// A node's answer, twice.
+    /// Delivers a node's response twice, and checks that the duplicate is ignored.
     fn answer(&mut self, index: usize) {
         if let Some((_, seen)) = self.asked.get_mut(&index) {
             *seen = Seen::Answered;
@@ -153,7 +153,8 @@ impl Run<'_> {
             }
         };
         self.event(event.clone());
-        // If this answer caused a recheck of the same node, a repetition would be the recheck's result.
+        // If this response caused a recheck of the same node, a duplicate would count as the recheck's
+        // result.
         if !self.waiting().contains(&index) {
             assert_eq!(self.put.step(event), [], "again: {}", self.told());
         }
@@ -204,7 +205,7 @@ impl Run<'_> {
             );
         }
         if self.prepared && !self.ended {
-            // D36: every primary that failed has a stand-in, as long as there is one.
+            // Every failed primary has a fallback, unless no fallback is left.
             let lacking = (0..self.case.n()).any(|place| !self.accepted(place) && !self.open(place));
             assert!(!lacking || self.unused().is_empty(), "{}", self.told());
         }
@@ -293,7 +294,7 @@ impl Run<'_> {
         answered && matches!(self.case.fates[index], Durable | Buffered)
     }
 
-    /// Those that are, or stand in for, a primary.
+    /// Returns the nodes that were sent the write for the primary `place`: the primary and its fallbacks.
     fn at(&self, place: usize) -> impl Iterator<Item = usize> {
         let asked = self.asked.iter().filter(move |(_, (at, _))| *at == place);
         asked.map(|(index, _)| *index)
@@ -319,7 +320,7 @@ impl Run<'_> {
         fallbacks.filter(unused).collect()
     }
 
-    /// Acknowledgements, primaries, durable ones, zones.
+    /// Returns the counts of acknowledgements, primaries, durable acknowledgements and zones.
     fn got(&self) -> [u32; 4] {
         let places = || 0..self.case.n();
         let zones: BTreeSet<_> = (0..self.case.fates.len())
@@ -334,7 +335,7 @@ impl Run<'_> {
         ]
     }
 
-    /// The best that could still come.
+    /// Returns the best counts that are still achievable.
     fn best(&self) -> [u32; 4] {
         let places = || 0..self.case.n();
         let dead = places().filter(|place| !self.accepted(*place) && !self.open(*place));
@@ -354,8 +355,8 @@ impl Run<'_> {
         ]
     }
 
-    /// By trying everything: each place without a copy gets one from who is open there, from an unused fallback, or
-    /// none.
+    /// Returns the highest achievable zone count, by brute force: each place adds the zone of a pending node,
+    /// of an unused fallback, or no zone.
     fn best_zones(&self) -> u32 {
         let all = 0..self.case.fates.len();
         let taken = all.filter(|index| self.took(*index));
@@ -399,7 +400,7 @@ impl Run<'_> {
     }
 }
 
-/// Every W, and every other condition beside it.
+/// Returns the quorums with every W, alone and combined with every value of `pw`, `dw` or `zones`.
 fn quorums(n: u32) -> Vec<Quorum> {
     let plain = (1..=n).map(|w| quorum(n, 1, w));
     let with = |w: u32, count: u32| {
@@ -431,8 +432,8 @@ fn explore(quorums: &[Quorum], primaries: &[Fate], fallbacks: &[Fate], count: us
     runs
 }
 
-/// D32, D33, D34, D35, D36: up to two primaries and two fallbacks, whoever of them coordinates: each is counted once,
-/// the reply comes once, as early as it can, and is true.
+/// Covers up to two primaries and two fallbacks, with a primary or a fallback as coordinator. Each node is
+/// counted once, and the reply is correct and emitted once, as early as possible.
 #[test]
 fn every_put_of_two_is_answered_once_early_and_truly() {
     let fates = [Durable, Buffered, Refused, Lost, Unreachable];
@@ -452,7 +453,7 @@ fn every_put_of_two_is_answered_once_early_and_truly() {
     assert!(runs > 10_000, "{runs}");
 }
 
-/// The same with three primaries and no fallback or one, coordinated by a primary or the fallback.
+/// Covers three primaries and at most one fallback, with a primary or the fallback as coordinator.
 #[test]
 fn every_put_of_three_is_answered_once_early_and_truly() {
     let fates = [Durable, Buffered, Refused, Lost, Unreachable];
@@ -469,7 +470,6 @@ fn every_put_of_three_is_answered_once_early_and_truly() {
     assert!(runs > 10_000, "{runs}");
 }
 
-/// The same with two fallbacks.
 #[test]
 fn every_put_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
     let chosen = [

@@ -28,7 +28,7 @@ fn members(candidates: &[&Candidate]) -> Vec<MemberId> {
     members.collect()
 }
 
-/// D32: the first N reachable nodes of the whole list.
+/// Fallbacks are included in the first N reachable nodes.
 #[test]
 fn writes_are_coordinated_by_the_first_n_reachable() {
     for (nodes, expected) in [
@@ -43,7 +43,7 @@ fn writes_are_coordinated_by_the_first_n_reachable() {
     }
 }
 
-/// D32: two of three primaries are down, and W = 2 is met all the same.
+/// W = 2 is met although two of three primaries are down.
 #[test]
 fn fallbacks_stand_in_for_unreachable_primaries() {
     let mut put = Put::new(quorum(3, 2, 2), "+--|-++");
@@ -53,7 +53,8 @@ fn fallbacks_stand_in_for_unreachable_primaries() {
     assert_eq!(put.peer(5, ACK), [applied(2, 1, 1)]);
 }
 
-/// D33: PW is about who answered: neither stand-ins nor a primary that is presumed alive count.
+/// PW counts actual acknowledgements from primaries. Neither a fallback nor a primary that is only presumed
+/// alive counts.
 #[test]
 fn pw_counts_primaries_that_answered() {
     let with = |pw| Quorum {
@@ -85,7 +86,7 @@ fn pw_counts_primaries_that_answered() {
     assert_eq!(outcome(&lost[..1]).acks, 2);
 }
 
-/// D34: a hint that is synced counts like a record that is.
+/// A synced hint counts towards DW like a synced record.
 #[test]
 fn dw_counts_fallbacks_hints() {
     let dw = Quorum {
@@ -106,7 +107,8 @@ fn dw_counts_fallbacks_hints() {
     });
 }
 
-/// D36: who fails or declines is replaced by the next, each stands in once, and each is told for whom.
+/// A node that fails or declines is replaced by the next fallback. Each fallback is used once, and its hint
+/// names the primary.
 #[test]
 fn a_stand_in_that_declines_is_replaced_by_the_next() {
     let mut put = Put::sent(quorum(3, 2, 3), "+++|+++");
@@ -146,7 +148,7 @@ fn with_no_fallback_left_the_put_fails_as_partial() {
     assert_eq!((possible, who), (2, expected));
 }
 
-/// D36: a replica more than W is wanted, so stand-ins are found after the reply, too, until the deadline.
+/// A write aims for N replicas, so fallbacks are assigned even after the reply, until the deadline.
 #[test]
 fn primaries_that_fail_after_the_reply_get_a_stand_in() {
     let mut put = Put::sent(quorum(3, 2, 1), "+++|++");
@@ -158,7 +160,7 @@ fn primaries_that_fail_after_the_reply_get_a_stand_in() {
     assert_eq!(put.peer(2, refused(FailureKind::Unreachable)), []);
 }
 
-/// What is called not applied stays so: nobody is asked for it any more.
+/// A write that was reported as `NotApplied` must stay unapplied, so no further requests are sent.
 #[test]
 fn nothing_is_sent_after_not_applied() {
     let pw = Quorum {
@@ -178,7 +180,7 @@ fn nothing_is_sent_after_not_applied() {
     assert!(!put.0.waiting());
 }
 
-/// D40: the last node that is up takes writes, whatever its place in the list.
+/// The last running node accepts writes, regardless of its position in the preference list.
 #[test]
 fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
     let own_hint = |primary| PutEffect::WriteLocal {
@@ -196,14 +198,14 @@ fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
     assert_eq!(put.peer(2, ACK), [], "two primaries can still accept the write");
     assert_eq!(put.peer(0, ACK), [applied(2, 0, 1)]);
 
-    // In the zone of the second.
+    // The coordinator is in the zone of the second primary.
     let mut put = Put::at(3, quorum(3, 2, 2), "-a-b+c|+b+a");
     assert_eq!(put.step(PutEvent::Start), [own_hint(1)]);
     assert_eq!(put.prepare(), [send_hint(4, 0), send(2)]);
 }
 
-/// Whoever forwarded the write held a primary unreachable that this node does reach: its hint is one more copy, and
-/// counts only in place of that primary.
+/// The forwarding node considered a primary unreachable, but the coordinating fallback reaches it. The
+/// fallback's hint is an extra copy, which counts only in place of that primary.
 #[test]
 fn a_hint_beside_its_own_primary_counts_once() {
     let mut put = Put::at(3, quorum(3, 2, 2), "+++|+");
@@ -214,12 +216,12 @@ fn a_hint_beside_its_own_primary_counts_once() {
     assert_eq!(put.peer(1, ACK), [applied(2, 0, 1)]);
 }
 
-/// Stand-ins come from the failed primary's zone first.
 #[test]
 fn stand_ins_come_from_the_primary_s_zone_first() {
     for (nodes, expected) in [
         ("+a-b-c|+a+b+c", [send_hint(4, 1), send_hint(5, 2)]),
-        // The first has no match and leaves the second its own.
+        // The first failed primary has no fallback in its zone, and must not take the fallback in the second
+        // primary's zone.
         ("+a-b-c|+c+a", [send_hint(4, 1), send_hint(3, 2)]),
         ("+a-b-c|-b-c+a+a", [send_hint(5, 1), send_hint(6, 2)]),
     ] {
@@ -232,7 +234,8 @@ fn stand_ins_come_from_the_primary_s_zone_first() {
     assert_eq!(put.peer(1, refused(FailureKind::Storage)), [send_hint(4, 1)]);
 }
 
-/// D35: a write that needs two zones fails at once with one, and finds the second one among the fallbacks.
+/// A write that needs two zones fails immediately if only one zone is reachable. A fallback can provide the
+/// second zone.
 #[test]
 fn zones_are_counted_over_primaries_and_fallbacks() {
     let two_zones = Quorum {
@@ -255,7 +258,7 @@ fn zones_are_counted_over_primaries_and_fallbacks() {
         "{failure:?}"
     );
 
-    // The fourth zone comes last in the walk, and is asked first.
+    // The fallback in the fourth zone is last in ring order, but is chosen first.
     let mut put = Put::new(two_zones, "+a-b-c|+a+a+d");
     put.step(PutEvent::Start);
     assert_eq!(put.prepare(), [send_hint(5, 1), send_hint(3, 2)]);
@@ -263,19 +266,19 @@ fn zones_are_counted_over_primaries_and_fallbacks() {
     assert_eq!(put.peer(3, ACK), [], "the same zone again");
     assert_eq!(put.peer(5, ACK), [applied(3, 2, 2)]);
 
-    // Two nodes of one zone are one, also among primaries.
+    // Two primaries in the same zone count as one zone.
     let mut put = Put::sent(two_zones, "+a+a+b");
     put.step(PutEvent::LocalDone(ACK));
     assert_eq!(put.peer(1, ACK), []);
     assert_eq!(put.peer(2, ACK), [applied(3, 0, 2)]);
 
-    // Without the condition the zones are told all the same.
+    // The zone count is reported even without a `zones` requirement.
     let mut put = Put::sent(quorum(3, 2, 2), "+a+b+c");
     put.step(PutEvent::LocalDone(ACK));
     assert_eq!(put.peer(1, ACK), [applied(2, 0, 2)]);
 }
 
-/// D32: reads ask for hints where a primary does not answer.
+/// A get reads a fallback's hints for each primary that does not respond.
 #[test]
 fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Off, "+a-b+c|+a+b+c+a");
@@ -296,7 +299,7 @@ fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
     assert_eq!(get.step(answer(5, Some(value(1)))), [found_sloppy(2, value(1))]);
 }
 
-/// An empty fallback knows nothing, unless it stands beside the record of a primary.
+/// An empty fallback counts only together with a primary's record.
 #[test]
 fn an_empty_fallback_proves_nothing() {
     let q = quorum(3, 2, 2);
@@ -320,7 +323,7 @@ fn an_empty_fallback_proves_nothing() {
         "R is met without it"
     );
 
-    // A deleted record at one primary is not two primaries that agree.
+    // A tombstone on one primary is not enough: two primaries must agree.
     let mut get = Get::started(q, ReadRepair::Off, "+--|+-");
     get.step(answer(3, None));
     let expected = unavailable(2, 1, false, vec![unreachable(1), unreachable(2)]);
@@ -334,7 +337,7 @@ fn an_empty_fallback_proves_nothing() {
     );
 }
 
-/// D40: what was written to fallbacks alone is read from fallbacks alone.
+/// A write that reached only fallbacks can be read from only fallbacks.
 #[test]
 fn hints_alone_can_be_a_read_quorum() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Off, "---|++");
@@ -342,7 +345,7 @@ fn hints_alone_can_be_a_read_quorum() {
     assert_eq!(get.step(answer(4, Some(value(2)))), [found_sloppy(2, value(2))]);
 }
 
-/// D33: PR is about primaries that answered; fallbacks may fill R, not PR.
+/// Fallbacks can count towards R, but not towards PR.
 #[test]
 fn pr_counts_primaries_that_answered() {
     let pr = Quorum {
@@ -376,7 +379,7 @@ fn pr_counts_primaries_that_answered() {
     );
 }
 
-/// A store that may have lost writes: what it holds is shown, that it holds nothing means nothing.
+/// The records of a store that may have lost writes are merged, but its lack of a record proves nothing.
 #[test]
 fn a_suspect_store_fills_no_quorum() {
     let q = quorum(3, 2, 2);
@@ -395,7 +398,7 @@ fn a_suspect_store_fills_no_quorum() {
     let expected = unavailable(2, 0, false, suspects);
     assert_eq!(get.step(suspect(1, None)), [GetEffect::Reply(expected)]);
 
-    // All have answered, and yet nobody can tell that there is nothing.
+    // All primaries have responded, but too few are trusted to prove that the key is absent.
     let mut get = Get::started(quorum(3, 1, 1), ReadRepair::Off, "+++");
     get.step(answer(0, None));
     get.step(answer(1, None));
@@ -403,7 +406,7 @@ fn a_suspect_store_fills_no_quorum() {
     assert_eq!(get.step(suspect(2, None)), [GetEffect::Reply(expected)]);
 }
 
-/// An expired value counts as deleted; it neither is found nor hides that nothing is.
+/// An expired value counts as deleted, so the key is reported as not found.
 #[test]
 fn expired_values_are_not_live() {
     let until = |at_ms| record_until(1, Content::Value(Bytes::from_static(b"v")), Some(at_ms));

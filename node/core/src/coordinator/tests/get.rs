@@ -2,7 +2,7 @@ use super::*;
 use crate::membership::PeerLatency;
 use crate::quorum::{QuorumOverrides, ReplicaCount};
 
-/// A get without repairs, with its events and the reply.
+/// Runs a get without read repair through `events`, and returns its reply.
 fn get(quorum: Quorum, nodes: &str, events: Vec<GetEvent>) -> Option<GetOutcome> {
     let mut get = Get::new(quorum, ReadRepair::Off, nodes);
     let mut effects = get.step(GetEvent::Start);
@@ -24,7 +24,8 @@ fn a_get_asks_all_reachable_primaries_at_once() {
     assert_eq!(get.step(GetEvent::Start), [read(0), read(2)]);
 }
 
-/// What a get asks at its start that may hold back: node 0 coordinates, the others take so long, in microseconds.
+/// Returns the hedging delay and the initial requests of a get that node 0 coordinates. `means_us` holds the
+/// other nodes' mean latencies in microseconds.
 fn held_back(quorum: Quorum, nodes: &str, means_us: &[Option<u64>]) -> (Option<u64>, Vec<GetEffect>) {
     let mut get = Get::new(quorum, ReadRepair::Async, nodes);
     let late_us = get.0.hold_back(Some(&member(0)), |who| {
@@ -44,7 +45,8 @@ fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
     let all = [read(0), read(1), read(2)].to_vec();
     let first = [read(0), read(1)].to_vec();
     let last = [read(0), read(2)].to_vec();
-    // In preference order, unless one is more than twice as slow, and by more than a millisecond, or is late with another get.
+    // Primaries are read in preference order, unless a primary's latency exceeds twice the fastest latency by
+    // more than 1 ms, or the primary is late with another get.
     assert_eq!(
         held_back(q, "+++", &[Some(500), Some(400)]),
         (Some(2000), first.clone())
@@ -58,9 +60,10 @@ fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
         (Some(1600), last.clone())
     );
     assert_eq!(held_back(q, "+++", &[Some(499), Some(500)]), (Some(2000), last));
-    // Nothing is late within a millisecond.
+    // The hedging delay is at least 1 ms.
     assert_eq!(held_back(q, "+++", &[Some(100), Some(100)]), (Some(1000), first));
-    // Who has not been asked for a while may be slow; who is unreachable is stood in for; and some gets need all.
+    // No hedging if a primary has no recent latency estimate or is unreachable, or if the quorum needs all
+    // primaries.
     assert_eq!(held_back(q, "+++", &[None, Some(400)]), (None, all.clone()));
     assert_eq!(
         held_back(q, "++-", &[Some(400), Some(400)]),
@@ -72,7 +75,8 @@ fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
     );
 }
 
-/// The "nothing" of a stand-in would fill the quorum beside node 0's old record, before node 2 says what is newer.
+/// Otherwise an empty fallback and node 0's stale record would complete the quorum before node 2 returns the
+/// newer record.
 #[test]
 fn a_primary_that_was_held_back_comes_before_a_stand_in() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Async, "+++|+");
@@ -127,7 +131,8 @@ fn absent_takes_enough_primaries_to_be_sure() {
             result: GetResult::Absent(state),
         })
     };
-    // R = 1 finds at one answer, but W = 1 may have put the key on any single node.
+    // With R = 1, one response suffices for a value. Proving absence needs all nodes, because W = 1 may have
+    // stored the key on any single node.
     let q = quorum(3, 1, 1);
     assert_eq!(get(q, "+++", vec![answer(0, None), answer(1, None)]), None);
     assert_eq!(
@@ -141,14 +146,14 @@ fn absent_takes_enough_primaries_to_be_sure() {
     );
     let events = vec![answer(0, None), answer(1, None), GetEvent::DeadlineReached];
     assert_eq!(get(q, "+++", events), Some(unavailable(3, 2, true, Vec::new())));
-    // With W = 3 every replica knows.
+    // With W = 3, every replica has every acknowledged write.
     assert_eq!(
         get(quorum(3, 1, 3), "+++", vec![answer(0, None)]),
         absent(1, None)
     );
     let events = vec![answer(0, Some(value(1))), answer(2, Some(tombstone(2)))];
     assert_eq!(get(quorum(3, 2, 2), "+++", events), absent(2, Some(tombstone(2))));
-    // A tombstone is no reason to stop looking for a value as long as the quorum is not there.
+    // A tombstone does not end the get before the quorum is met.
     assert_eq!(get(q, "+++", vec![answer(0, Some(tombstone(2)))]), None);
 }
 
@@ -193,7 +198,6 @@ fn only_who_was_asked_and_has_not_answered_counts() {
     }
 }
 
-/// D33.
 #[test]
 fn pr_is_judged_on_responders() {
     let asked = QuorumOverrides {

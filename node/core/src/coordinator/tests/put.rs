@@ -75,7 +75,7 @@ fn a_put_that_cannot_succeed_leaves_no_trace() {
     assert_eq!(put.step(PutEvent::DeadlineReached), []);
 }
 
-/// D33: W = 1 is met by the local node, PW = 2 and DW = 2 are judged on who answered.
+/// The local node satisfies W = 1, but PW = 2 and DW = 2 need actual acknowledgements from a peer.
 #[test]
 fn pw_and_dw_are_judged_on_responders() {
     let with = |overrides| quorum(3, 2, 1).with(&overrides).unwrap();
@@ -130,7 +130,7 @@ fn a_put_fails_as_soon_as_it_cannot_succeed() {
         ],
     };
     let stale = Err(failure(false, FailureKind::StaleEpoch));
-    // The local write is still under way: nobody can say that nothing was stored.
+    // The local write is still in progress, so the outcome cannot be `NotApplied`.
     assert_eq!(put.peer(2, stale), reply(WriteState::Partial, 0, 0, Some(unmet)));
 }
 
@@ -163,7 +163,7 @@ fn a_local_failure_after_the_dot_is_one_of_n() {
 fn nothing_stored_and_nothing_on_its_way_is_not_applied() {
     let mut put = Put::sent(quorum(3, 2, 3), "+++");
     put.step(PutEvent::LocalDone(Err(failure(false, FailureKind::Overloaded))));
-    // Replied at once as PARTIAL, since two messages were on their way.
+    // The put replied PARTIAL immediately, because two messages were in flight.
     assert!(put.0.replied());
 
     let mut put = Put::sent(quorum(2, 1, 1), "++");

@@ -21,7 +21,7 @@ fn not_repaired(index: usize) -> GetEvent {
     }
 }
 
-/// A write of another actor: unrelated to those of [`value`].
+/// Returns a write by another actor, concurrent with the writes of [`value`].
 fn unrelated() -> KeyState {
     let actor = Actor {
         incarnation: 2,
@@ -44,7 +44,7 @@ fn merged(states: &[KeyState]) -> KeyState {
     merged
 }
 
-/// D37, test R: a stale primary is current after one quorum read.
+/// One quorum read brings a stale primary up to date.
 #[test]
 fn whoever_lacks_something_is_repaired_after_the_reply() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
@@ -76,7 +76,7 @@ fn equal_replicas_are_left_alone() {
     }
 }
 
-/// Each holds something that the others lack; the last answer adds to what they all get.
+/// The last response contains a concurrent write, so all replicas are repaired with the merged record.
 #[test]
 fn repairs_carry_all_that_is_known() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
@@ -87,7 +87,6 @@ fn repairs_carry_all_that_is_known() {
     assert_eq!(get.step(answer(2, Some(unrelated()))), expected);
 }
 
-/// A deletion is repaired as a value is.
 #[test]
 fn tombstones_are_repaired() {
     let mut get = Get::started(quorum(2, 2, 2), ReadRepair::Async, "++");
@@ -98,7 +97,7 @@ fn tombstones_are_repaired() {
     );
 }
 
-/// Test R: only primaries are written, and only those that have answered.
+/// Only primaries that have responded are repaired.
 #[test]
 fn neither_fallbacks_nor_those_that_failed_are_repaired() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "++-|++");
@@ -109,14 +108,14 @@ fn neither_fallbacks_nor_those_that_failed_are_repaired() {
     assert_eq!(get.step(answer(4, None)), [], "all who answered are current");
     assert!(get.0.finished());
 
-    // A hint is newer than the primary: the hint stays as it is, the primary does not.
+    // A hint is newer than the primary's record: the primary is repaired, and the hints are left unchanged.
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+--|++");
     get.step(answer(0, Some(value(1))));
     get.step(answer(3, Some(value(2))));
     assert_eq!(get.step(answer(4, Some(value(1)))), [repair(0, value(2))]);
 }
 
-/// A store that is being recovered may be given anything.
+/// A recovering store accepts all writes, including repairs.
 #[test]
 fn suspect_primaries_are_repaired() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
@@ -159,7 +158,7 @@ fn off_is_off() {
     assert_eq!(get.step(GetEvent::DeadlineReached), []);
 }
 
-/// D37: with blocking repair the reply waits until every later read quorum meets what it returns.
+/// With blocking repair, the reply waits until every later read quorum would see the returned record.
 #[test]
 fn blocking_repair_comes_before_the_reply() {
     let q = quorum(3, 2, 2);
@@ -168,9 +167,9 @@ fn blocking_repair_comes_before_the_reply() {
     assert_eq!(get.step(answer(1, Some(value(1)))), [repair(1, value(2))]);
     assert!(!get.0.replied());
     assert_eq!(get.clone().step(repaired(1)), [found(2, value(2))]);
-    // Another that holds it is as good.
+    // A response from another primary that already has the record also suffices.
     assert_eq!(get.clone().step(answer(2, Some(value(2)))), [found(3, value(2))]);
-    // A newer record: what was under way no longer suffices.
+    // A newer record arrives, so the repair in progress no longer suffices.
     let mut newer = get.clone();
     assert_eq!(newer.step(answer(2, Some(value(3)))), [repair(0, value(3))]);
     assert_eq!(newer.step(repaired(1)), [repair(1, value(3))]);
@@ -195,7 +194,7 @@ fn blocking_repair_comes_before_the_reply() {
     );
 }
 
-/// What stands in for a primary may be another node the next time, so it proves nothing to later reads.
+/// A later read may use a different fallback, so a fallback guarantees nothing for later reads.
 #[test]
 fn blocking_reads_count_primaries_alone() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Blocking, "++-|+");
@@ -210,14 +209,14 @@ fn blocking_reads_count_primaries_alone() {
     assert_eq!(get.step(repaired(1)), [found(2, value(2))]);
 }
 
-/// The part of the store that a read can change, and how it ends.
+/// A model of the replicas' records, which read repair can change.
 #[derive(Clone)]
 struct Store {
-    /// Of three primaries.
+    /// The records of three primaries.
     records: Vec<Option<KeyState>>,
 }
 
-/// How a repair goes: it arrives and is acknowledged, arrives and is not, or does not arrive.
+/// The outcome of a repair: applied and acknowledged, applied but not acknowledged, or lost.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Arrival {
     Known,
@@ -226,7 +225,8 @@ enum Arrival {
 }
 
 impl Store {
-    /// A blocking read that those in `order` answer, with an empty fallback for everybody else; the reply.
+    /// Runs a blocking read and returns its result. The primaries in `order` respond, the other primaries
+    /// fail, and all fallbacks are empty.
     fn read(&mut self, quorum: Quorum, order: &[usize], arrivals: &[Arrival]) -> GetResult {
         let mut get = Get::new(quorum, ReadRepair::Blocking, "+++|+++");
         let mut effects = get.step(GetEvent::Start);
@@ -276,8 +276,9 @@ impl Store {
     }
 }
 
-/// Test R, D37: once a quorum read has returned the value of a failed write, every later one does: for every place
-/// where the write arrived, every r, every pair of read quorums and every fate of the repairs.
+/// Once a quorum read has returned the value of a failed write, every later quorum read returns it too.
+/// Covers every set of replicas that the write reached, every R, every pair of read quorums and every repair
+/// outcome.
 #[test]
 fn with_blocking_repair_a_value_that_was_read_stays() {
     let orders: Vec<Vec<usize>> = (1..=3)

@@ -1,8 +1,9 @@
-//! Writes while the ring changes: a slot counts once every node in it has the write.
+//! Writes during a ring transition: a slot counts once all of its nodes have the write.
 
 use super::*;
 
-/// `nodes` as in [`candidates`]; the last ones of the primaries are partners of these slots instead.
+/// Starts a put on `nodes` (see [`candidates`]). The last primaries become the next ring's nodes for the
+/// slots in `partners`.
 fn put(nodes: &str, partners: &[usize]) -> Put {
     let mut candidates = candidates(nodes);
     let first = candidates.primaries.len() - partners.len();
@@ -19,7 +20,7 @@ fn refused() -> Result<Ack, ReplicaFailure> {
 
 #[test]
 fn a_slot_needs_its_old_node_and_its_new_one() {
-    // Node 3 is to take the place of node 2; node 1 does not answer.
+    // Node 3 is replacing node 2. Node 1 does not respond.
     let mut put = put("++++", &[2]);
     assert_eq!(put.step(PutEvent::LocalPrepared), [send(1), send(2), send(3)]);
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), []);
@@ -54,7 +55,7 @@ fn a_write_that_is_sent_again_counts_by_the_newer_rings_alone() {
     assert_eq!(put.peer(1, ACK), [], "node 3 is to take its place");
     assert_eq!(put.peer(3, ACK), reply(WriteState::Applied, 2, 2, None));
 
-    // Node 1 has it from the first time, whatever all say now.
+    // Node 1 has the write from the first attempt, even though all nodes now reject it.
     let mut failing_effects = failing.step(PutEvent::LocalDone(refused()));
     failing_effects.extend((1..=3).flat_map(|peer| failing.peer(peer, refused())));
     let [PutEffect::Reply(outcome)] = &failing_effects[..] else {
@@ -92,7 +93,7 @@ fn a_new_node_that_is_down_has_its_own_stand_in() {
 
 #[test]
 fn a_write_that_the_next_ring_cannot_have_is_refused_before_it_leaves_a_trace() {
-    // All slots but the first have a new node, and these are down: one slot is left.
+    // Every slot except the first has a new node that is down, so only one slot remains.
     let mut candidates = candidates("+++--");
     let others = candidates.primaries.split_off(3);
     candidates.partners = [1, 2].into_iter().zip(others).collect();
@@ -121,7 +122,8 @@ fn a_write_is_forwarded_to_a_member_that_leaves_only_if_nobody_else_takes_it() {
     );
 }
 
-/// Two rings that supersede each other may pair one node with two primaries: it fills its part of both.
+/// When one proposed ring replaces another, a node can be paired with two primaries. Its acknowledgement then
+/// counts for both slots.
 #[test]
 fn a_node_in_two_slots_is_asked_once_and_missing_in_both() {
     let mut candidates = candidates("++++");

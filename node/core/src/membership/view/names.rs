@@ -1,5 +1,5 @@
-//! Two nodes may use one member's name. This decides which of them the others believe, and what happens to a
-//! copy.
+//! Handles two nodes that use the same member ID: detects the conflict, so that peers can decide which node
+//! to accept, and lets a copied volume form a new cluster.
 
 use super::View;
 use crate::membership::displaced::is_another_life;
@@ -7,23 +7,30 @@ use crate::membership::{Delta, MemberEntry, ViewDigest};
 use crate::types::{ClusterId, Incarnation, MemberId};
 
 impl View {
-    /// Whether another node knows of another life of this member than its own, no earlier one.
+    /// Returns true if the digest lists a different incarnation of this member whose generation is the same
+    /// or later.
     pub(super) fn is_exposed_by(&self, digest: &ViewDigest) -> bool {
         let mine = self.me().incarnation;
         let mut members = digest.members.iter();
         members.any(|entry| entry.member == self.me && is_another_life(mine, entry.incarnation))
     }
 
-    /// Whom a message seems to come from that speaks for a member in another life than the known one, no
-    /// earlier: two nodes may go by one name. If the known life, or yet another one, still answers at the
-    /// address of this entry, the message is refused.
+    /// Checks a message from `member` in incarnation `life` for an identity conflict. Returns the known entry
+    /// if `life` differs from the known incarnation and is not of an earlier generation, since two nodes may
+    /// then be using one member ID.
+    ///
+    /// The caller must reject the message if the known incarnation, or a third one, still responds at the
+    /// entry's address.
     pub fn doubts(&self, member: &MemberId, life: Incarnation) -> Option<&MemberEntry> {
         let known = self.entries.get(member).filter(|_| *member != self.me)?;
         is_another_life(known.incarnation, life).then_some(known)
     }
 
-    /// Where this member is said to live in another life, if that is somewhere else. Answers it there, the
-    /// delta is not for this node: it comes from those who go with the other one.
+    /// Returns the peer address of a conflicting incarnation of this member in `delta`, if it differs from
+    /// this node's address.
+    ///
+    /// If that incarnation responds at the address, the caller must reject the delta, because it comes from
+    /// peers of the other node.
     pub fn said_to_live<'a>(&self, delta: &'a Delta) -> Option<&'a str> {
         let me = self.me();
         let mut members = delta.members.iter();
@@ -35,8 +42,8 @@ impl View {
         (delta.cluster == self.cluster).then_some(&other.peer_address)
     }
 
-    /// The same knowledge for a copy of this member's data that begins a cluster of its own with the other
-    /// copies: its ring and policies are those of the original, and nobody is known but by that.
+    /// Returns the view for a copy of this member's store that forms a new cluster with the other copies. The
+    /// view keeps the original's ring and policies, and drops the entries of all other members.
     #[must_use]
     pub fn of_new_cluster(&self, cluster: ClusterId) -> Self {
         let transition = self

@@ -1,12 +1,13 @@
-//! The lowest cost that any ring could have, so that the search can end when it is reached.
+//! Computes a lower bound on the cost of any ring, so that the search can stop when it reaches that bound.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The least sum of `cost(member, load)` over all loads from 0 to `most` that sum to `total`.
+/// Returns the minimum sum of `cost(member, load)` over all assignments of loads in `0..=most` that add up to
+/// `total`.
 ///
-/// `cost` must be convex in the load: then giving each unit to whom it costs least is optimal. The zone rule and the
-/// order of the tokens are left out, so rings may have to cost more.
+/// `cost` must be convex in the load, which makes it optimal to assign each unit greedily to the cheapest
+/// member. The zone rule and the token order are ignored, so the bound may be unattainable.
 pub(super) fn least_cost(members: usize, total: usize, most: i64, cost: impl Fn(usize, i64) -> i64) -> i64 {
     let step = |member, load| Reverse((cost(member, load + 1) - cost(member, load), member, load));
     let mut sum: i64 = (0..members).map(|member| cost(member, 0)).sum();

@@ -1,53 +1,53 @@
-//! A ring under construction, with the exact cost of every change to it.
+//! A token assignment under construction, with incremental computation of the exact cost of each change.
 //!
-//! Each step changes the owner of one or two tokens. A token matters only to the partitions before it whose
-//! walks reach it. Walks that start later never end earlier, so these partitions are a stretch just before
-//! the token. Only they are walked again.
+//! A change sets the owner of one or two tokens. A token affects only the partitions whose walks reach it. A
+//! walk that starts later never ends earlier, so these partitions form a contiguous range that ends at the
+//! token. Only their preference lists are recomputed.
 
 use super::super::Member;
 use super::super::preference::{NOBODY, Picks, Spread, zone_indexes};
 use super::bound::least_cost;
 use super::shares::{self, PARTS, TokenShare};
 
-/// Tokens to be given to members: (position, new owner), at most two.
+/// A change of at most two tokens, each as (position, new owner).
 pub(super) type Moves<'a> = &'a [(usize, u16)];
 
-/// How much more the square of a difference costs as far as the difference is beyond the tolerance.
+/// Extra weight of the squared deviation beyond the tolerance.
 const FAR_OFF: i64 = 8;
 
-/// Tokens, the preference lists that follow, and what they should come to.
+/// A token assignment with its preference lists, load targets and cost.
 pub(super) struct Layout {
     factor: usize,
     zones: Vec<u16>,
     spread: Spread,
     owners: Vec<u16>,
-    /// The owners that a change of the ring began with.
+    /// The owners at the start of the claim.
     former: Vec<u16>,
     shares: Vec<TokenShare>,
-    /// Tokens that each member owns.
+    /// Number of tokens that each member owns.
     tokens: Vec<u32>,
-    /// `factor` primaries of each partition, `NOBODY` where there are fewer.
+    /// `factor` primaries per partition, padded with `NOBODY`.
     primaries: Vec<u16>,
-    /// The same in the previous ring, if there is one.
+    /// The `primaries` of the previous ring, if there is one.
     before: Option<Vec<u16>>,
-    /// How many tokens the walk of each partition looks at.
+    /// Number of tokens that each partition's walk visits.
     reach: Vec<usize>,
-    /// Replica-partitions of each member.
+    /// Number of replica-partitions of each member.
     loads: Vec<i64>,
-    /// What they should be, in `PARTS`.
+    /// Target load of each member, scaled by `PARTS`.
     targets: Vec<i64>,
-    /// Differences from the targets, in `PARTS`, beyond which they count `FAR_OFF` times more.
+    /// Deviation from the target load, scaled by `PARTS`, beyond which the `FAR_OFF` penalty applies.
     tolerance: i64,
     move_price: i64,
-    /// What all prices add up to.
+    /// The total cost of the current assignment.
     cost: i64,
-    /// What the cost cannot be below.
+    /// A lower bound on `cost`.
     least_cost: i64,
     steps: u64,
     outcome: MoveOutcome,
 }
 
-/// What the change last priced would bring; its buffers are reused.
+/// The effects of the most recently evaluated change. The buffers are reused.
 #[derive(Default)]
 struct MoveOutcome {
     partitions: Vec<usize>,
@@ -58,7 +58,8 @@ struct MoveOutcome {
 }
 
 impl Layout {
-    /// Begins with these owners; `before` holds `factor` primaries of each partition in the previous ring.
+    /// Creates a layout with the given owners. `before` has the previous ring's `factor` primaries per
+    /// partition.
     pub(super) fn new(members: &[Member], factor: u32, owners: Vec<u16>, before: Option<Vec<u16>>) -> Self {
         let zones = zone_indexes(members);
         let partitions = owners.len();
@@ -68,7 +69,7 @@ impl Layout {
         }
         let shares = shares::tokens(members, partitions as u32, &held);
         let targets = shares::replica_targets(members, &zones, partitions as u32, factor);
-        // Being uneven by 4 %, or by what a token or two bring, is not worth a move.
+        // An imbalance of 4%, or of the load of a token or two, does not justify moving data.
         let mean = targets.iter().sum::<i64>() / i64::from(members.len() as u32);
         let token = i64::from(factor) * PARTS;
         let worth_a_move = (mean / 25).max(2 * token);
@@ -101,32 +102,32 @@ impl Layout {
         layout
     }
 
-    /// Q.
+    /// Returns the partition count Q.
     pub(super) fn partitions(&self) -> usize {
         self.owners.len()
     }
 
-    /// Q - 1, which wraps positions around.
+    /// Returns Q - 1, the bit mask that wraps positions around the ring.
     pub(super) fn mask(&self) -> usize {
         self.owners.len() - 1
     }
 
-    /// The owner of a token now; `NOBODY` if it is free.
+    /// Returns a token's current owner, or `NOBODY` if it is unassigned.
     pub(super) fn owner(&self, position: usize) -> u16 {
         self.owners[position]
     }
 
-    /// The owner of a token when the claim began.
+    /// Returns a token's owner at the start of the claim.
     pub(super) fn former_owner(&self, position: usize) -> u16 {
         self.former[position]
     }
 
-    /// All owners.
+    /// Returns the current owner of every token.
     pub(super) fn owners(&self) -> &[u16] {
         &self.owners
     }
 
-    /// Makes these the owners again.
+    /// Reverts to an earlier token assignment.
     pub(super) fn restore(&mut self, owners: &[u16]) {
         for (position, owner) in owners.iter().enumerate() {
             if self.owners[position] != *owner {
@@ -135,28 +136,29 @@ impl Layout {
         }
     }
 
-    /// Whether there is a previous ring, so that moves have a price.
+    /// Returns true if there is a previous ring, so that moving data has a cost.
     pub(super) fn replaces_a_ring(&self) -> bool {
         self.before.is_some()
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub(super) fn members(&self) -> usize {
         self.tokens.len()
     }
 
-    /// Tokens still to be given to a member; negative: to be taken away.
+    /// Returns the number of tokens that a member still needs. Negative if it has too many.
     pub(super) fn lacking(&self, member: usize) -> i64 {
         i64::from(self.shares[member].want) - i64::from(self.tokens[member])
     }
 
-    /// Whether a token may be given away: it is nobody's, or its owner has too many.
+    /// Returns true if the token is unassigned or its owner has too many tokens.
     pub(super) fn to_spare(&self, position: usize) -> bool {
         let owner = self.owners[position];
         owner == NOBODY || self.lacking(usize::from(owner)) < 0
     }
 
-    /// Whether one member may give the other a token and both keep the floor or ceiling of their shares.
+    /// Returns true if both members stay within the floor and ceiling of their shares when `giver` passes a
+    /// token to `taker`.
     pub(super) fn may_trade_places(&self, giver: u16, taker: u16) -> bool {
         let (giver, taker) = (usize::from(giver), usize::from(taker));
         giver != taker
@@ -164,22 +166,23 @@ impl Layout {
             && self.tokens[taker] < self.shares[taker].ceiling
     }
 
-    /// Tokens looked at so far.
+    /// Returns the number of tokens visited so far.
     pub(super) fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// What all prices add up to.
+    /// Returns the total cost of the current assignment.
     pub(super) fn cost(&self) -> i64 {
         self.cost
     }
 
-    /// Whether no ring could cost less.
+    /// Returns true if the cost has reached its lower bound.
     pub(super) fn is_optimal(&self) -> bool {
         self.cost <= self.least_cost
     }
 
-    /// Members without a token whose absence makes walks pick by other counts than in the final ring.
+    /// Returns the members that have no token, if their absence makes the walks' per-pass counts differ from
+    /// those of the final ring. Otherwise returns an empty list.
     pub(super) fn missing_members(&self) -> Vec<u16> {
         let present = self.present();
         if Spread::new(&self.zones, &present, self.factor) == self.final_spread() {
@@ -192,7 +195,7 @@ impl Layout {
             .collect()
     }
 
-    /// What a change would cost; negative: it would help.
+    /// Returns the cost of a change without applying it. A negative cost is an improvement.
     pub(super) fn price(&mut self, change: Moves) -> i64 {
         let old = self.put(change);
         let price = self.work_out(change);
@@ -200,7 +203,7 @@ impl Layout {
         price
     }
 
-    /// Makes a change if it costs less than `limit`.
+    /// Applies a change if its cost is less than `limit`.
     pub(super) fn change_below(&mut self, limit: i64, change: Moves) {
         let old = self.put(change);
         let price = self.work_out(change);
@@ -212,19 +215,19 @@ impl Layout {
         }
     }
 
-    /// Makes a change whatever it costs.
+    /// Applies a change regardless of its cost.
     pub(super) fn change(&mut self, change: Moves) {
         self.change_below(i64::MAX, change);
     }
 
-    /// Gives a token away without working out what follows; [`Layout::walk_everywhere`] must come before a price is
-    /// asked again.
+    /// Reassigns a token without updating the preference lists or the cost. Call [`Layout::walk_everywhere`]
+    /// before evaluating another change.
     pub(super) fn give_unpriced(&mut self, position: usize, member: u16) {
         let old = self.put(&[(position, member)]);
         self.count(&[(position, member)], old);
     }
 
-    /// Recomputes everything.
+    /// Recomputes all preference lists, the loads and the cost.
     pub(super) fn walk_everywhere(&mut self) {
         self.spread = Spread::new(&self.zones, &self.present(), self.factor);
         self.loads.fill(0);
@@ -241,7 +244,7 @@ impl Layout {
         self.cost = self.add_up();
     }
 
-    /// The owners, and the steps spent.
+    /// Returns the owners and the number of steps used.
     pub(super) fn finish(self) -> (Vec<u16>, u64) {
         (self.owners, self.steps)
     }
@@ -282,7 +285,7 @@ impl Layout {
         }
     }
 
-    /// Takes over what was worked out for the owners that are set.
+    /// Commits the results of [`Layout::work_out`] for a change whose owners are already set.
     fn keep(&mut self, change: Moves, old: [u16; 2]) {
         self.count(change, old);
         let lists = self.outcome.primaries.chunks_exact(self.factor);
@@ -295,7 +298,8 @@ impl Layout {
         }
     }
 
-    /// Walks again from the affected partitions, with the owners that are set, and returns the price.
+    /// Recomputes the affected preference lists for a change whose owners are already set, and returns its
+    /// cost.
     fn work_out(&mut self, change: Moves) -> i64 {
         let mut outcome = std::mem::take(&mut self.outcome);
         self.find_affected(change, &mut outcome.partitions);
@@ -345,7 +349,7 @@ impl Layout {
         }
     }
 
-    /// Growth of the cost of what members hold.
+    /// Returns the increase in imbalance cost caused by the given load changes.
     fn price_of_loads(&self, changes: &[(u16, i64)]) -> i64 {
         let price = |(member, change): &(u16, i64)| {
             let member = usize::from(*member);
@@ -355,14 +359,15 @@ impl Layout {
         changes.iter().map(price).sum()
     }
 
-    /// The square of the difference from the target, and more where that is beyond the tolerance.
+    /// Returns the squared deviation of `load` from the member's target, plus a penalty for the part beyond
+    /// the tolerance.
     fn cost_of_load(&self, member: usize, load: i64) -> i64 {
         let difference = (load * PARTS - self.targets[member]).abs();
         let beyond = (difference - self.tolerance).max(0);
         difference * difference + FAR_OFF * beyond * beyond
     }
 
-    /// The cost, from what is held now.
+    /// Computes the total cost from the current loads and primaries.
     fn add_up(&self) -> i64 {
         let uneven: i64 = (0..self.loads.len())
             .map(|member| self.cost_of_load(member, self.loads[member]))
@@ -378,8 +383,8 @@ impl Layout {
         uneven + i64::from(moves as u32) * self.move_price
     }
 
-    /// The cost of the best loads, if each member that holds more than before had moved the difference and
-    /// nothing else.
+    /// Computes a lower bound on the cost: that of the optimal loads, assuming that the only data moved is
+    /// each member's net gain in load.
     fn find_least_cost(&self) -> i64 {
         let mut held = vec![0; self.loads.len()];
         for member in self.before.iter().flatten().filter(|member| **member != NOBODY) {

@@ -1,37 +1,40 @@
-//! Decides which member owns which token. No other code decides that.
+//! Token assignment (the *claim* algorithm). This is the only code that decides which member owns which
+//! token.
 //!
-//! The claim is a pure function of the members (in any order), Q, N and the previous ring. So every node and
-//! the operator compute the same. Preference lists separate replicas by themselves, whatever the order of the
-//! tokens (see `preference`). The claim only decides *how much* each member holds and *how little* moves:
+//! The claim is a pure function of the members (in any order), Q, N and the previous ring, so every node and
+//! the operator compute the same result. Preference lists spread replicas over zones whatever the token order
+//! (see `preference`). The claim only balances the load and minimizes data movement. A member's *load* is its
+//! number of replica-partitions, that is, of partitions for which it is a primary.
 //!
-//! 1. **Shares.** Every member gets the floor or the ceiling of its weighted share of the Q tokens, by
-//!    largest remainder ([`shares`]). This is exact. The number of replica-partitions, which fill disks,
-//!    follows from weights and the zone rule and is a target.
-//! 2. **Start.** The owners of the previous ring stay. Tokens of members that have left are free. Without a
-//!    previous ring the tokens are dealt in turns, zone by zone and member by member ([`deal`]).
-//! 3. **First tokens.** A walk may pick other nodes because it cannot find some zone or member at all yet.
-//!    Then each new member gets one token, so that from here on costs are those of the final ring.
-//! 4. **Hand over.** Members that lack tokens get the free ones, then tokens of members that have too many.
-//!    Each step takes the token and the member with the lowest cost. The cost of a change is the growth of `Σ
-//!    (held − target)²` over the members' replica-partitions, with more for what is beyond a tolerance (4 %
-//!    of the mean, or what one token brings if that is more). Each replica-partition that lies elsewhere than
-//!    in the previous ring adds a fixed cost. So within the tolerance nothing moves only to make shares more
-//!    even. The cost is exact: every preference list that the change affects is walked again ([`layout`]).
-//! 5. **Improve** ([`search`]). A token goes to another member if both keep the floor or ceiling of their
-//!    shares, or two tokens swap their owners. A changed ring is near a good one. So the search tries places
-//!    where tokens have moved, keeps only changes that do not raise the cost, and leaves a dead end by a few
-//!    changes at any cost (iterated local search). A first ring is far from a good one. There a change is
-//!    kept if its cost is below a limit that sinks to zero (threshold accepting, a form of simulated
-//!    annealing). Seeds are fixed. The search ends early once no ring could cost less ([`bound`]).
-//! 6. **Bound.** Time is counted in tokens looked at. Once [`steps_max`] are spent, the remaining tokens are
-//!    handed over without computing costs. The result is valid, though less even.
+//! 1. **Shares.** Every member gets exactly the floor or the ceiling of its weighted share of the Q tokens,
+//!    by the largest remainder method ([`shares`]). The load, which determines disk usage, is only a target,
+//!    derived from the weights and the zone rule.
+//! 2. **Start.** Tokens keep their owners from the previous ring, and the tokens of departed members are
+//!    unassigned. Without a previous ring, the tokens are dealt round-robin across zones and their members
+//!    ([`deal`]).
+//! 3. **First tokens.** A walk may select different nodes because some zone or member has no token yet. In
+//!    that case each new member gets one token, so that from here on costs match those of the final ring.
+//! 4. **Hand over.** Members with too few tokens get the unassigned ones, then tokens of members with too
+//!    many. Each step picks the token and member with the lowest cost. The cost of a change is the increase
+//!    in `Σ (load − target)²` over all members, with an extra penalty beyond a tolerance (4% of the mean, or
+//!    the load of one token if that is more). Each replica that is placed differently from the previous ring
+//!    adds a fixed cost, so within the tolerance no data moves merely to improve balance. The cost is exact,
+//!    because every affected preference list is recomputed ([`layout`]).
+//! 5. **Improve** ([`search`]). Either a token moves to another member, if both stay within the floor and
+//!    ceiling of their shares, or two tokens swap owners. A modified ring is already close to a good one, so
+//!    the search concentrates on positions where tokens have moved, accepts only changes that do not raise
+//!    the cost, and escapes local minima with a few unconditional changes (iterated local search). A first
+//!    ring is far from a good one, so a change is accepted if its cost is below a threshold that decreases to
+//!    zero (threshold accepting, a form of simulated annealing). Random seeds are fixed. The search ends
+//!    early if the cost reaches its lower bound ([`bound`]).
+//! 6. **Bound.** Work is measured in steps, that is, tokens visited. After [`steps_max`] steps, the remaining
+//!    tokens are handed over without computing costs. The result is valid but less balanced.
 //!
-//! The amount that a change moves is compared with the least that any choice of members could move which
-//! keeps the zone rule and gives every member as much as it has in the new ring
-//! (`tests/ring/least_moves.rs`): it is 1 to 2 % more over sequences of changes. ADR 13 describes the moves
-//! that no order of the tokens avoids.
+//! `tests/ring/least_moves.rs` compares the data movement with the minimum for any placement that satisfies
+//! the zone rule and gives every member the same load as the new ring. Over sequences of changes, the claim
+//! moves 1 to 2% more. ADR 13 describes the moves that no token order can avoid.
 //!
-//! A claim for the same members returns the previous ring's owners. Paper: §6.2 (strategy 3: Q/S tokens per
+//! A claim for unchanged members returns the previous ring's owners. Paper: §6.2 (strategy 3: Q/S tokens per
 //! node, stolen on joining and given back on leaving), §4.2 (weights).
 
 use std::collections::BTreeMap;
@@ -48,15 +51,16 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// The owner of each of the `partitions` tokens, as indexes into the members sorted by id.
+/// Returns the owner of each of the `partitions` tokens, as indexes into the members sorted by ID.
 ///
-/// Every member gets at least one token, and exactly the floor or ceiling of its share by weight. Deterministic on
-/// all platforms. Cost: bounded; with 256 partitions up to about 0.2 s of CPU, with 16384 about 1 s for a member more or
-/// less and 2 to 5 s for a first ring or a zone less (`examples/claim_time.rs`).
+/// Every member gets at least one token, and exactly the floor or ceiling of its weighted share. The result
+/// is deterministic on all platforms. CPU time is bounded: up to about 0.2 s with 256 partitions. With 16384
+/// partitions it is about 1 s to add or remove a member, and 2 to 5 s to create a first ring or remove a zone
+/// (`examples/claim_time.rs`).
 ///
 /// # Errors
-/// If the partitions, the factor or a member is out of range, a member is listed twice, or the previous ring has
-/// another number of partitions.
+/// If the partition count, the replication factor or a member is out of range, a member is listed twice, or
+/// the previous ring has a different partition count.
 pub fn claim(
     members: &[Member],
     partitions: u32,
@@ -66,12 +70,13 @@ pub fn claim(
     claim_counted(members, partitions, factor, previous).map(|(owners, _)| owners)
 }
 
-/// Steps after which a claim stops improving; it may end a few walks around the ring later.
+/// Returns the step budget after which a claim stops optimizing. A claim may exceed it by a few walks around
+/// the ring.
 pub(super) fn steps_max(partitions: u32) -> u64 {
     (1 << 24) + (u64::from(partitions) << 13)
 }
 
-/// The owners, and the steps that finding them took.
+/// Like [`claim`], but also returns the number of steps used.
 fn claim_counted(
     members: &[Member],
     partitions: u32,
@@ -105,7 +110,8 @@ fn claim_counted(
     Ok(layout.finish())
 }
 
-/// The previous ring's owners and primaries, in terms of the new members; `NOBODY` for those that have left.
+/// Returns the previous ring's owners and primaries as indexes into the new `members`, with `NOBODY` for
+/// members that have left.
 fn carry_over(ring: &Ring, members: &[Member], factor: u32) -> (Vec<u16>, Vec<u16>) {
     let index: BTreeMap<_, _> = members.iter().map(|member| &member.id).zip(0u16..).collect();
     let renamed: Vec<u16> = ring
@@ -127,7 +133,8 @@ fn carry_over(ring: &Ring, members: &[Member], factor: u32) -> (Vec<u16>, Vec<u1
     (ring.owners().iter().copied().map(rename).collect(), before)
 }
 
-/// Deals all tokens in turns: the zone that lags most behind its share is next, and in it the member that does.
+/// Deals all tokens by weighted round-robin. Each token goes to the zone that is furthest behind its share,
+/// and within that zone to the member that is furthest behind.
 fn deal(members: &[Member], partitions: u32) -> Vec<u16> {
     let shares = shares::tokens(members, partitions, &vec![0; members.len()]);
     let want: Vec<i64> = shares.iter().map(|share| i64::from(share.want)).collect();
@@ -150,7 +157,8 @@ fn deal(members: &[Member], partitions: u32) -> Vec<u16> {
     (0..partitions).map(turn).collect()
 }
 
-/// Lets everyone's lag grow by what it wants of `total`; whose is largest, the first of equals, is served.
+/// Runs one step of smooth weighted round-robin: adds each candidate's `want` to its `lag`, selects the
+/// candidate with the largest lag (the first on a tie), and subtracts `total` from that lag.
 fn next_in_turn(among: &[usize], want: &[i64], total: i64, lag: &mut [i64]) -> usize {
     for index in among {
         lag[*index] += want[*index];

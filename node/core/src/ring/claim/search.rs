@@ -1,34 +1,36 @@
-//! Steps 3 to 5 of a claim: the search for the best owner of each token.
+//! Steps 3 to 5 of the claim algorithm: the search for the best owner of each token.
 
 use super::super::preference::NOBODY;
 use super::layout::Layout;
 use super::shares::PARTS;
 
-/// Changes tried for each partition of a first ring.
+/// Number of changes tried per partition when building a first ring.
 const TRIES_PER_PARTITION: u64 = 256;
-/// A descent ends after this many tries in a row without a gain, or this many for each partition if that is
-/// more.
+/// A descent ends after this many consecutive tries without improvement, or after
+/// `TRIES_IN_VAIN_PER_PARTITION` per partition if that is more.
 const TRIES_IN_VAIN_MIN: u64 = 1 << 12;
 const TRIES_IN_VAIN_PER_PARTITION: u64 = 2;
-/// The first descent, which has most to find, is this many times as patient.
+/// Multiplier on the try limit for the first descent, which has the most to gain.
 const DESCENT_FIRST: u64 = 4;
-/// The search ends after this many kicks in a row from which nothing better was found.
+/// The search ends after this many consecutive kicks (random perturbations) that lead to no improvement.
 const KICKS_IN_VAIN: u32 = 16;
-/// Most changes of one kick.
+/// Maximum number of changes in one kick.
 const KICK_MAX: usize = 3;
 /// The list of moved tokens is refreshed after this many tries.
 const MOVED_KNOWN_FOR: u64 = 256;
-/// One try in this many passes a token from a member with the ceiling of its share to one with the floor.
+/// One in this many tries moves a token from a member at the ceiling of its share to a member at the floor.
 const TRADE_EVERY: u64 = 8;
-/// How far apart neighbours are that swap.
+/// Maximum distance between two tokens that count as neighbours for a swap.
 const NEIGHBOURS: usize = 8;
-/// The highest limit: what a replica-partition in the wrong place costs, about.
+/// The initial acceptance threshold for annealing, roughly the cost of one misplaced replica-partition.
 const HEAT: i64 = 2 * PARTS * PARTS;
-/// The limit sinks to zero over this many ticks, of which the last are spent at zero.
+/// The acceptance threshold falls to zero over this many ticks, of which the last `TICKS_AT_ZERO` are spent
+/// at zero.
 const TICKS: u32 = 1024;
 const TICKS_AT_ZERO: u32 = 128;
 
-/// Gives one token to each member whom walks must find to pick as in the final ring.
+/// Gives one token to each member that has none, if that is needed for walks to select nodes as in the final
+/// ring.
 pub(super) fn give_first_tokens(layout: &mut Layout) {
     let mut random = Random::new();
     let missing = layout.missing_members();
@@ -44,8 +46,8 @@ pub(super) fn give_first_tokens(layout: &mut Layout) {
     }
 }
 
-/// Gives tokens to members that lack some until none does: first those that are nobody's, then those of members
-/// that have too many. Prices as many candidates as the steps allow.
+/// Assigns tokens until no member has too few: first the unassigned tokens, then those of members with too
+/// many. Evaluates as many candidates as the step budget allows.
 pub(super) fn hand_over(layout: &mut Layout, steps_max: u64) {
     let mut giver = TokenAssigner {
         random: Random::new(),
@@ -81,7 +83,8 @@ pub(super) fn hand_over(layout: &mut Layout, steps_max: u64) {
     }
 }
 
-/// Makes what is there better until nothing could be, nothing more is found, or the steps are spent.
+/// Improves the layout until it is optimal, the search finds no further improvement, or the step budget is
+/// spent.
 pub(super) fn improve(layout: &mut Layout, steps_max: u64) {
     if layout.replaces_a_ring() {
         mend(layout, steps_max);
@@ -90,10 +93,12 @@ pub(super) fn improve(layout: &mut Layout, steps_max: u64) {
     }
 }
 
-/// A changed ring: little differs from the previous one, which was good, so most tries are where tokens have moved.
+/// Improves a modified ring by iterated local search. The ring differs little from its well-balanced
+/// predecessor, so most tries are near tokens that have moved.
 ///
-/// Only what costs nothing is kept, until nothing more is found; then a few changes at any price lead out of what may
-/// be a dead end, and are taken back unless something as good is found from there (iterated local search).
+/// A descent accepts only changes that do not raise the cost. When it stalls, a kick of a few unconditional
+/// changes escapes the possible local minimum. The kick is reverted unless the next descent reaches an equal
+/// or lower cost.
 fn mend(layout: &mut Layout, steps_max: u64) {
     let mut mender = RingImprover {
         random: Random::new(),
@@ -123,10 +128,10 @@ fn mend(layout: &mut Layout, steps_max: u64) {
     }
 }
 
-/// What the improvement of a changed ring goes by.
+/// The state of the iterated local search on a modified ring.
 struct RingImprover {
     random: Random,
-    /// The tokens that each member had when the claim began; last, those that were nobody's.
+    /// Each member's tokens at the start of the claim. The last element lists the unassigned tokens.
     former_tokens: Vec<Vec<usize>>,
     moved: Vec<usize>,
     steps_max: u64,
@@ -137,8 +142,8 @@ impl RingImprover {
         layout.is_optimal() || layout.steps() >= self.steps_max
     }
 
-    /// Keeps what costs nothing until the given number of tries in a row have gained nothing. Tokens go from
-    /// one member to another, or two swap their owners.
+    /// Tries random token transfers and swaps, and accepts those that do not raise the cost, until `patience`
+    /// consecutive tries bring no improvement.
     fn descend(&mut self, layout: &mut Layout, patience: u64) {
         let (mut lowest, mut in_vain) = (layout.cost(), 0);
         while in_vain < patience && !self.is_done(layout) {
@@ -170,8 +175,9 @@ impl RingImprover {
     }
 }
 
-/// A first ring: swaps the owners of pairs of tokens wherever that is worth it, or nearly so while the limit is high;
-/// now and then lets two members trade floor and ceiling.
+/// Improves a first ring by threshold accepting. Swaps the owners of two tokens if the cost increase is below
+/// a decreasing threshold, and occasionally moves a token from a member at its ceiling to a member at its
+/// floor.
 fn anneal(layout: &mut Layout, steps_max: u64) {
     let mut random = Random::new();
     let tries = TRIES_PER_PARTITION * layout.partitions() as u64;
@@ -185,7 +191,7 @@ fn anneal(layout: &mut Layout, steps_max: u64) {
         let tick = share_of_ticks(attempt, tries).max(share_of_ticks(steps, steps_left));
         let ticks_left = (TICKS - TICKS_AT_ZERO).saturating_sub(tick);
         let heat = HEAT * i64::from(ticks_left) / i64::from(TICKS - TICKS_AT_ZERO);
-        // A square of an even draw: mostly low limits, now and then one as high as the heat.
+        // Squaring a uniform sample yields mostly low thresholds, and occasionally one close to `heat`.
         let draw = i64::from(random.below(1024) as u32);
         let limit = heat * draw / 1024 * draw / 1024 + 1;
         if attempt.is_multiple_of(TRADE_EVERY) {
@@ -197,7 +203,8 @@ fn anneal(layout: &mut Layout, steps_max: u64) {
     }
 }
 
-/// Gives a token to any member, if both keep the floor or ceiling of their shares.
+/// Moves a token to a random member, if the cost is below `limit` and both members stay within the floor and
+/// ceiling of their shares.
 fn try_to_give(layout: &mut Layout, position: usize, limit: i64, random: &mut Random) {
     let taker = random.below(layout.members()) as u16;
     if layout.may_trade_places(layout.owner(position), taker) {
@@ -216,7 +223,7 @@ fn share_of_ticks(part: u64, whole: u64) -> u32 {
     (part * u64::from(TICKS) / whole) as u32
 }
 
-/// A token to give away: mostly one that has moved, or one near it.
+/// Picks a token to transfer, usually one that has moved or is near one that has.
 fn choose_token(layout: &Layout, moved: &[usize], random: &mut Random) -> usize {
     let kind = random.below(8);
     if moved.is_empty() || kind == 0 {
@@ -234,7 +241,8 @@ fn near(token: usize, layout: &Layout, random: &mut Random) -> usize {
     (token + random.below(2 * NEIGHBOURS + 1)).wrapping_sub(NEIGHBOURS) & layout.mask()
 }
 
-/// Two tokens to swap: neighbours, any two, or one that has moved with one that its former owner had.
+/// Picks two tokens to swap: two neighbours, two arbitrary tokens, or a moved token and another token of its
+/// former owner.
 fn choose_pair(
     layout: &Layout,
     moved: &[usize],
@@ -243,7 +251,7 @@ fn choose_pair(
 ) -> Option<(usize, usize)> {
     let any = random.below(layout.partitions());
     let kind = random.below(16);
-    // Where little has moved, most of the work is near what has.
+    // If few tokens have moved, most possible improvements are near them.
     let a = if moved.is_empty() || random.below(8) == 0 {
         any
     } else {
@@ -257,13 +265,13 @@ fn choose_pair(
     }
     let a = moved[random.below(moved.len())];
     let former = layout.former_owner(a);
-    // Tokens of a member that has left cannot go back: they are swapped among themselves.
+    // The tokens of a departed member cannot be returned to it, so they are swapped among themselves.
     let candidates = former_tokens.get(usize::from(former)).or(former_tokens.last())?;
     let b = *candidates.get(random.below(candidates.len().max(1)))?;
     (former == NOBODY || layout.owner(b) == former).then_some((a, b))
 }
 
-/// The tokens that each member had when the claim began; last, those that were nobody's.
+/// Returns each member's tokens at the start of the claim. The last element lists the unassigned tokens.
 fn former_tokens(layout: &Layout) -> Vec<Vec<usize>> {
     let members = layout.members();
     let mut tokens = vec![Vec::new(); members + 1];
@@ -278,17 +286,19 @@ fn moved_tokens(layout: &Layout) -> Vec<usize> {
     (0..layout.partitions()).filter(moved).collect()
 }
 
-/// Gives one token after the other, sharing the steps evenly among those that are left.
+/// Assigns tokens one at a time, dividing the step budget evenly among the remaining assignments.
 struct TokenAssigner {
     random: Random,
     left: u64,
     steps_max: u64,
-    /// The steps are spent: prices are no longer worked out, nor could they be.
+    /// True once the step budget is spent. Costs are then no longer computed, and the layout's cached costs
+    /// are invalid.
     hurried: bool,
 }
 
 impl TokenAssigner {
-    /// Makes the cheapest of the changes among those that can be priced in time, or just the first.
+    /// Applies the cheapest of the candidates that can be evaluated within the budget, or the first candidate
+    /// if the budget is spent.
     fn give_cheapest(&mut self, layout: &mut Layout, candidates: &[(usize, u16)]) {
         let steps_end = layout.steps() + self.steps_max.saturating_sub(layout.steps()) / self.left.max(1);
         self.left = self.left.saturating_sub(1);
@@ -314,7 +324,8 @@ impl TokenAssigner {
         }
     }
 
-    /// 0..count in a scattered order that begins at a random place; the stride is a prime beyond any count.
+    /// Returns a permutation of `0..count` that starts at a random index. The stride is a prime larger than
+    /// any `count`.
     fn rotated(&mut self, count: usize) -> impl Iterator<Item = usize> + use<> {
         const STRIDE: usize = 40_529;
         let start = self.random.below(count.max(1));
@@ -322,7 +333,7 @@ impl TokenAssigner {
     }
 }
 
-/// A fixed sequence (xorshift64): the claim must be the same everywhere.
+/// An xorshift64 generator with a fixed seed, because the claim must be deterministic.
 struct Random(u64);
 
 impl Random {

@@ -1,22 +1,24 @@
-//! The share of each member: an exact number of tokens, and a target for replica-partitions.
+//! Computes each member's share: an exact number of tokens, and a target number of replica-partitions.
 
 use super::Member;
 
-/// How many tokens a member gets.
+/// The number of tokens that a member should own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TokenShare {
-    /// What it gets unless another has reason to stand in its place; over all members these sum to Q.
+    /// The default token count, which the search may change to `floor` or `ceiling`. Sums to Q over all
+    /// members.
     pub(super) want: u32,
-    /// The floor of its share, at least 1.
+    /// The floor of the member's weighted share, at least 1.
     pub(super) floor: u32,
-    /// The ceiling of its share.
+    /// The ceiling of the member's weighted share.
     pub(super) ceiling: u32,
 }
 
-/// Tokens per member: the floor or ceiling of the weighted share, by largest remainder.
+/// Returns each member's token count: the floor or ceiling of its weighted share, by the largest remainder
+/// method.
 ///
-/// Equal remainders go to the member that holds more tokens already, then to the smaller id. A member whose
-/// share is below one token gets one; the others share what is left by weight.
+/// Ties go to the member that already has more tokens (`held`), then to the lower ID. A member whose share is
+/// less than one token gets one, and the others divide the rest by weight.
 pub(super) fn tokens(members: &[Member], partitions: u32, held: &[u32]) -> Vec<TokenShare> {
     let mut shares = vec![
         TokenShare {
@@ -62,16 +64,18 @@ fn sum_of_weights(members: &[Member], of: &[usize]) -> u64 {
     of.iter().map(|index| u64::from(members[*index].weight)).sum()
 }
 
-/// Fractions of a replica-partition are counted in this many parts.
+/// Fixed-point scale for loads: the number of units per replica-partition.
 pub(super) const PARTS: i64 = 64;
-/// Fixed-point places of the water level below.
+/// Number of fractional bits of the water level in [`replica_targets`].
 const LEVEL_SHIFT: u32 = 24;
 
-/// Replica-partitions that each member should hold, in [`PARTS`], summing to about `factor · partitions`.
+/// Returns each member's target number of replica-partitions, scaled by [`PARTS`]. Unscaled, the targets sum
+/// to about `factor · partitions`.
 ///
-/// By weight, as far as the zone rule allows: what is poured over the members rises to one level per unit of weight,
-/// but no member holds a partition twice, no zone holds fewer or more copies of each than the rule gives it, and
-/// within a zone that is so held back, the members share by weight again.
+/// Targets are proportional to weight as far as the zone rule allows. They are computed by water-filling: all
+/// members fill to a common level per unit of weight, except that no member holds a partition twice, and each
+/// zone holds between the minimum and maximum number of replicas that the rule allows. Within a zone that is
+/// limited in this way, the members again share by weight.
 pub(super) fn replica_targets(members: &[Member], zones: &[u16], partitions: u32, factor: u32) -> Vec<i64> {
     let full = i64::from(partitions) * PARTS;
     let bounds = zone_bounds(zones, i64::from(factor));
@@ -101,7 +105,8 @@ fn share(weight: u32, level: i64) -> i64 {
     (i64::from(weight) * level) >> LEVEL_SHIFT
 }
 
-/// The lowest level that reaches the amount; at the highest, even a member of weight 1 is full.
+/// Returns the lowest water level at which `total` reaches `amount`, by binary search. At the upper end of
+/// the range, even a member of weight 1 is full.
 fn level_for(amount: i64, full: i64, total: impl Fn(i64) -> i64) -> i64 {
     let (mut low, mut high) = (0, (full + 1) << LEVEL_SHIFT);
     while low < high {
@@ -115,7 +120,8 @@ fn level_for(amount: i64, full: i64, total: impl Fn(i64) -> i64) -> i64 {
     low
 }
 
-/// Fewest and most copies of one partition in each zone, by the three passes of the preference list.
+/// Returns the minimum and maximum number of replicas of one partition in each zone, as implied by the three
+/// passes of the preference list.
 fn zone_bounds(zones: &[u16], factor: i64) -> Vec<(i64, i64)> {
     let mut sizes = vec![0i64; zones.iter().max().map_or(0, |zone| usize::from(*zone) + 1)];
     for zone in zones {

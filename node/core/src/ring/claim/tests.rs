@@ -1,4 +1,4 @@
-//! Tests of internals: shares, costs, the bound on time, and a comparison with a slow, simple search.
+//! Tests of the claim's internals: shares, costs, the step budget, and a comparison with exhaustive search.
 
 use super::super::preference::{NOBODY, Picks, Spread, zone_indexes};
 use super::super::{Member, Ring, RingParts};
@@ -56,11 +56,11 @@ fn d21_shares_go_by_largest_remainder() {
     };
     check(&[1], 8, &[0], &[8]);
     check(&[1, 1, 1], 8, &[0, 0, 0], &[3, 3, 2]);
-    // Equal remainders: who holds more keeps more.
+    // With equal remainders, the members that already have more tokens keep them.
     check(&[1, 1, 1], 8, &[2, 3, 3], &[2, 3, 3]);
     check(&[1, 2, 1], 8, &[0, 0, 0], &[2, 4, 2]);
     check(&[3, 3, 1], 8, &[0, 0, 0], &[4, 3, 1]);
-    // Shares below one are one, and the rest is shared anew.
+    // Shares below one token are rounded up, and the remaining tokens are redistributed.
     check(&[100, 1, 1, 1], 8, &[0; 4], &[5, 1, 1, 1]);
     check(&[100, 50, 1, 1, 1, 1, 1, 1], 8, &[0; 8], &[1; 8]);
 }
@@ -83,16 +83,16 @@ fn d30_targets_respect_the_zone_rule() {
     };
     check(members_in(&[4]), 3, &[180; 4]);
     check(members_in(&[2, 2, 2]), 3, &[120; 6]);
-    // A zone per replica: each zone holds everything once.
+    // With as many zones as replicas, each zone holds every partition once.
     check(members_in(&[3, 2, 1]), 3, &[80, 80, 80, 120, 120, 240]);
-    // 3 over 2 zones: at least one copy, at most two.
+    // With 3 replicas in 2 zones, each zone holds one or two replicas of every partition.
     check(members_in(&[1, 5]), 3, &[240, 96, 96, 96, 96, 96]);
     check(members_in(&[2, 3]), 3, &[144; 5]);
-    // More zones than replicas: at most one copy in each.
+    // With more zones than replicas, each zone holds at most one replica of a partition.
     check(members_in(&[4, 1, 1]), 2, &[60, 60, 60, 60, 120, 120]);
-    // The first zone must make up for what the second lacks.
+    // The first zone must hold the replicas for which the second zone has too few members.
     check(members_in(&[3, 1]), 4, &[240; 4]);
-    // Weights, within a full zone too.
+    // Weights also apply within a zone that is at its limit.
     check(
         vec![member(0, 0, 1), member(1, 0, 2), member(2, 1, 1)],
         2,
@@ -179,7 +179,7 @@ fn hurried_claims_are_valid() {
     owners[0] = 0;
     let mut layout = Layout::new(&members, 3, owners, Some(vec![NOBODY; 3 * 256]));
     super::search::give_first_tokens(&mut layout);
-    // No steps at all: everything is given away unpriced.
+    // With a step budget of 0, all tokens are assigned without computing costs.
     super::search::hand_over(&mut layout, 0);
     super::search::improve(&mut layout, 0);
     assert!((0..layout.members()).all(|member| layout.lacking(member) == 0));
@@ -187,7 +187,7 @@ fn hurried_claims_are_valid() {
     assert_eq!(ring(&members, 3, owners).partitions(), 256);
 }
 
-/// Replica sets as bit masks, straight from the walk.
+/// Returns each partition's replica set as a bit mask, computed directly by a walk.
 fn sets(members: &[Member], factor: u32, owners: &[u16], picks: &mut Picks) -> Vec<u32> {
     let zones = zone_indexes(members);
     let spread = Spread::new(&zones, &vec![true; zones.len()], factor as usize);
@@ -198,7 +198,8 @@ fn sets(members: &[Member], factor: u32, owners: &[u16], picks: &mut Picks) -> V
     (0..owners.len()).map(&mut set).collect()
 }
 
-/// (sum of squared differences between loads and targets in whole replica-partitions · `PARTS`², moves).
+/// Returns the imbalance (sum of squared deviations of loads from targets, scaled by `PARTS`²) and the number
+/// of moved replicas.
 fn judge(targets: &[i64], before: Option<&[u32]>, sets: &[u32]) -> (i64, u32) {
     let load = |member: usize| sets.iter().map(|set| i64::from(set >> member & 1)).sum::<i64>() * PARTS;
     let uneven = targets
@@ -215,7 +216,8 @@ fn judge(targets: &[i64], before: Option<&[u32]>, sets: &[u32]) -> (i64, u32) {
     (uneven, moves)
 }
 
-/// Every ring of 8 partitions with these shares, judged.
+/// Calls `visit` with the [`judge`] result of every ring of 8 partitions in which the members have equal
+/// shares, up to rounding.
 fn all_rings(members: &[Member], factor: u32, before: Option<&[u32]>, mut visit: impl FnMut((i64, u32))) {
     let zones = zone_indexes(members);
     let targets = replica_targets(members, &zones, 8, factor);
@@ -284,7 +286,7 @@ fn d20_no_ring_as_even_moves_less() {
         (&[2, 1, 1, 1], &[1, 1, 1, 1], 2),
         (&[1, 1, 1, 1], &[2, 1, 1, 1], 3),
     ] {
-        // Ids must not shift when a zone grows: number the members by zone.
+        // Number the members by zone, so that IDs stay stable when a zone grows.
         let named = |sizes: &[usize]| -> Vec<Member> {
             let spots = sizes
                 .iter()

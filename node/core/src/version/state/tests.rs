@@ -37,7 +37,7 @@ fn operation(id: u8, bytes: &'static str) -> Sibling {
     }
 }
 
-/// The state of one write.
+/// Returns the state of a single write.
 fn write(context: &[Dot], dot: Dot, sibling: Sibling) -> KeyState {
     KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
 }
@@ -55,9 +55,9 @@ fn live(state: &KeyState) -> Vec<(Dot, &[u8])> {
         .collect()
 }
 
-/// If merge dropped the larger dot of two siblings with one op id, A ⊔ B would forget d2, the overwrite A' of d1
-/// would then leave {d3}, while A ⊔ (B ⊔ A') would leave {d2, d3}. Ours keeps both in the record and drops the retry
-/// from what a reader gets.
+/// Suppose that a merge dropped the larger dot of two siblings with the same op id. A ⊔ B would drop d2, and
+/// merging A', which overwrites d1, would leave {d3}, whereas A ⊔ (B ⊔ A') would leave {d2, d3}. The record
+/// therefore keeps both siblings, and the duplicate is dropped on read.
 #[test]
 fn retries_collapse_on_read_because_collapsing_in_a_merge_is_not_associative() {
     let (d1, d2, d3) = (dot(1, 1), dot(2, 1), dot(1, 2));
@@ -73,7 +73,7 @@ fn retries_collapse_on_read_because_collapsing_in_a_merge_is_not_associative() {
     assert_eq!(live(&merged(&a, &b)), [(d1, b"x".as_slice())]);
     assert_eq!(live(&left), [(d3, b"y".as_slice()), (d2, b"x".as_slice())]);
 
-    // The rule that was rejected, written out, fails on the same three states.
+    // The rejected alternative is not associative on the same three states.
     let collapse = |state: &KeyState| {
         let live: Vec<Dot> = state.live(0).into_iter().map(|(dot, _)| dot).collect();
         let mut siblings = state.siblings().clone();
@@ -108,7 +108,7 @@ fn equal_values_without_an_op_id_are_two_writes() {
     assert_eq!(live(&state).len(), 2);
 }
 
-/// D3: the value stays, flagged.
+/// The value is kept, and the tombstone flags the concurrent delete.
 #[test]
 fn a_tombstone_beside_a_value_is_a_concurrent_delete() {
     let first = write(&[], dot(1, 1), value("x"));
@@ -121,7 +121,7 @@ fn a_tombstone_beside_a_value_is_a_concurrent_delete() {
     assert_eq!(live(&both), [(dot(3, 1), b"y".as_slice())]);
 }
 
-/// D17: at its time a value counts as deleted on every replica, with no change of what replicas compare.
+/// An expired value counts as deleted on every replica, and the digest that replicas compare does not change.
 #[test]
 fn an_expired_value_reads_as_deleted_and_changes_no_digest() {
     let expiring = Sibling {

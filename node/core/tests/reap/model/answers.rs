@@ -1,4 +1,4 @@
-//! What the members of the model do with what reaches them, by the real rules.
+//! Message handling for the model's members, using the production replica rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use dynamo_core::reap::{
 use super::{A, B, C, F, GRACE_MS, Mistake, Model, State, World, index, join, position};
 
 impl Model {
-    /// A member does what it is asked, and answers.
+    /// Executes a request on its target member and returns the response.
     pub(super) fn perform(self, world: &mut World, ask: &ReapEffect, late: Option<Round>) -> ReapEvent {
         let round = late
             .or_else(|| world.machine.as_ref().map(ReapCoordinator::round))
@@ -149,7 +149,8 @@ impl Model {
         }
     }
 
-    /// C has pulled all that the others have, marked or not; by then no message of its former life is under way.
+    /// Completes C's recovery by pulling all records from A and B, marked or not. By then, no message from
+    /// C's previous incarnation is in flight.
     pub(super) fn recover(self, world: &mut World) {
         for from in [A, B] {
             if let Some(state) = world.nodes[from].record {
@@ -171,7 +172,7 @@ pub(super) fn target_of(ask: &ReapEffect) -> usize {
     }
 }
 
-/// What a machine hears of a call that fails.
+/// Returns the event that the state machine receives when the request `ask` fails.
 pub(super) fn silence(ask: &ReapEffect) -> ReapEvent {
     match ask.clone() {
         ReapEffect::Agree { member, .. } => ReapEvent::Agreed {

@@ -1,4 +1,4 @@
-//! One node of the model, and the rings that it may be told of.
+//! A node of the ring transition model, and helpers for building its rings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use dynamo_core::types::{ClusterId, Incarnation, MemberId, PartitionId, Zone};
 
 use super::{Mistake, Op, Value};
 
-/// N of every ring.
+/// The replication factor of every ring.
 pub(crate) const N: usize = 3;
-/// W of every write.
+/// The write quorum of every write.
 pub(crate) const W: usize = 2;
 const HERE: PartitionId = PartitionId(0);
 
-/// What a coordinator, or one who pulls, waits for.
+/// An operation that is waiting for responses.
 pub(crate) enum Running {
     Write {
         id: u32,
@@ -45,7 +45,8 @@ pub(crate) struct Node {
     pub(crate) lives: BTreeMap<MemberId, Incarnation>,
     pub(crate) value: Value,
     pub(crate) suspect: bool,
-    /// Whom it has pulled from, for a ring: as its new holder, or as a suspect one of the base.
+    /// The sources pulled from, per ring version. The flag is true for recovery of the base ring, and false
+    /// for a new replica.
     pub(crate) pulled: BTreeMap<(RingVersion, bool), BTreeSet<usize>>,
     pub(crate) running: BTreeMap<Op, Running>,
 }
@@ -62,7 +63,7 @@ pub(crate) fn version(ring: &Ring) -> RingVersion {
     RingVersion::from(ring)
 }
 
-/// Who holds the partition.
+/// Returns the primaries of the modeled partition.
 pub(crate) fn list(ring: &Ring) -> Vec<usize> {
     let primaries = ring.preference_list(HERE).primaries;
     primaries
@@ -71,7 +72,7 @@ pub(crate) fn list(ring: &Ring) -> Vec<usize> {
         .collect()
 }
 
-/// A ring with these members; the first three hold the partition.
+/// Returns a ring with the members in `order`. The first three hold the modeled partition.
 pub(crate) fn ring(epoch: u64, order: &[usize]) -> Ring {
     let mut members = order.to_vec();
     members.sort_unstable();
@@ -94,7 +95,7 @@ pub(crate) fn ring(epoch: u64, order: &[usize]) -> Ring {
 }
 
 impl Running {
-    /// The newest ring when it began, if the mark `known` waits for it.
+    /// Returns the newest ring at the operation's start, if the `known` mark must wait for the operation.
     pub(crate) fn tag(&self) -> Option<RingVersion> {
         match self {
             Self::Write { tag, .. } | Self::Read { tag, .. } => Some(*tag),
@@ -124,8 +125,8 @@ impl Node {
         it.hear(told);
     }
 
-    /// A suspect store is whole once it has pulled from all other holders, or holds nothing; and nobody can have retired the base
-    /// ring without its word.
+    /// Clears the suspect flag once the node has pulled from all other replicas (or holds nothing), and the
+    /// base ring cannot have been retired without its confirmation.
     pub(crate) fn settle(&mut self) {
         let Some(it) = &self.transition else { return };
         let holds = list(it.base()).contains(&number(&self.id));
@@ -135,13 +136,14 @@ impl Node {
         self.suspect &= !(whole && it.may_be_trusted(pulled_for));
     }
 
-    /// The next ring, if everything that it makes this node hold is here.
+    /// Returns the next ring's version if the node has all the data that this ring assigns to it.
     pub(crate) fn synced(&self) -> Option<RingVersion> {
         let next = self.transition.as_ref()?.next()?;
         (!self.suspect && self.has_pulled_for_next()).then(|| next.version())
     }
 
-    /// With its predecessor, or with so many of the base ring's holders that one of them has whatever was acknowledged.
+    /// Returns true if the node needs no data for the next ring, has pulled from its predecessor, or has
+    /// pulled from enough base ring replicas to cover every acknowledged write.
     pub(crate) fn has_pulled_for_next(&self) -> bool {
         let Some(it) = &self.transition else { return false };
         let Some(next) = it.next() else { return true };

@@ -1,16 +1,17 @@
-//! Which operations are carried out where they are submitted, which are not, and how the writer changes from
-//! one way to the other.
+//! Tests which operations the writer's task commits directly, which go to the writer's thread, and the
+//! handover between the two.
 
 use super::*;
 
 impl TestStore {
-    /// Whether the last write was made by the thread that asks, on which the runtime of these tests runs.
+    /// Returns true if the last write ran on the calling thread, which also runs the test's runtime.
     fn wrote_here(&self) -> bool {
         self.control.state.lock().last_writer == Some(thread::current().id())
     }
 }
 
-/// Writes until it is the task's turn again: the thread gives it back once it has nothing more to do.
+/// Writes until the task commits a write again. The thread returns control to the task once the queue is
+/// empty.
 async fn until_written_here(writer: &Writer, store: &TestStore) {
     let written = async {
         for name in 0.. {
@@ -153,7 +154,7 @@ async fn a_panic_here_counts_as_a_failure() {
     until("all have let go", || Arc::strong_count(&store.control) == 1).await;
 }
 
-/// The thread alone goes on.
+/// The writer's thread continues without the task.
 #[test]
 fn a_writer_outlives_the_runtime_that_it_was_started_in() {
     let runtime = || {
@@ -175,7 +176,7 @@ fn a_writer_outlives_the_runtime_that_it_was_started_in() {
     assert_eq!(store.memory.unsynced(), 0);
 }
 
-/// Also while a runtime's only thread waits for the end.
+/// This holds even while the runtime's only thread is blocked in `drop`.
 #[tokio::test]
 async fn a_dropped_writer_has_carried_out_what_waited() {
     let store = TestStore::default();

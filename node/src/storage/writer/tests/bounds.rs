@@ -1,4 +1,4 @@
-//! Bounds on waiting operations.
+//! Tests of the write queue's limits.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Deletes on a disk that is nearly full, and how it gets room again.
+//! Tests of deletes and space reclamation on a nearly full disk.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn set_free(store: &TestStore, free_bytes: u64) {
     store.set(|state| state.disk = Some(disk));
 }
 
-/// A writer whose disk has room for some records, and then for no more.
+/// Starts a writer, writes the keys `names`, and then makes the disk full.
 async fn full(names: &[&str]) -> (TestStore, Writer, FailureSignal) {
     let store = TestStore::default();
     set_free(&store, LEAST);
@@ -72,7 +72,7 @@ async fn delete(writer: &Writer, name: &str, context: Seen) -> Result<Committed,
     prepared.committed().await
 }
 
-/// What another node sends that has deleted a key.
+/// Returns the delta that a peer sends after deleting a key with this state.
 fn deleted(state: &KeyState) -> KeyState {
     let context = deletion(state.seen().clone());
     dynamo_core::replica::coordinate(Some(state), None, &mut minter(99), context, SiblingCaps::NONE)
@@ -135,7 +135,7 @@ async fn deletes_use_the_room_that_nothing_else_may_use() {
     );
 }
 
-/// A value written last wins over all, and so does its deletion.
+/// With last-write-wins, a delete covers all values, just as a put does.
 #[tokio::test]
 async fn a_delete_without_a_context_is_taken_where_the_last_write_wins() {
     let (_store, writer, _failure) = full(&["one"]).await;

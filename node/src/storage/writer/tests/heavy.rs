@@ -140,7 +140,7 @@ async fn computed_update_survives_a_merge_but_not_another_local_write() {
         .submit_write(key("set").into(), add_one("first"), first, false)
         .await;
     assert!(matches!(first, Ok(Coordination::Applied(..))));
-    // It has the same dot as the first.
+    // The second update has the same dot as the first.
     let second = writer
         .submit_write(key("set").into(), add_one("second"), second, false)
         .await;

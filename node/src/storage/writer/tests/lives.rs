@@ -1,5 +1,4 @@
-//! Lives of a whole node, through clean stops and power failures: its data, its hints, and the source of
-//! epochs that both share.
+//! Tests of a node's data store, hint store and shared epoch allocator across clean stops and power failures.
 
 use dynamo_core::types::MemberId;
 use proptest::prelude::*;
@@ -19,8 +18,8 @@ enum Step {
 struct Life {
     durability: Durability,
     steps: Vec<Step>,
-    /// None: the life ends with a clean stop. Else the power fails, and of what was not synced so many batches are left
-    /// in the stores of data and hints.
+    /// `None` for a clean stop. Otherwise a power failure, with the number of unsynced batches that survive
+    /// in the data store and in the hint store.
     power_fails: Option<(usize, usize)>,
 }
 
@@ -51,7 +50,7 @@ struct Node {
     hints: TestStore,
 }
 
-/// What is left when the coordination of a write was announced: the dot, which may be anywhere by now.
+/// Waits for the commit and returns the write's dot, which peers may already have received.
 async fn announced(prepared: Prepared) -> Dot {
     let dot = prepared.dot;
     prepared.committed().await.unwrap();
@@ -115,7 +114,7 @@ impl Node {
                 if let Some(state) = hints.read(&name(number)).await.unwrap() {
                     let removed = hints.remove_if(&owner, &name(number), state.digest()).await;
                     assert_eq!(removed, Ok(true));
-                    // The owner may be this node by now.
+                    // This node may have become the owner.
                     writer.merge(name(number), state, false).await.unwrap();
                 }
                 None
@@ -138,8 +137,8 @@ impl Node {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// D32: whatever was synced of either store when a life ended, and whatever was delivered or reaped, no dot that left
-    /// the node is ever given again.
+    /// A dot that left the node is never reissued, regardless of what each store had synced at a stop and
+    /// what was delivered or garbage collected.
     #[test]
     fn no_dot_is_given_twice_by_data_and_hints_together(lives in prop::collection::vec(life(), 1..6)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();

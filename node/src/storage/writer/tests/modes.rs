@@ -1,4 +1,4 @@
-//! Durability modes, room on the disk, the shared source of epochs, and the synced sequence number.
+//! Tests of durability modes, disk space limits, the shared epoch allocator, and the synced sequence number.
 
 use super::*;
 use crate::storage::buffered::BufferedStore;
@@ -56,7 +56,7 @@ async fn in_interval_mode_a_timer_that_fails_ends_the_writer() {
     ));
 }
 
-/// D42: of the N replicas the one that coordinates is durable, the others do not wait.
+/// Of the N replicas, only the coordinator waits for a sync.
 #[tokio::test]
 async fn in_mode_one_of_n_only_what_is_coordinated_here_is_synced() {
     let store = TestStore::default();
@@ -70,7 +70,7 @@ async fn in_mode_one_of_n_only_what_is_coordinated_here_is_synced() {
     assert_eq!(asked, Ok(Committed { durable: true }), "DW holds in every mode");
 }
 
-/// D42: an acknowledged write is read from the buffer; the timer writes and syncs it.
+/// An acknowledged write is readable from the buffer, and the periodic sync flushes it to disk.
 #[tokio::test]
 async fn behind_a_buffer_a_write_is_acknowledged_from_memory() {
     let memory = MemoryStore::new();
@@ -113,7 +113,7 @@ async fn behind_a_buffer_a_write_is_acknowledged_from_memory() {
     assert!(records::read(&memory, &key("n")).unwrap().is_some());
 }
 
-/// D16: a disk that is nearly full takes no more data, but whatever frees room; and it recovers by itself.
+/// A nearly full disk rejects new data but accepts operations that free space, and recovers automatically.
 #[tokio::test]
 async fn a_disk_that_is_nearly_full_refuses_data_until_there_is_room_again() {
     let store = TestStore::default();
@@ -169,7 +169,7 @@ async fn a_disk_that_is_nearly_full_refuses_data_until_there_is_room_again() {
     assert!(put(&writer, "k", "v").await.is_ok(), "at once");
 }
 
-/// D32: two stores of one node, one source of epochs.
+/// The two stores of a node share one epoch allocator.
 #[tokio::test]
 async fn writers_that_share_a_mint_never_give_a_dot_twice() {
     let stores = [TestStore::default(), TestStore::default()];
@@ -211,7 +211,7 @@ async fn writers_that_share_a_mint_never_give_a_dot_twice() {
     assert_eq!(stores[1].memory.unsynced(), 0);
 }
 
-/// What peers remember, to know a disk that lost something.
+/// Peers remember the synced sequence number to detect a disk that has lost writes.
 #[tokio::test]
 async fn the_synced_sequence_is_never_ahead_of_the_disk() {
     let store = TestStore::default();

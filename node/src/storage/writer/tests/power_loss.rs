@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// D39: a killed process takes nothing that it had acknowledged, synced or not.
+/// A process crash loses no acknowledged write, synced or not.
 #[tokio::test]
 async fn a_kill_takes_nothing_that_was_acknowledged() {
     for durability in [Durability::Every, HOUR] {
@@ -20,7 +20,7 @@ async fn a_kill_takes_nothing_that_was_acknowledged() {
             for name in ["1", "2", "3"] {
                 put(&writer, name, "v").await.unwrap();
             }
-            // Further writes are under way when the process dies.
+            // More writes are in flight when the process is killed.
             let _unanswered = [submit_put(&writer, "4").await, submit_put(&writer, "5").await];
             subject.kill();
             for name in ["1", "2", "3"] {
@@ -51,8 +51,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     )
 }
 
-/// Runs a schedule of concurrent writes until the power goes at the given call to the store; returns what was
-/// acknowledged as durable.
+/// Runs a schedule of concurrent writes, with a power failure after `calls` store calls. Returns the writes
+/// that were acknowledged as durable.
 async fn run_until_power_loss(
     store: &TestStore,
     durability: Durability,
@@ -98,8 +98,8 @@ async fn run_until_power_loss(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// D34, D39: the loss of power at any moment takes no write that was acknowledged as durable, leaves no record
-    /// apart from its epoch entry, and the next life never gives a dot again.
+    /// A power failure at any point loses no write that was acknowledged as durable, and never separates a
+    /// record from its epoch entry. The next incarnation never reissues a dot.
     #[test]
     fn the_loss_of_power_takes_nothing_that_was_acknowledged(
         steps in steps(),

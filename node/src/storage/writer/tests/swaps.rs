@@ -1,9 +1,9 @@
-//! Changes that apply only if the record is still the same, repairs, and the code that is told of them.
+//! Tests of compare-and-swap operations, repairs, and follower notifications.
 
 use super::*;
 use crate::storage::writer::follow::RecordChange;
 
-/// Keeps what it is told.
+/// A follower that records the changes reported to it.
 #[derive(Default)]
 struct Recorder {
     changes: Mutex<Vec<RecordChange>>,
@@ -21,7 +21,7 @@ impl Follower for Recorder {
 }
 
 impl Recorder {
-    /// The changes since the last call: whether the record was there before and after.
+    /// Returns, for each change since the last call, whether the record existed before and after.
     fn take(&self) -> Vec<(bool, bool)> {
         let taken = std::mem::take(&mut *self.changes.lock());
         let there = |before: &PreviousRecord| matches!(before, PreviousRecord::Known(Some(_)));
@@ -57,7 +57,7 @@ fn expected(store: &TestStore, name: &str) -> Expected {
 const MARK: Swap = Swap::Mark(Bytes::from_static(b"round 1"));
 const DURABLE: Result<Option<Committed>, WriteError> = Ok(Some(Committed { durable: true }));
 
-/// Marks are looked for only where there are some: those of an earlier start count.
+/// The writer skips mark lookups if there are no marks, so it must count the marks from before a restart.
 #[tokio::test]
 async fn a_mark_of_an_earlier_start_is_cleared_by_news() {
     let store = TestStore::default();
@@ -76,7 +76,7 @@ async fn a_mark_of_an_earlier_start_is_cleared_by_news() {
     }
 }
 
-/// D33: what is about to be reaped is marked durably, and any news of the key takes the mark away.
+/// A garbage collection mark is durable, and any write or merge of the key clears it.
 #[tokio::test]
 async fn a_mark_takes_a_record_out_until_any_write_clears_it() {
     let store = TestStore::default();
@@ -199,7 +199,7 @@ fn flip(store: &TestStore, space: Space, name: &str) {
     store.memory.write(batch, true).unwrap();
 }
 
-/// D67: a record that fails its checksum is replaced by what others hold, and only such a one.
+/// Only a record that fails its checksum is replaced with the other replicas' state.
 #[tokio::test]
 async fn a_damaged_record_is_replaced_and_a_whole_one_is_merged() {
     let store = TestStore::default();

@@ -1,4 +1,5 @@
-//! Creates keys as a backup has them, where the cluster has nothing. What clients write meanwhile is never overwritten.
+//! Recreates keys from a backup with conditional writes, only where the key does not exist. Concurrent client
+//! writes are never overwritten.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -9,16 +10,16 @@ use dynamo_core::{crdt::OPERATION_PARTS_MAX, types::KeyHash};
 use super::{Old, Plain, put_plain};
 use crate::{commands::pace::Pace, failure::Failure, values};
 
-/// What creating keys needs.
+/// The client and retry state for creating keys.
 pub(super) struct Creator<'a> {
     pub(super) client: &'a Client,
     pub(super) pace: &'a Pace,
     pub(super) waits: &'a dyn Fn(&Error, Duration),
-    /// The bucket keeps only the value that was written last.
+    /// True if the bucket uses last-write-wins.
     pub(super) keeps_last: bool,
 }
 
-/// A part of a value of a data type; of a map with the name of its field.
+/// One element of a CRDT value. For a map, `field` is the field's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Part {
     field: Bytes,
@@ -31,12 +32,12 @@ enum Change {
     Member(Bytes),
     Flag(bool),
     Register(Bytes),
-    /// The value is there, and empty.
+    /// Creates an empty set or map.
     Nothing,
 }
 
 impl Creator<'_> {
-    /// False: the key is there, and stays as it is.
+    /// Creates the key. Returns false, and changes nothing, if the key already exists.
     pub(super) async fn create(&self, old: &Old) -> Result<bool, Failure> {
         let mut plain: Vec<&Plain> = old.plain.iter().collect();
         plain.sort_by_key(|one| Reverse(one.stamp));
@@ -44,7 +45,8 @@ impl Creator<'_> {
             if !self.put_first(&old.key, first).await? {
                 return Ok(false);
             }
-            // Siblings of it add themselves, whatever else is there by now.
+            // Write the remaining siblings with an empty context, so that they replace nothing written
+            // concurrently.
             let others: &[&Plain] = if self.keeps_last { &[] } else { &plain[1..] };
             let others = others.iter().map(|one| one.entry(&old.key, &Context::none()));
             put_plain(self.client, self.pace, self.waits, others.collect()).await?;
@@ -70,8 +72,8 @@ impl Creator<'_> {
         }
     }
 
-    /// Creates a value of a data type. One that is too large for a single update grows by further ones, each of which leaves alone
-    /// what somebody else has changed since.
+    /// Creates a CRDT value. Returns false if the key already exists. A value too large for one update is
+    /// built in several, each of which skips the elements that another client has written in the meantime.
     async fn build(&self, key: &Bytes, value: &Typed, ends_ms: Option<u64>) -> Result<bool, Failure> {
         let is_map = matches!(value, Typed::Map(_));
         let mut seen = nothing_seen(self.client, key);
@@ -93,7 +95,7 @@ impl Creator<'_> {
                         break;
                     }
                     Err(Error::Conflict { .. }) if index == 0 => return Ok(false),
-                    // Deleted since.
+                    // The key was deleted concurrently.
                     Err(Error::Conflict { found }) if found.typed.is_none() => return Ok(true),
                     Err(Error::Conflict { found }) => {
                         parts.retain(|part| !has(&found, part));
@@ -106,7 +108,8 @@ impl Creator<'_> {
         Ok(true)
     }
 
-    /// Tries again, under the same name, as long as the cluster does not keep up, or the client has no new token yet.
+    /// Retries `write` with the same op id while the cluster is overloaded or unavailable, or the client is
+    /// waiting for a renewed token.
     async fn persist(&self, write: impl AsyncFn() -> Result<Written, Error>) -> Result<Written, Error> {
         let ask = async |_: Vec<()>| vec![write().await];
         let mut written = self.pace.persist(&[()], self.waits, ask).await;
@@ -117,7 +120,7 @@ impl Creator<'_> {
     }
 }
 
-/// With a name for the write, which its retries repeat.
+/// Returns write options with a random op id, which makes retries idempotent.
 fn named() -> WriteOptions {
     WriteOptions {
         op_id: Some(rand::random::<OpId>()),
@@ -139,7 +142,8 @@ fn cannot_put(key: &[u8], error: &Error) -> Failure {
     failure
 }
 
-/// A context that covers nothing: what is empty is made by a removal, which needs one.
+/// Returns a context that covers no versions. An empty set or map is created by a removal, which requires a
+/// context.
 fn nothing_seen(client: &Client, key: &[u8]) -> Context {
     let nothing = dynamo_core::version::Context::default();
     let hash = KeyHash::of(client.bucket(), key);
@@ -155,7 +159,7 @@ fn parts(value: &Typed) -> Vec<Part> {
             Typed::Flag(enabled) => vec![Change::Flag(*enabled)],
             Typed::Register(value) => vec![Change::Register(value.clone())],
             Typed::Set(members) => members.iter().cloned().map(Change::Member).collect(),
-            // There is no map in a map.
+            // Maps cannot be nested.
             Typed::Map(_) => Vec::new(),
         };
         let part = |change| Part {
@@ -177,7 +181,7 @@ fn parts(value: &Typed) -> Vec<Part> {
     }]
 }
 
-/// Whether somebody else has written that part meanwhile.
+/// Returns true if `found` already contains `part`, which means that another client wrote it concurrently.
 fn has(found: &Found, part: &Part) -> bool {
     let is_there = |value: &Typed| match (&part.change, value) {
         (Change::Member(member), Typed::Set(members)) => members.contains(member),

@@ -1,4 +1,5 @@
-//! What is not in a backup: a misspelt name must not look like a bucket without keys.
+//! Reports a bucket or prefix that is not in the backup, so that a typo does not look like a successful
+//! restore of zero keys.
 
 use std::{
     collections::BTreeSet,
@@ -10,12 +11,12 @@ use dynamo_core::listing::Position;
 
 use crate::{failure::Failure, values};
 
-/// So many names are shown,
+/// Maximum number of bucket names in a hint.
 const BUCKETS: usize = 20;
-/// and so many keys.
+/// Maximum number of example keys in a hint.
 const KEYS: usize = 3;
 
-/// What was asked for, and what is there instead.
+/// The requested bucket and prefix, with samples of the backup's other contents.
 pub(super) struct Missing<'a> {
     bucket: &'a str,
     prefix: &'a str,
@@ -26,7 +27,7 @@ pub(super) struct Missing<'a> {
 struct Seen {
     buckets: BTreeSet<String>,
     keys: BTreeSet<String>,
-    /// Those that differ from what was asked for in upper and lower case alone.
+    /// Keys that match the prefix if ASCII case is ignored.
     near: BTreeSet<String>,
 }
 
@@ -36,11 +37,11 @@ impl<'a> Missing<'a> {
         Self { bucket, prefix, seen }
     }
 
-    /// Fails if the backup says that it has no such bucket.
+    /// Fails if the manifest shows that the backup does not contain the bucket.
     pub(super) fn check(&self, backup: &Backup) -> Result<(), Failure> {
         let mut buckets: BTreeSet<&str> = backup.buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         for file in backup.files() {
-            // Those that do not say may have any.
+            // A file without a bucket list may contain any bucket.
             let Some(named) = &file.buckets else { return Ok(()) };
             buckets.extend(named.iter().map(String::as_str));
         }
@@ -50,7 +51,7 @@ impl<'a> Missing<'a> {
         Err(self.no_bucket(buckets))
     }
 
-    /// Notes a record that was not asked for.
+    /// Samples a record that does not match the request, for use in hints.
     pub(super) fn passes(&self, position: &Position) {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if position.bucket() != self.bucket {
@@ -71,7 +72,7 @@ impl<'a> Missing<'a> {
         }
     }
 
-    /// Fails unless the bucket is there, and empty.
+    /// Explains a restore that matched no key. Fails unless the bucket is in the backup and is empty.
     pub(super) fn explain(&self, backup: &Backup) -> Result<(), Failure> {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let keys = if seen.near.is_empty() {
