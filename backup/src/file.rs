@@ -212,7 +212,7 @@ impl Tail {
             .split_last_chunk::<CHECKSUM_BYTES>()
             .ok_or_else(|| damaged("it is too short"))?;
         if Sha256::digest(body)[..] != checksum[..] {
-            return Err(damaged("the checksum of its end is wrong"));
+            return Err(damaged("its footer checksum is wrong"));
         }
         let (mut prints, mut counts) = body
             .split_last_chunk::<COUNTS_BYTES>()
@@ -222,7 +222,7 @@ impl Tail {
         if (counts.get_u64(), counts.get_u64()) != (entry.records, entry.gone)
             || prints.len() as u64 != expected
         {
-            return Err(damaged("it has another number of records than its backup says"));
+            return Err(damaged("its record count does not match the manifest"));
         }
         let mut read = |count: u64| {
             let print = |_| Fingerprint {
@@ -259,13 +259,10 @@ impl File {
         if bytes[..MAGIC.len()] != *MAGIC {
             let newer = bytes.starts_with(&MAGIC[..MAGIC.len() - 1]);
             return Err(if newer {
-                let message = format!(
-                    "{} was written by a newer release; use that of dynamoctl",
-                    entry.name
-                );
+                let message = format!("{} was written by a newer release; upgrade dynamoctl", entry.name);
                 Error::new(Kind::Newer, message)
             } else {
-                damaged("it is no file of a backup")
+                damaged("it is not a backup file")
             });
         }
         Ok(Self {
@@ -305,7 +302,7 @@ impl File {
             if self.tail.records.get(self.next) != Some(&fingerprint) {
                 return Err(Error::damaged(
                     &self.name,
-                    "a record is not the one that its end names",
+                    "a record does not match its fingerprint in the footer",
                 ));
             }
             self.next += 1;

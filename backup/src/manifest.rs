@@ -175,7 +175,7 @@ impl Backup {
         let unreadable = |error: serde_json::Error| Error::damaged(name, error);
         let Version { format } = serde_json::from_slice(&json).map_err(unreadable)?;
         if format > FORMAT {
-            let message = format!("{name} was written by a newer release; use that of dynamoctl");
+            let message = format!("{name} was written by a newer release; upgrade dynamoctl");
             return Err(Error::new(Kind::Newer, message));
         }
         serde_json::from_slice(&json).map_err(unreadable)
@@ -225,7 +225,7 @@ impl Backup {
 mod digits {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
-    #[allow(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
     pub(super) fn serialize<S: Serializer>(number: &u64, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&format!("{number:016x}"))
     }

@@ -67,7 +67,7 @@ impl Refused {
         let broken = std::error::Error::source(status).is_some();
         let may_pass = broken || status.code() == Code::Unavailable;
         let why = if broken {
-            "it does not answer".to_owned()
+            "it does not respond".to_owned()
         } else {
             status.message().to_owned()
         };
@@ -97,10 +97,10 @@ pub enum Halted {
         why: String,
     },
     /// The hash sum that this member returned does not match the records sent to it.
-    #[error("{0} has taken in something else than it was sent")]
+    #[error("{0} received different records than were sent (checksum mismatch)")]
     WrongSum(String),
     /// All primaries of a partition have been declared dead.
-    #[error("some data would have no member that is not declared dead")]
+    #[error("all primaries of a partition have been declared dead")]
     NoPrimary,
 }
 
@@ -212,7 +212,7 @@ impl<M: Members> Restorer<'_, M> {
         let accepts_loss = lost.len() > 1;
         if accepts_loss {
             (self.note)(&format!(
-                "{} have lost their data since the restore began: what clients wrote before that may be missing",
+                "{} have lost their data since the restore began: earlier client writes may be missing",
                 lost.join(" and ")
             ));
         }
@@ -266,7 +266,7 @@ impl<M: Members> Restorer<'_, M> {
                     // This member has already completed both phases and operates normally.
                     Ok(answer) if answer.finished => continue,
                     Ok(_) => Some(Refused {
-                        why: "it has lost its data meanwhile".to_owned(),
+                        why: "it lost its data during the restore".to_owned(),
                         may_pass: false,
                     }),
                     Err(refused) => Some(refused),

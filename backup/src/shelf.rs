@@ -198,7 +198,10 @@ impl Shelf {
             [] => Err(self.none(number)),
             several => {
                 let names: Vec<String> = several.iter().map(ToString::to_string).collect();
-                Err(self.missing(&format!("there are several: name one of {}", names.join(", "))))
+                Err(self.missing(&format!(
+                    "several backups have this number: specify one of {}",
+                    names.join(", ")
+                )))
             }
         }
     }

@@ -51,7 +51,7 @@ fn check(slice: &Slice, records: u64, sum: u64) -> Result<(), Error> {
         .last()
         .map_or("a slice without files", |file| file.name.as_str());
     let why = format!(
-        "with older files it holds {records} records, not {}, or others",
+        "merged with older files, its {records} records do not match the {} in the manifest",
         slice.records
     );
     Err(Error::damaged(name, why))

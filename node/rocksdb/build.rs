@@ -67,7 +67,7 @@ fn link(version: &str) -> Result<(), Box<dyn Error>> {
     if !names(&folder, version) {
         let folder = folder.display();
         return Err(
-            format!("the headers are of RocksDB {version}, which {folder} is not: see `fetch`").into(),
+            format!("{folder} does not match the RocksDB {version} headers; see VERSION in `fetch`").into(),
         );
     }
 

@@ -1,6 +1,6 @@
-// RocksDB's own release is built for processors that have no instruction for CRC32C, which it needs for every record of its log.
-// Programs of this workspace need x86-64-v2 anyway, which has one. So this function takes the place of the library's: its calls go
-// through the table by which a program may replace what a library exports.
+// The prebuilt RocksDB does not use the CPU's CRC32C instruction, although it checksums every log record.
+// This workspace's binaries require x86-64-v2, which has the instruction. This function therefore overrides
+// the library's implementation through symbol interposition.
 
 #include <nmmintrin.h>
 #include <stddef.h>

@@ -1,9 +1,9 @@
-// RocksDB can read from its own cache alone, but not from the kernel's alone. These functions take the place of the two of libc by
-// which it reaches table files (`PosixRandomAccessFile::Read`, `PosixFileSystem::NewRandomAccessFile`). They pass every call on,
+// RocksDB can restrict a read to its own cache, but not to the kernel's page cache. These functions override the libc calls
+// that it uses for table files (`PosixRandomAccessFile::Read`, `PosixFileSystem::NewRandomAccessFile`). They forward every call,
 // except on a thread that is between `dynamo_avoid_disk` and `dynamo_needed_disk`. See docs/adr/0025.
 
 #define _GNU_SOURCE
-// With these, the headers would define or rename the two functions themselves.
+// With these macros, the headers would define or rename `pread` and `open` themselves.
 #undef _FORTIFY_SOURCE
 #undef _FILE_OFFSET_BITS
 #undef _TIME_BITS
@@ -15,7 +15,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-// To copy and check more would keep other requests waiting for longer than another thread takes to wake up.
+// Copying and checksumming a larger read would delay other requests for longer than a handoff to another thread.
 #define BYTES_MAX (128 << 10)
 
 static _Thread_local enum { ALLOWED, AVOIDED, NEEDED } disk;
@@ -41,14 +41,14 @@ ssize_t pread(int file, void *buffer, size_t bytes, off_t offset) {
     if (disk == NEEDED || bytes > BYTES_MAX) {
         return refuse();
     }
-    // preadv2(2): with RWF_NOWAIT it gives what the page cache has, and fails where the kernel or the file system lacks the flag.
-    // Linux 5.9 and 5.10 may give 0 before the end of the file (BUGS, there).
+    // preadv2(2): with RWF_NOWAIT it returns only cached data, and fails if the kernel or file system lacks the flag.
+    // Linux 5.9 and 5.10 may return 0 before the end of the file (see BUGS in the man page).
     struct iovec into = {buffer, bytes};
     ssize_t found = preadv2(file, &into, 1, offset, RWF_NOWAIT);
     return found == (ssize_t)bytes ? found : refuse();
 }
 
-// A table whose filter could not be read as it was opened would stay without one (`PartitionedFilterBlockReader::Create`).
+// Opens are refused too: a table whose filter read fails on open stays without a filter (`PartitionedFilterBlockReader::Create`).
 int open(const char *path, int flags, ...) {
     if (disk != ALLOWED) {
         return refuse();

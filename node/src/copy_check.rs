@@ -41,7 +41,7 @@ pub(crate) async fn settle(node: &Arc<Node>) {
         let question = question.get_or_insert_with(|| {
             tracing::info!(
                 home = away.home,
-                "the node has another address than its store knows; asking who is there"
+                "the node's address differs from the one in its store; probing the previous address"
             );
             Move::begin(&away.home, &away.here, away.alone, clock::monotonic_ms())
         });
@@ -49,10 +49,17 @@ pub(crate) async fn settle(node: &Arc<Node>) {
             MoveVerdict::Copy => found_copy(node, &away).await,
             MoveVerdict::Moved => match node.membership.arrive(&node.records.writer).await {
                 Ok(()) => {
-                    tracing::info!(home = away.home, here = away.here, "the member has moved here");
+                    tracing::info!(
+                        home = away.home,
+                        here = away.here,
+                        "the member has moved to this address"
+                    );
                     node.arrived();
                 }
-                Err(error) => tracing::warn!(error = error.message, "cannot keep that the member has moved"),
+                Err(error) => tracing::warn!(
+                    error = error.message,
+                    "failed to persist the member's new address"
+                ),
             },
             MoveVerdict::Open => {}
         }
@@ -72,8 +79,9 @@ pub(crate) async fn watch(node: &Arc<Node>) {
             let other = matches!(found, ProbeResult::Namesake(life) if life != membership.incarnation());
             node.trust.names.lives_twice(other.then(|| {
                 format!(
-                    "{} answers at {before}, too, where it was before: one of the two has a copy of its data. They are kept apart; \
-                     `dynamoctl new-cluster` gives this one a cluster of its own",
+                    "{} also responds at its previous address {before}: one of the two nodes runs on a \
+                     copy of the data. They stay isolated from each other; run `dynamoctl new-cluster` to \
+                     give this node its own cluster",
                     me.member
                 )
             }));
@@ -101,10 +109,14 @@ async fn found_copy(node: &Node, away: &AwayStore) {
         member = %away.member,
         cluster = %away.cluster,
         home = away.home,
-        "this store is a copy: its member runs elsewhere. The node waits for `dynamoctl new-cluster`, or for `dynamoctl moved`"
+        "this store is a copy of a member that runs elsewhere; waiting for `dynamoctl new-cluster` or \
+         `dynamoctl moved`"
     );
     if let Err(error) = node.membership.call_copy(&node.records.writer).await {
-        tracing::warn!(error = error.message, "cannot keep that the store is a copy");
+        tracing::warn!(
+            error = error.message,
+            "failed to persist that the store is a copy"
+        );
     }
 }
 
@@ -119,14 +131,17 @@ pub(crate) async fn take_place(node: &Node) -> Result<bool, Failure> {
     };
     let found = node.peers.find(&away.home, away.cluster, &away.member).await;
     if matches!(found, ProbeResult::Namesake(life) if life != away.life) {
-        let message = format!("{} answers at {}: stop that node first", away.member, away.home);
+        let message = format!(
+            "{} is still running at {}: stop that node first",
+            away.member, away.home
+        );
         return Err(Failure::new(Reason::Namesake, message));
     }
     node.membership.arrive(&node.records.writer).await?;
     tracing::warn!(
         home = away.home,
         here = away.here,
-        "an administrator says that the member has moved here"
+        "an administrator confirmed that the member has moved to this address"
     );
     node.arrived();
     Ok(true)
@@ -152,7 +167,7 @@ pub(crate) async fn begin_cluster(
         .filter(|_| node.trust.names.warning().is_none())
     {
         if asked.is_some_and(|asked| asked != known) {
-            let message = format!("this node speaks for its member in cluster {known}: it is no copy");
+            let message = format!("this node is an active member of cluster {known}, not a copy");
             return Err(Failure::new(Reason::AlreadyAssigned, message));
         }
         membership.add_seeds(&node.records.writer, seeds).await?;
@@ -165,10 +180,9 @@ pub(crate) async fn begin_cluster(
     let cluster = membership
         .begin_cluster(&node.records.writer, asked, seeds)
         .await?;
-    tracing::warn!(%cluster, "this copy belongs to a cluster of its own from now on");
+    tracing::warn!(%cluster, "this copy now belongs to a new cluster");
     if speaks {
-        node.process
-            .end("the node begins anew, as a member of another cluster");
+        node.process.end("restarting as a member of a new cluster");
     } else {
         node.arrived();
         node.trust.copies.begin(policies::others(node));
@@ -188,7 +202,7 @@ pub(crate) async fn follow(node: &Node, header: Option<&Header>) {
     {
         tracing::warn!(
             error = error.message,
-            "cannot follow the other copies into their cluster"
+            "failed to join the new cluster of the other copies"
         );
     }
 }
@@ -213,15 +227,15 @@ pub(crate) async fn admit(node: &Node, header: &Header) -> Result<(), Failure> {
     let address = known.peer_address;
     match node.peers.find(&address, cluster, &member).await {
         ProbeResult::Silent if node.peers.reachable(&member) => {
-            let message = format!("{member} may still run at {address}, which is slow to answer; ask again");
+            let message = format!("{member} may still be running at {address}, where a probe timed out");
             Err(not_ready(&message))
         }
         ProbeResult::Namesake(other) if other != life => {
             if node.trust.names.refuses_first(life) {
-                tracing::warn!(%member, %life, at = address, "refusing a copy: its member answers elsewhere");
+                tracing::warn!(%member, %life, at = address, "rejecting a copy of a member that is running at another address");
             }
             let message = format!(
-                "{member} runs at {address}; another node that goes by its name has a copy of its data"
+                "{member} runs at {address}; another node with the same member ID has a copy of its data"
             );
             Err(Failure::new(Reason::Namesake, message))
         }

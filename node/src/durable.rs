@@ -126,9 +126,7 @@ pub enum DurableError {
         source: DecodeError,
     },
     /// Records that are always written together contradict each other.
-    #[error(
-        "{0}; the data directory was altered from outside: restore it, or empty it to start with nothing"
-    )]
+    #[error("{0}; the data directory was modified externally: restore it, or empty it to start without data")]
     Inconsistent(&'static str),
 }
 
@@ -156,7 +154,7 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
     let home = decoded.map(|view| view.me().peer_address.clone());
     let home = home.filter(|home| !home.is_empty() && home != here);
     let last = last_life(store)?;
-    let confirmed = opaque(store, meta::CONFIRMED, "reading whether peers know this store")?.is_some();
+    let confirmed = opaque(store, meta::CONFIRMED, "reading the peer confirmation record")?.is_some();
     let suspect = opaque(store, meta::SUSPECT, "reading the suspect record")?;
     let left = match last {
         None => None,
@@ -212,8 +210,9 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
         view,
         excess_policies: opaque(store, meta::EXCESS_POLICIES, "reading bucket policies")?,
         seeds: opaque(store, meta::SEEDS, "reading the seeds")?,
-        moved: opaque(store, meta::MOVED, "reading where the member lived")?,
-        copy: opaque(store, meta::COPY, "reading whose copy this is")?.filter(|_| home.is_some()),
+        moved: opaque(store, meta::MOVED, "reading the member's previous address")?,
+        copy: opaque(store, meta::COPY, "reading the address of the original store")?
+            .filter(|_| home.is_some()),
         home,
         listed: read_listed(store, last)?,
     };
@@ -245,7 +244,9 @@ pub fn start(store: &dyn Store, random_id: u64, here: &str) -> Result<Started, D
 /// uses a new incarnation.
 pub fn stop(store: &dyn Store, minter: &Minter) -> Result<(), DurableError> {
     let Some(life) = last_life(store)? else {
-        return Err(DurableError::Inconsistent("a node that never started is to stop"));
+        return Err(DurableError::Inconsistent(
+            "cannot record a clean stop: no start is recorded",
+        ));
     };
     if life.incarnation != minter.incarnation() {
         return Err(DurableError::Inconsistent(
@@ -410,7 +411,7 @@ fn last_life(store: &dyn Store) -> Result<Option<LastLife>, DurableError> {
         (Some(incarnation), Some(starts)) => Ok(Some(LastLife { incarnation, starts })),
         (None, None) => Ok(None),
         _ => Err(DurableError::Inconsistent(
-            "of the records incarnation and starts one is missing",
+            "only one of the incarnation and starts records exists",
         )),
     }
 }
@@ -426,15 +427,15 @@ fn clean_stop(store: &dyn Store, last: LastLife) -> Result<Result<u64, &'static 
             if (incarnation, starts) == (last.incarnation, last.starts) {
                 Ok(next_epoch)
             } else {
-                Err("the marker of the last stop belongs to another start")
+                Err("the clean-stop marker belongs to another start")
             }
         }
         Ok(None) => Err("the last stop was not clean"),
         // Only the marker was lost, and starting a new incarnation is always safe.
         Err(DurableError::Store(StoreError::Damaged { .. } | StoreError::NewerFormat { .. })) => {
-            Err("the marker of the last stop cannot be read")
+            Err("the clean-stop marker is unreadable")
         }
-        Err(DurableError::Invalid { .. }) => Err("the marker of the last stop is not one"),
+        Err(DurableError::Invalid { .. }) => Err("the clean-stop marker is malformed"),
         Err(error) => return Err(error),
     })
 }

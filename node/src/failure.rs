@@ -266,7 +266,7 @@ impl Reason {
 pub(crate) fn not_ready(reason: &str) -> Failure {
     Failure::new(
         Reason::NotReady,
-        format!("this node does not serve: {reason}; ask another node"),
+        format!("this node is not ready: {reason}; try another node"),
     )
 }
 

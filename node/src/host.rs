@@ -187,7 +187,7 @@ fn open_part(config: &Config, budget: &MemoryBudget, part: StoreKind) -> anyhow:
             path = %aside.path.display(),
             because = aside.because,
             carried = ?aside.carried,
-            "the store was set aside; going on with an empty one"
+            "the store was quarantined (set aside); continuing with an empty store"
         );
     }
     Ok(buffered(store, config, budget))

@@ -54,7 +54,7 @@ fn main() -> ExitCode {
         Ok(End::StorageFailed(reason)) => {
             tracing::error!(
                 reason,
-                "the store failed; the node stops: start it again to open the store anew"
+                "shutting down after a storage failure; restart the node to reopen the store"
             );
             ExitCode::from(EXIT_STORAGE)
         }

@@ -140,7 +140,7 @@ impl MembershipState {
     fn read_policies(&mut self) {
         let (buckets, unreadable) = self.view.as_ref().map(View::buckets).unwrap_or_default();
         for (name, error) in unreadable {
-            tracing::warn!(bucket = name, %error, "the policy of a bucket cannot be read");
+            tracing::warn!(bucket = name, %error, "failed to decode a bucket policy");
         }
         self.buckets = buckets;
     }
@@ -206,7 +206,8 @@ impl Membership {
             };
             anyhow::ensure!(
                 view.formats().admits(formats_read),
-                "this release ({}) is older than the one to which the upgrade of cluster {} was finished; start that one or a newer one",
+                "this release ({}) is older than the release to which cluster {} has finished upgrading; \
+                 run that release or a newer one",
                 env!("CARGO_PKG_VERSION"),
                 identity.cluster
             );
@@ -343,7 +344,7 @@ impl Membership {
         match given {
             Ok(given) => given.then_some(due),
             Err(error) => {
-                tracing::warn!(step = ?due.step, error = error.message, "cannot keep a step of a change of the ring");
+                tracing::warn!(step = ?due.step, error = error.message, "failed to persist a ring transition step");
                 None
             }
         }
@@ -397,7 +398,7 @@ impl Membership {
         change: impl Fn(&mut View) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let _change = self.change.lock().await;
-        let no_ring = || Failure::new(Reason::NoRing, "this node belongs to no cluster yet");
+        let no_ring = || Failure::new(Reason::NoRing, "this node does not belong to a cluster yet");
         let mut kept = self.state.lock().view.as_ref().cloned().ok_or_else(no_ring)?;
         change(&mut kept)?;
         self.persist(writer, durable::whole_view(&kept)).await?;
@@ -451,11 +452,11 @@ impl Membership {
             return away.why();
         }
         let reason = match self.state.lock().view.as_ref() {
-            None => "unassigned: waits for Bootstrap or Join",
-            Some(view) if view.ring().is_none() => {
-                "joining: waits for a ring, which gossip with a seed brings"
+            None => "unassigned: waiting for Bootstrap or Join",
+            Some(view) if view.ring().is_none() => "joining: waiting for a ring from a seed",
+            Some(_) => {
+                "joining: the ring does not list this member, or the configured quorums are invalid for it"
             }
-            Some(_) => "joining: the ring does not list this member, or its quorums do not fit",
         };
         reason.to_owned()
     }
@@ -482,12 +483,15 @@ impl Membership {
 
     async fn persist(&self, writer: &Writer, batch: Batch) -> Result<(), Failure> {
         if self.sealed.load(Ordering::Relaxed) {
-            return Err(not_ready("it is about to begin anew"));
+            return Err(not_ready("restarting as a member of a new cluster"));
         }
         let written = writer.meta(batch, true).await;
-        written
-            .map(drop)
-            .map_err(|error| Failure::new(Reason::Storage, format!("cannot store the membership: {error}")))
+        written.map(drop).map_err(|error| {
+            Failure::new(
+                Reason::Storage,
+                format!("failed to persist the membership: {error}"),
+            )
+        })
     }
 
     /// Selects the partner for the next gossip round.
@@ -526,7 +530,7 @@ impl Membership {
             changes
         };
         for refusal in &changes.refused {
-            tracing::warn!(%refusal, "a part of a gossip message was refused");
+            tracing::warn!(%refusal, "rejected part of a gossip message");
             match refusal {
                 DeltaRefusal::Policy(PolicyEntryError::Full(_)) => Limit::BucketPolicies.record(),
                 DeltaRefusal::Full(_) => Limit::Members.record(),
@@ -562,7 +566,7 @@ impl Membership {
         if !self.sealed.load(Ordering::Relaxed)
             && let Err(error) = writer.meta(kept::as_of(clock::wall_ms()), false).await
         {
-            tracing::warn!(%error, "cannot keep of which moment the data are");
+            tracing::warn!(%error, "failed to persist the store's snapshot timestamp");
         }
     }
 
@@ -573,7 +577,7 @@ impl Membership {
         if let Some(batch) = batch.filter(|_| !self.sealed.load(Ordering::Relaxed))
             && let Err(error) = writer.meta(batch, sync).await
         {
-            tracing::warn!(%error, "cannot keep the membership that gossip brought");
+            tracing::warn!(%error, "failed to persist membership updates from gossip");
         }
     }
 
@@ -594,13 +598,13 @@ impl Membership {
             return;
         }
         let renewal = durable::supersede(current, remembered.generation, clock::random_u64());
-        tracing::warn!(%current, %remembered, renewed = %renewal.incarnation, "peers remember another life of this member");
+        tracing::warn!(%current, %remembered, renewed = %renewal.incarnation, "peers know another incarnation of this member; starting a new one");
         if let Err(error) = writer.renew(&renewal).await {
-            tracing::error!(%error, "cannot store the new incarnation");
+            tracing::error!(%error, "failed to persist the new incarnation");
             return;
         }
         if let Err(error) = writer.meta(kept::no_past(), true).await {
-            tracing::error!(%error, "cannot forget what was found of the life before");
+            tracing::error!(%error, "failed to delete the record of the previous incarnation");
         }
         let mut state = self.state.lock();
         state.incarnation = renewal.incarnation;

@@ -168,7 +168,7 @@ impl<L: Listener<Addr = SocketAddr>> Listener for BoundedListener<L> {
             }
             Limit::Connections.record();
             let peer = SocketAddr::new(from, peer.port());
-            tracing::warn!(port = self.port_name, %peer, "refused a connection beyond the bound");
+            tracing::warn!(port = self.port_name, %peer, "rejected a connection: limits.connectionsMax is reached");
         }
     }
 

@@ -32,7 +32,7 @@ pub(crate) fn data(node: &Node, header: Option<&Header>, routed: RoutedBy) -> Re
     if node.awaits_ring() {
         // This node is healthy and will soon receive the sender's ring by gossip.
         node.upkeep.catch_up();
-        let message = "this node has joined, and has not heard yet of a ring that lists it";
+        let message = "this node has joined but has not yet received a ring that lists it";
         return Err(Failure::new(Reason::StaleRing, message));
     }
     let in_use = node.serving()?;
@@ -51,7 +51,7 @@ pub(crate) fn check(node: &Node, header: Option<&Header>) -> Result<Header, Fail
         return Err(Failure::new(
             Reason::ForeignCluster,
             format!(
-                "{} belongs to another cluster than {}",
+                "{} belongs to a different cluster than {}",
                 theirs.member_id, mine.member_id
             ),
         ));
@@ -59,7 +59,10 @@ pub(crate) fn check(node: &Node, header: Option<&Header>) -> Result<Header, Fail
     if !theirs.recipient.is_empty() && theirs.recipient != mine.member_id {
         return Err(Failure::new(
             Reason::WrongRecipient,
-            format!("this is {}, not {}", mine.member_id, theirs.recipient),
+            format!(
+                "wrong recipient: this node is {}, not {}",
+                mine.member_id, theirs.recipient
+            ),
         ));
     }
     if !understand(theirs, &mine) {
@@ -115,7 +118,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) ->
     if let (Some(life), Some(known)) = (life, known)
         && known.incarnation.generation > life.generation
     {
-        let message = format!("this life of {member} ({life}) is over: it has begun another one");
+        let message = format!("incarnation {life} of {member} has been superseded by a newer one");
         return Err(Failure::new(Reason::NotAMember, message));
     }
     let newest = newest_of(header);
@@ -123,7 +126,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) ->
         node.upkeep.catch_up();
     }
     if routed == RoutedBy::Sender && in_use.layouts().is_behind(newest) {
-        let message = format!("{member} has not heard yet of ring {}", in_use.newest().epoch);
+        let message = format!("{member} has not yet received ring {}", in_use.newest().epoch);
         return Err(Failure::new(Reason::StaleRing, message));
     }
     in_use.layouts().admits(&member, base, reads).map_err(|fenced| {
@@ -131,7 +134,7 @@ fn admit(node: &Node, in_use: &RingsInUse, header: &Header, routed: RoutedBy) ->
             Fenced::NotAMember => Reason::NotAMember,
             Fenced::Retired => Reason::StaleRing,
         };
-        Failure::new(reason, format!("{member} is refused: {fenced}"))
+        Failure::new(reason, format!("request from {member} rejected: {fenced}"))
     })
 }
 

@@ -423,7 +423,7 @@ impl Peers {
         let mut client = self.connect(address)?;
         match tokio::time::timeout(self.call_timeout, client.gossip(request)).await {
             Ok(answer) => answer.map(Response::into_inner),
-            Err(_) => Err(Status::deadline_exceeded("the seed did not answer in time")),
+            Err(_) => Err(Status::deadline_exceeded("gossip with the seed timed out")),
         }
     }
 
@@ -440,7 +440,7 @@ impl Peers {
         let probed = self.call(to, timeout, |_| async { Ok(Response::new(())) }).await;
         let again = probed.is_ok() && !was_reachable;
         if again {
-            tracing::info!(peer = %to.member, "peer answers again");
+            tracing::info!(peer = %to.member, "peer is reachable again");
         }
         again
     }
@@ -490,7 +490,7 @@ impl Peers {
                 async move {
                     let connection = connecting.await.map_err(io::Error::from).flatten();
                     let connection = connection.map_err(|error| {
-                        Status::unavailable(format!("cannot connect to ask for records: {error}"))
+                        Status::unavailable(format!("failed to open the replica connection: {error}"))
                     })?;
                     Ok(Link::new(connection, leaving, terms))
                 }
@@ -499,7 +499,7 @@ impl Peers {
             match response.response {
                 Some(ResponseKind::Refusal(refusal)) => Err(refused(&refusal)),
                 Some(answer) => Ok(answer),
-                None => Err(classify(Status::internal("the peer's answer is empty"), true)),
+                None => Err(classify(Status::internal("the peer's response is empty"), true)),
             }
         })
         .await
@@ -543,7 +543,7 @@ impl Peers {
                 sent: true,
                 kind: FailureKind::TimedOut,
                 answered: false,
-                status: Status::deadline_exceeded(format!("no answer within {} ms", timeout.as_millis())),
+                status: Status::deadline_exceeded(format!("no response within {} ms", timeout.as_millis())),
             })
         })
     }
@@ -575,7 +575,7 @@ impl Peers {
                 let (times, reason) = ((started_ms, now_ms), status.message().to_owned());
                 self.detector.lock().failed(member, silence, times, reason);
                 if was_reachable && !self.reachable(member) {
-                    tracing::warn!(peer = %member, error = status.message(), "peer does not answer; skipping it");
+                    tracing::warn!(peer = %member, error = status.message(), "peer is unreachable; skipping it");
                 }
             }
             _ => self.detector.lock().succeeded(member, started_ms, now_ms),
@@ -641,7 +641,9 @@ async fn greet(peer: &Peer, header: &Header) -> Result<(), Status> {
     let request = handshake(header.clone());
     let answer = peer.client.clone().handshake(request).await?.into_inner();
     if answer.standing() != Standing::Speaks {
-        return Err(Status::unavailable("it does not speak for its member"));
+        return Err(Status::unavailable(
+            "the peer is not active as its member: its store is a copy or has moved",
+        ));
     }
     let answered = answer.header.unwrap_or_default();
     if answered.cluster_id != header.cluster_id || answered.member_id != header.recipient {
@@ -652,13 +654,13 @@ async fn greet(peer: &Peer, header: &Header) -> Result<(), Status> {
     }
     if !peer_check::understand(header, &answered) {
         return Err(Status::unavailable(
-            "its release and this one differ too much: the upgrade of the cluster is finished",
+            "the peer's release is incompatible with this node's: the upgrade of the cluster is finished",
         ));
     }
     let (min, max) = PROTOCOL_VERSIONS;
     if !(min..=max).contains(&answer.protocol_version) {
         return Err(Status::unavailable(format!(
-            "it speaks protocol version {}",
+            "the peer uses unsupported protocol version {}",
             answer.protocol_version
         )));
     }

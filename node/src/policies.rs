@@ -168,7 +168,8 @@ pub(crate) async fn of(
         return Ok(known);
     }
     let message = format!(
-        "the request goes by version {at_least} of the bucket's policy, and this node can hear only of version {}; ask another node",
+        "the request requires version {at_least} of the bucket's policy, but this node could only obtain \
+         version {}; try another node",
         known.version
     );
     Err(Failure::new(Reason::StaleBucket, message))

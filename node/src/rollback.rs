@@ -46,7 +46,7 @@ pub(crate) async fn heard_from_peer(node: &Node, peer: &MemberId, peer_is_forget
     };
     match node.records.writer.meta(batch, true).await {
         Ok(_) => node.trust.compared(),
-        Err(error) => tracing::warn!(%error, "cannot keep that a peer has confirmed the store"),
+        Err(error) => tracing::warn!(%error, "failed to persist that a peer has confirmed the store"),
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn removes(node: &Node) -> bool {
         .writer
         .meta(kept::as_of(clock::wall_ms()), true)
         .await;
-    kept.inspect_err(|error| tracing::warn!(%error, "cannot keep of which moment the data are"))
+    kept.inspect_err(|error| tracing::warn!(%error, "failed to persist the store's snapshot timestamp"))
         .is_ok()
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
             if !node.trust.is_suspect_anywhere() {
                 let (now_ms, delay_ms) = times(node);
                 begin_recovery(node, Recovery::begin(now_ms, delay_ms)).await;
-                tracing::warn!("the store lost writes; getting them back from the other primaries");
+                tracing::warn!("the store lost writes; recovering them from the other primaries");
             }
             node.membership.supersede(&node.records.writer, remembered).await;
         }
@@ -124,8 +124,8 @@ pub(crate) async fn exposed(node: &Node, remembered: Incarnation) {
                 tracing::warn!(
                     %remembered,
                     as_of = kept::moment(as_of_ms),
-                    "peers remember more of this member than its disk does: the volume was put back to an older state. Asking \
-                     whether the other copies are whole"
+                    "disk rollback detected: peers have seen writes of this member that its disk lacks; \
+                     checking whether the other replicas are intact"
                 );
             }
             node.membership
@@ -148,7 +148,7 @@ async fn begin_recovery(node: &Node, recovery: Recovery) {
     let progress = node.trust.recovery(|recovery| recovery.encode());
     let progress = durable::suspect(&progress.unwrap_or_default());
     if let Err(error) = node.records.writer.meta(progress, true).await {
-        tracing::error!(%error, "cannot keep that the store is suspect");
+        tracing::error!(%error, "failed to persist that the store is suspect");
     }
 }
 
@@ -169,7 +169,7 @@ pub(crate) async fn decide(node: &Arc<Node>) {
     {
         Some(OlderStoreFate::SetAside) => {
             hints::give_up_old(node).await;
-            node.set_data_aside("peers remember more of this member than its disk does, and have all data");
+            node.set_data_aside("the disk was rolled back, and the other replicas have all data");
         }
         Some(OlderStoreFate::Merge) => {
             let older = node.trust.recovery(|recovery| {
@@ -180,8 +180,8 @@ pub(crate) async fn decide(node: &Arc<Node>) {
             recovery::keep(node).await;
             tracing::warn!(
                 as_of = kept::moment(older.flatten().map_or(0, |older| older.as_of_ms)),
-                "the older copy is merged with the others. If their volumes were put back as well, writes that were acknowledged \
-                 after that moment may be missing"
+                "merging the rolled-back store with the other replicas; if their volumes were also rolled \
+                 back, writes acknowledged after the snapshot time may be missing"
             );
         }
         Some(OlderStoreFate::Open) | None => {}

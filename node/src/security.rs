@@ -107,8 +107,8 @@ impl Security {
         if let Some(folder) = folder {
             let read = files::read(folder, |_| true).map_err(anyhow::Error::from);
             let revision = read.and_then(|files| security.revision_of(&files));
-            let revision =
-                revision.with_context(|| format!("cannot use the security folder {}", folder.display()))?;
+            let revision = revision
+                .with_context(|| format!("cannot load the security directory {}", folder.display()))?;
             security.in_use.store(Some(Arc::new(revision)));
         }
         Ok(Arc::new(security))
@@ -160,7 +160,7 @@ impl Security {
                 tracing::info!(
                     revision = revision.loaded.revision,
                     step = revision.loaded.policy.step.name(),
-                    "the security folder has changed; going by its new content"
+                    "reloaded the security directory"
                 );
                 self.in_use.store(Some(Arc::new(revision)));
                 true
@@ -170,7 +170,7 @@ impl Security {
                 if *rejected != why {
                     tracing::error!(
                         why,
-                        "the security folder cannot be used; going on by its last content"
+                        "failed to reload the security directory; keeping the previous configuration"
                     );
                     *rejected = why;
                 }

@@ -286,9 +286,9 @@ fn set_aside_if_damaged(data_dir: &Path, error: &StoreError) {
     if !matches!(error, StoreError::Damaged { .. }) {
         return;
     }
-    tracing::error!(%error, "the store is damaged; the next start sets it aside");
+    tracing::error!(%error, "the store is damaged and will be quarantined at the next start");
     if let Err(error) = set_aside::request(data_dir, &error.to_string(), Disposal::SetAside) {
-        tracing::error!(%error, "cannot have the store set aside");
+        tracing::error!(%error, "failed to schedule the store for quarantine");
     }
 }
 
@@ -328,7 +328,8 @@ struct Listeners<L> {
 async fn listen<H: Host>(host: &H, port_name: &str, address: SocketAddr) -> anyhow::Result<H::Listener> {
     host.listen(address).await.map_err(|error| {
         anyhow::anyhow!(
-            "cannot listen on {address} for {port_name}: {error}; choose another address or stop its user"
+            "cannot listen on {address} for {port_name}: {error}; choose another address or stop the \
+             process that uses it"
         )
     })
 }
@@ -430,7 +431,7 @@ impl RunningNode {
         let probes = http::serve(http, Arc::clone(node), self.shutdown.clone());
         self.tracker.spawn(async move {
             if let Err(error) = probes.await {
-                tracing::error!(%error, "the HTTP server ended");
+                tracing::error!(%error, "the HTTP server failed");
             }
         });
         self.keep_health_current(is_ready);
@@ -454,7 +455,7 @@ impl RunningNode {
     ) -> JoinHandle<()> {
         self.tracker.spawn(async move {
             if let Err(error) = ended.await {
-                tracing::error!(%error, "a gRPC server ended");
+                tracing::error!(%error, "a gRPC server failed");
             }
         })
     }
@@ -538,7 +539,7 @@ impl RunningNode {
         if tokio::time::timeout(grace, self.tracker.wait()).await.is_err() {
             tracing::warn!(
                 grace_s = grace.as_secs(),
-                "the grace is over; requests in flight are dropped"
+                "the shutdown grace period expired; dropping requests in flight"
             );
         }
         // Stop the hint store first: its dots must also be on disk before the shutdown is marked clean.

@@ -41,13 +41,13 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
     tracker.spawn(shutdown.clone().run_until_cancelled_owned(async move {
         match look(
             &gossip_node.records.store,
-            "reading the moment of the data",
+            "reading the store's snapshot timestamp",
             kept::as_of_in,
         )
         .await
         {
             Ok(as_of_ms) => gossip_node.trust.data_are_of(as_of_ms),
-            Err(error) => tracing::warn!(%error, "it is not known of which moment the data are"),
+            Err(error) => tracing::warn!(%error, "failed to read the store's snapshot timestamp"),
         }
         copy_check::settle(&gossip_node).await;
         let mut announcer = Announcer::every(ANNOUNCE_INTERVAL_MS);
@@ -106,16 +106,19 @@ pub(crate) fn start(node: &Arc<Node>, tracker: &TaskTracker, shutdown: &Cancella
 pub(crate) async fn store_failed(node: &Arc<Node>) -> String {
     loop {
         tokio::time::sleep(clock::until_next(node.tick() * HEALTH_TICKS)).await;
-        let data = look(&node.records.store, "asking for the store's condition", |store| {
+        let data = look(&node.records.store, "checking the store's health", |store| {
             store.health()
         });
         for health in [data.await, node.records.hints.health().await] {
             match health {
                 Ok(health) if health.failed() => {
-                    return format!("{} background errors of the store", health.background_errors);
+                    return format!(
+                        "the store reported {} background errors",
+                        health.background_errors
+                    );
                 }
                 Ok(_) => {}
-                Err(error) => tracing::warn!(%error, "cannot ask the store for its condition"),
+                Err(error) => tracing::warn!(%error, "failed to check the store's health"),
             }
         }
     }
@@ -183,7 +186,7 @@ pub(crate) async fn gossip_with(node: &Arc<Node>, target: GossipTarget) {
         && !peer_is_unconfirmed
         && node.membership.heard_from(&member)
     {
-        tracing::info!("heard from all members since this node lost its memory");
+        tracing::info!("received gossip from all members since this node lost its state");
         node.ring_changed();
     }
     if let Some(Ok(peer)) = answered_by.as_ref().map(MemberId::new)
@@ -262,7 +265,7 @@ pub(crate) async fn merge(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDel
     let node = Arc::clone(node);
     let merged = tokio::spawn(async move { merge_whole(&node, delta).await });
     merged.await.unwrap_or_else(|error| {
-        tracing::error!(%error, "taking up a gossip message ended early");
+        tracing::error!(%error, "the task that merges a gossip message failed");
         true
     })
 }
@@ -274,7 +277,7 @@ async fn merge_whole(node: &Arc<Node>, delta: dynamo_proto::peer::GossipDelta) -
     let mut delta = match delta_from_proto(cluster, delta) {
         Ok(delta) => delta,
         Err(error) => {
-            tracing::warn!(%error, "a gossip message cannot be read");
+            tracing::warn!(%error, "failed to decode a gossip message");
             return true;
         }
     };

@@ -80,7 +80,7 @@ pub enum AdminError {
         why: String,
     },
     /// The node serves only plaintext although TLS is required.
-    #[error("{address} speaks no TLS: its image is older than spec.security")]
+    #[error("{address} does not support TLS: its image is too old for spec.security")]
     NoTls { address: IpAddr },
     /// The node returned an error.
     #[error("{address} refused {what}: {why}")]
@@ -91,7 +91,7 @@ pub enum AdminError {
         why: String,
     },
     /// The response is malformed.
-    #[error("{address} sent a bad answer: {why}")]
+    #[error("{address} sent an invalid response: {why}")]
     Bad { address: IpAddr, why: String },
 }
 
@@ -330,7 +330,7 @@ async fn answer<T>(
 ) -> Result<T, AdminError> {
     let silent = |why: String| AdminError::Silent { address: node, why };
     match tokio::time::timeout(timeout, call).await {
-        Err(_) => Err(silent(format!("nothing within {} ms", timeout.as_millis()))),
+        Err(_) => Err(silent(format!("timed out after {} ms", timeout.as_millis()))),
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => match status.code() {
             tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Unknown => {
@@ -357,14 +357,15 @@ fn report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, AdminE
     };
     let cluster_id = match status.cluster_id.as_ref() {
         [] => None,
-        bytes => {
-            Some(ClusterId(<[u8; 16]>::try_from(bytes).map_err(|_| {
-                bad(format!("a cluster id of {} bytes", bytes.len()))
-            })?))
-        }
+        bytes => Some(ClusterId(<[u8; 16]>::try_from(bytes).map_err(|_| {
+            bad(format!(
+                "the cluster id is {} bytes long instead of 16",
+                bytes.len()
+            ))
+        })?)),
     };
     if cluster_id.is_none() && matches!(state, NodeState::Joining | NodeState::Valid) {
-        return Err(bad("a state beyond unassigned without a cluster id".into()));
+        return Err(bad("the node is joining or valid but has no cluster id".into()));
     }
     Ok(NodeReport {
         state,

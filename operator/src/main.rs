@@ -74,7 +74,7 @@ fn crd(write: bool) -> anyhow::Result<()> {
 async fn terminated() {
     let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
-        tracing::error!("cannot listen for signals; stop with SIGKILL only");
+        tracing::error!("cannot install signal handlers; only SIGKILL can stop the operator");
         return std::future::pending().await;
     };
     tokio::select! {

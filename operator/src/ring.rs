@@ -13,19 +13,19 @@ use dynamo_proto::{admin as pb, v1};
 #[derive(Debug, thiserror::Error)]
 pub enum RingReadError {
     /// The response contains no ring.
-    #[error("the node's answer holds no ring")]
+    #[error("the node's response contains no ring")]
     Missing,
     /// A member ID or zone name is invalid.
-    #[error("the node's ring has a bad name: {0}")]
+    #[error("the node's ring has an invalid name: {0}")]
     Name(#[from] NameError),
     /// The cluster ID is not 16 bytes long, or an owner index does not fit in 16 bits.
     #[error("the node's ring has a field out of range: {0}")]
     Range(&'static str),
     /// The fields violate a ring invariant.
-    #[error("the node's ring breaks a rule: {0}")]
+    #[error("the node's ring is invalid: {0}")]
     Ring(#[from] RingError),
     /// The reported hash does not match the ring's contents.
-    #[error("the node says that its ring has the hash {said:016x}, but its parts have {found:016x}")]
+    #[error("the node reports ring hash {said:016x}, but the ring's contents hash to {found:016x}")]
     Hash {
         /// The hash in the response.
         said: u64,

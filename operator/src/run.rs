@@ -291,7 +291,7 @@ async fn lead(
                 _ = held.wait_for(|held| !*held) => {
                     work.cancel();
                     control.await;
-                    Err(anyhow::anyhow!("lost the lease: another operator may act; ending"))
+                    Err(anyhow::anyhow!("lost the lease; exiting because another operator may be active"))
                 }
             }
         }
@@ -325,10 +325,10 @@ async fn lease(client: &Client, settings: &Settings) -> anyhow::Result<LeaseMana
 /// Waits for the lease to be released, so that the next operator can take over immediately.
 async fn release(task: JoinHandle<kube_lease_manager::Result<LeaseManager>>) {
     match tokio::time::timeout(Duration::from_secs(5), task).await {
-        Ok(Ok(Ok(_))) => tracing::info!("gave the lease back"),
-        Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot give the lease back"),
+        Ok(Ok(Ok(_))) => tracing::info!("released the lease"),
+        Ok(Ok(Err(error))) => tracing::warn!(%error, "cannot release the lease"),
         Ok(Err(error)) => tracing::warn!(%error, "the lease manager failed"),
-        Err(_) => tracing::warn!("giving the lease back took too long"),
+        Err(_) => tracing::warn!("timed out releasing the lease"),
     }
 }
 
@@ -385,7 +385,7 @@ async fn control(client: &Client, settings: &Settings, metrics: &Metrics, stop: 
     });
     let watch = stop.run_until_cancelled(k8s_nodes.watch(client));
     tokio::join!(futures::future::join_all(controllers), watch);
-    tracing::info!("the loop has ended");
+    tracing::info!("all controllers have stopped");
 }
 
 /// Runs the DynamoCluster controller for one namespace, or for all if `scope` is `None`, until `stop` is

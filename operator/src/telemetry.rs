@@ -130,19 +130,19 @@ impl Metrics {
         let backup_turns_missed = AboutObjects::new(
             &registry,
             "dynamo_backup_turns_missed",
-            "Turns of a DynamoBackup's schedule since its last complete backup ended.",
+            "Scheduled runs of a DynamoBackup since its last complete backup finished.",
             ["namespace", "dynamo_cluster", "backup"],
         )?;
         let claims_terminating = AboutObjects::new(
             &registry,
             "dynamo_claims_terminating",
-            "Volume claims that somebody has deleted, and whose volumes last as long as their pods.",
+            "Deleted PersistentVolumeClaims whose volumes exist only until their pods are removed.",
             ["namespace", "dynamo_cluster"],
         )?;
         let partitions_stuck = AboutObjects::new(
             &registry,
             "dynamo_partitions_stuck",
-            "Partitions whose copies wait for each other, because an acknowledged write may be lost.",
+            "Partitions whose replicas are blocked in recovery because an acknowledged write may be lost.",
             ["namespace", "dynamo_cluster"],
         )?;
         Ok(Self {
@@ -151,12 +151,12 @@ impl Metrics {
             partitions_stuck,
             duration: meter
                 .f64_histogram("dynamo_operator_reconcile_duration_seconds")
-                .with_description("Time of one pass over one DynamoCluster.")
+                .with_description("Duration of one reconcile pass over one DynamoCluster.")
                 .with_boundaries(SECONDS.into())
                 .build(),
             errors: meter
                 .u64_counter("dynamo_operator_reconcile_errors")
-                .with_description("Passes that failed, by the step that did.")
+                .with_description("Failed reconcile passes, by failed step.")
                 .build(),
             leader: meter
                 .u64_gauge("dynamo_operator_leader")

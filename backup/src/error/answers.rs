@@ -7,11 +7,11 @@
 use super::Kind;
 use crate::place::is_page;
 
-const CLOCK: &str = "this machine's clock is wrong: set it, or have it set by NTP";
-const REGION: &str = "set AWS_REGION to the region of the bucket; a store of your own has a name for it in its settings, \
-                      such as garage";
-const TLS: &str = "the server wants TLS: write https:// in the variable that has its address";
-const KEPT: &str = "the place keeps it until its retention is over";
+const CLOCK: &str = "this machine's clock is wrong: correct it, or synchronize it with NTP";
+const REGION: &str = "set AWS_REGION to the region of the bucket; a self-hosted store defines its region name in its \
+     configuration, such as garage";
+const TLS: &str = "the server requires TLS: write https:// in the endpoint variable";
+const KEPT: &str = "the object is locked until its retention period ends";
 
 /// Substrings of error responses, each with its error kind and hint. The first match wins.
 const KNOWN: &[(&str, Kind, &str)] = &[
@@ -33,22 +33,22 @@ const KNOWN: &[(&str, Kind, &str)] = &[
     (
         "InvalidAccessKeyId",
         Kind::Refused,
-        "this store does not know the key in AWS_ACCESS_KEY_ID; AWS_ENDPOINT says which store is asked",
+        "the store does not recognize AWS_ACCESS_KEY_ID; check that AWS_ENDPOINT points to the right store",
     ),
     (
         "No such key",
         Kind::Refused,
-        "this store does not know the key in AWS_ACCESS_KEY_ID",
+        "the store does not recognize AWS_ACCESS_KEY_ID",
     ),
     (
         "SignatureDoesNotMatch",
         Kind::Refused,
-        "AWS_SECRET_ACCESS_KEY is not the secret of AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY does not match AWS_ACCESS_KEY_ID",
     ),
     (
         "Invalid signature",
         Kind::Refused,
-        "AWS_SECRET_ACCESS_KEY is not the secret of AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY does not match AWS_ACCESS_KEY_ID",
     ),
     (
         "ExpiredToken",
@@ -63,7 +63,7 @@ const KNOWN: &[(&str, Kind, &str)] = &[
     (
         "AuthenticationFailed",
         Kind::Refused,
-        "AZURE_STORAGE_ACCOUNT_KEY is no key of this account, or this machine's clock is wrong",
+        "AZURE_STORAGE_ACCOUNT_KEY is not a key of this account, or this machine's clock is wrong",
     ),
     (
         "AuthorizationPermissionMismatch",
@@ -73,17 +73,17 @@ const KNOWN: &[(&str, Kind, &str)] = &[
     (
         "invalid_grant",
         Kind::Refused,
-        "Google does not take this key: it was deleted, or this machine's clock is wrong",
+        "Google rejected the key: it was deleted, or this machine's clock is wrong",
     ),
     (
         "NoSuchBucket",
         Kind::Missing,
-        "make the bucket first, or look for a typing error",
+        "create the bucket first, or check its name for a typing error",
     ),
     (
         "ContainerNotFound",
         Kind::Missing,
-        "make the container first, or look for a typing error",
+        "create the container first, or check its name for a typing error",
     ),
     // Retention errors. Google: <https://github.com/treeverse/lakeFS/issues/1339>; Azure:
     // <https://github.com/Azure/azure-powershell/issues/9195>; S3-compatible stores:
@@ -113,7 +113,7 @@ pub(super) fn meaning(text: &str) -> Option<(Kind, String)> {
     }
     let (_, body) = text.split_once("status code: ")?;
     let body = body.split_once(": ").map_or("", |(_, body)| body);
-    let hint = "a web server answers there, not a store: look at the address, and at proxies";
+    let hint = "the response is from a web server, not an object store: check the endpoint and any proxies";
     let lasts = status(text).is_some_and(|status| !passes(status));
     (lasts && is_page(body)).then(|| (Kind::Other, hint.to_owned()))
 }

@@ -36,8 +36,8 @@ pub(super) fn read(address: &str) -> Result<Address, String> {
         "http" | "https" | "s3:http" | "s3:https" => {
             return Err(server(scheme.trim_start_matches("s3:"), rest));
         }
-        "file" => return Err(format!("write the directory alone: {}", path_of(rest))),
-        "claim" => return Err("only a DynamoBackup knows claim://; here, write the directory".to_owned()),
+        "file" => return Err(format!("write the directory as a plain path: {}", path_of(rest))),
+        "claim" => return Err("claim:// works only in a DynamoBackup; use a directory path here".to_owned()),
         name => {
             return Err(match of_tool(name) {
                 Some(ours) => format!("write {ours}://{rest}"),
@@ -49,13 +49,13 @@ pub(super) fn read(address: &str) -> Result<Address, String> {
     if bucket.is_empty() {
         let right = rest.trim_start_matches('/');
         let right = if right.is_empty() { "BUCKET/PATH" } else { right };
-        return Err(format!("it names no bucket: write {scheme}://{right}"));
+        return Err(format!("the bucket name is missing: write {scheme}://{right}"));
     }
     // Other characters are not valid in a request URL. Ceph uses `:` before the bucket name, and Azure has
     // `$web`.
     let fits = |character: char| character.is_ascii_alphanumeric() || "-_.:$".contains(character);
     if let Some(wrong) = bucket.chars().find(|character| !fits(*character)) {
-        return Err(format!("no bucket has {wrong:?} in its name"));
+        return Err(format!("a bucket name cannot contain {wrong:?}"));
     }
     let root = Path::parse(path.trim_end_matches('/')).map_err(|error| error.to_string())?;
     Ok(Address::Bucket(cloud, bucket.to_owned(), root))
@@ -72,15 +72,15 @@ fn directory(address: &str) -> Result<Address, String> {
         return Ok(Address::Directory);
     }
     if address.trim().is_empty() {
-        return Err("it names no place".to_owned());
+        return Err("the backup location is empty".to_owned());
     }
     if first == "~" {
         return Err(
-            "a shell knows ~ only outside of quotes: write $HOME for it, in double quotes".to_owned(),
+            "the shell does not expand ~ inside quotes: use $HOME instead, in double quotes".to_owned(),
         );
     }
     if first.starts_with('$') {
-        return Err("a shell knows variables only outside of single quotes".to_owned());
+        return Err("the shell does not expand variables inside single quotes".to_owned());
     }
     let Some(tool) = tool else {
         return Ok(Address::Directory);
@@ -90,7 +90,7 @@ fn directory(address: &str) -> Result<Address, String> {
         return Ok(Address::Directory);
     }
     if tool.eq_ignore_ascii_case("file") {
-        return Err(format!("write the directory alone: {rest}"));
+        return Err(format!("write the directory as a plain path: {rest}"));
     }
     if let Some(ours) = cloud {
         // restic's syntax is `azure:CONTAINER:/PATH`.
@@ -102,7 +102,7 @@ fn directory(address: &str) -> Result<Address, String> {
             }
             _ => format!("write {ours}://{rest}"),
         };
-        let there = format!("{right}; the directory of that name is ./{address}");
+        let there = format!("{right}; for the existing directory of that name, write ./{address}");
         return Err(if is_there { there } else { right });
     }
     let rest = rest.trim_start_matches('/');
@@ -140,7 +140,7 @@ fn server(scheme: &str, rest: &str) -> String {
     if host == "storage.googleapis.com" {
         return format!("write gs://{path}");
     }
-    format!("this names a server: write s3://{path}, and set AWS_ENDPOINT={scheme}://{host}")
+    format!("this is a server URL: write s3://{path}, and set AWS_ENDPOINT={scheme}://{host}")
 }
 
 /// Returns the path of `file://HOST/PATH`, given the part after `://`.
@@ -195,12 +195,15 @@ mod tests {
                 "write s3://backups/demo, and set AWS_ENDPOINT to the address of minio",
             ),
             ("minio:backups/demo", "write ./minio:backups/demo"),
-            ("file:/backups", "write the directory alone: /backups"),
-            ("file:///backups", "write the directory alone: /backups"),
-            ("file://localhost/backups", "write the directory alone: /backups"),
+            ("file:/backups", "write the directory as a plain path: /backups"),
+            ("file:///backups", "write the directory as a plain path: /backups"),
+            (
+                "file://localhost/backups",
+                "write the directory as a plain path: /backups",
+            ),
             ("~/backups", "$HOME"),
             ("$BACKUPS/demo", "single quotes"),
-            ("", "no place"),
+            ("", "location is empty"),
             ("s3://", "write s3://BUCKET/PATH"),
             ("s3://acme corp/demo", "' '"),
             ("b2://acme/demo", "must begin with s3://"),

@@ -26,7 +26,7 @@ const ABOUT: [(&str, &str); 3] = [
     ("SAS", "AZURE_STORAGE_SAS_TOKEN"),
     (
         "service account file",
-        "GOOGLE_APPLICATION_CREDENTIALS, or the like",
+        "GOOGLE_APPLICATION_CREDENTIALS or an equivalent variable",
     ),
 ];
 
@@ -94,7 +94,7 @@ pub(super) fn s3(bucket: &str, access: Access, checks: bool) -> Result<Arc<dyn O
         } else {
             "AWS_ACCESS_KEY_ID"
         };
-        return Err(format!("{missing} is not set, or empty"));
+        return Err(format!("{missing} is unset or empty"));
     }
     let given = id || (settings.has(Key::WebIdentityTokenFile) && settings.has(Key::RoleArn));
     if !given && !access.identity {
@@ -107,7 +107,9 @@ pub(super) fn s3(bucket: &str, access: Access, checks: bool) -> Result<Arc<dyn O
         // The token is sent verbatim in an HTTP header.
         let token = std::fs::read_to_string(file).map_err(|error| format!("cannot read {file}: {error}"))?;
         if token.contains(char::is_control) {
-            return Err(format!("{file} must have the token alone, without a line end"));
+            return Err(format!(
+                "{file} must contain only the token, without a line break"
+            ));
         }
     }
     let endpoint = settings.get(Key::S3Endpoint).or(settings.get(Key::Endpoint));
@@ -176,7 +178,8 @@ pub(super) fn azure(container: &str, access: Access) -> Result<Arc<dyn ObjectSto
     if !has(Key::AccountName) && !has(Key::UseEmulator) {
         // The account name cannot be derived from any credentials.
         return Err(
-            "AZURE_STORAGE_ACCOUNT_NAME is not set: it names the account that has the container".to_owned(),
+            "AZURE_STORAGE_ACCOUNT_NAME is not set: set it to the storage account of the container"
+                .to_owned(),
         );
     }
     let mut builder = settings.give(MicrosoftAzureBuilder::new(), MicrosoftAzureBuilder::with_config);

@@ -26,9 +26,8 @@ pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>
         if !full.join("backups").is_dir()
             && let Some(missing) = unmounted(&full, &read("/etc/fstab"), &read("/proc/self/mounts"))
         {
-            return Err(
-                failed(&format!("{missing} is not mounted")).with_hint("mount it, or name another place")
-            );
+            return Err(failed(&format!("{missing} is not mounted"))
+                .with_hint("mount it, or choose another backup location"));
         }
         std::fs::create_dir_all(&path).map_err(|error| failed(&error))?;
     }

@@ -70,7 +70,9 @@ pub(super) fn of_cloud<K: FromStr>(
         let Ok(key) = known.to_ascii_lowercase().parse() else {
             continue;
         };
-        let value = value.to_str().ok_or_else(|| format!("{name} is no text"))?;
+        let value = value
+            .to_str()
+            .ok_or_else(|| format!("{name} is not valid UTF-8"))?;
         let value = meant(name, value)?;
         if !value.is_empty() {
             let name = name.to_owned();
@@ -100,12 +102,12 @@ fn meant(name: &str, value: &str) -> Result<String, String> {
     }
     if value.contains(char::is_control) {
         return Err(format!(
-            "{name} has a line end or another control character within"
+            "{name} contains a line break or another control character"
         ));
     }
     // Secrets are never sent in a request, so they may contain any character.
     if !value.is_ascii() && !name.contains("SECRET") {
-        return Err(format!("{name} has a letter that is not ASCII"));
+        return Err(format!("{name} contains a non-ASCII character"));
     }
     if ends(&ADDRESSES) && !name.contains("_USE_") {
         return address(name, &value);
@@ -118,7 +120,7 @@ fn meant(name: &str, value: &str) -> Result<String, String> {
         }
         let fits = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
         if !value.chars().all(fits) {
-            return Err(format!("{name} must be one word, and is {value:?}"));
+            return Err(format!("{name} must be a single word, but is {value:?}"));
         }
     }
     Ok(value)
@@ -141,15 +143,15 @@ fn address(name: &str, value: &str) -> Result<String, String> {
     let wrong = |why: &str| format!("{name} must be an address such as https://s3.example.net: {why}");
     let url = Url::parse(&full).map_err(|error| wrong(&error.to_string()))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(wrong("it begins otherwise"));
+        return Err(wrong("the scheme is not http or https"));
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(wrong("there is a user or a password in it"));
+        return Err(wrong("it contains a user name or password"));
     }
     // `Url` accepts more characters in a host name than an HTTP request does.
     let fits = |character: char| character.is_ascii_alphanumeric() || "-_.:[]".contains(character);
     if !url.host_str().is_some_and(|host| host.chars().all(fits)) {
-        return Err(wrong("no server has such a name"));
+        return Err(wrong("the host name is invalid"));
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }

@@ -106,9 +106,10 @@ impl Wire {
             return Ok(Ok(HttpResponse::from_parts(parts, body.into())));
         }
         Ok(Err(Lasting {
-            why: "the answer is a web page".to_owned(),
+            why: "the response is a web page".to_owned(),
             hint: format!(
-                "{} names a web console, or a page to log in stands before the store: name the port of the store itself",
+                "{} points to a web console, or a login page is in front of the store: use the store's API \
+                 port",
                 self.variable
             ),
         }))
@@ -123,17 +124,15 @@ impl Wire {
             return Some(refused(error, variable));
         }
         let speaks_tls = || Lasting {
-            why: "the server wants TLS".to_owned(),
+            why: "the server requires TLS".to_owned(),
             hint: format!("write https:// in {variable}"),
         };
         let text = innermost(error);
         if text.contains("Name or service not known") || text.contains("nodename nor servname") {
             let host = address.split('/').nth(2).unwrap_or_default();
             return Some(Lasting {
-                why: format!("there is no server {host}"),
-                hint: format!(
-                    "look for a typing error in {variable}, and in the names of region and account"
-                ),
+                why: format!("cannot resolve host {host}"),
+                hint: format!("check {variable} and the region and account names for a typing error"),
             });
         }
         let cut = matches!(error.kind(), HttpErrorKind::Request | HttpErrorKind::Interrupted);
@@ -170,33 +169,34 @@ fn refused(error: &rustls::Error, variable: &str) -> Lasting {
         // The peer responded with a protocol other than TLS.
         rustls::Error::InvalidMessage(_) => {
             return Lasting {
-                why: "the server does not speak TLS".to_owned(),
-                hint: format!("if it is to be so, write http:// in {variable}"),
+                why: "the server does not support TLS".to_owned(),
+                hint: format!("if that is intended, write http:// in {variable}"),
             };
         }
         rustls::Error::InvalidCertificate(why) => match why {
             Certificate::UnknownIssuer => {
-                "SSL_CERT_FILE=FILE names the authority that has signed the server's certificate".to_owned()
+                "set SSL_CERT_FILE to the certificate of the CA that signed the server's certificate"
+                    .to_owned()
             }
             Certificate::Expired | Certificate::ExpiredContext { .. } => {
                 "the server needs a new certificate, or this machine's clock is wrong".to_owned()
             }
             Certificate::NotValidYet | Certificate::NotValidYetContext { .. } => {
-                "this machine's clock is wrong, or that of the one that made the certificate".to_owned()
+                "the clock of this machine or of the certificate's issuer is wrong".to_owned()
             }
             Certificate::NotValidForName | Certificate::NotValidForNameContext { .. } => {
-                format!("{variable} must have a name that is in the server's certificate")
+                format!("{variable} must use a host name that is in the server's certificate")
             }
             // `openssl req -x509` creates such certificates by default:
             // <https://docs.rs/rustls-webpki/0.103/webpki/enum.Error.html>
             _ if error.to_string().contains("CaUsedAsEndEntity") => {
-                "the server's certificate is that of an authority; make it again with: openssl req -x509 -addext \
-                 basicConstraints=critical,CA:FALSE ..., and name it in SSL_CERT_FILE"
+                "the server's certificate is a CA certificate; recreate it with: openssl req -x509 -addext \
+                 basicConstraints=critical,CA:FALSE ..., and point SSL_CERT_FILE to it"
                     .to_owned()
             }
             _ => "the server needs another certificate".to_owned(),
         },
-        _ => format!("{variable} may name the port of another service"),
+        _ => format!("{variable} may point to the port of another service"),
     };
     let why = error.to_string();
     Lasting { why, hint }

@@ -43,15 +43,15 @@ pub(crate) struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  dynamoctl --cluster shop/demo status       # a cluster on Kubernetes, by your kubeconfig
+  dynamoctl --cluster shop/demo status       # a cluster on Kubernetes, using your kubeconfig
   dynamoctl put cart:alice potato            # without a context: replaces no existing value
   dynamoctl get cart:alice                   # shows all values, and a context for the next put
-  dynamoctl put cart:alice both --context TOKEN     # replaces the values that the get showed
+  dynamoctl put cart:alice both --context TOKEN     # replaces the values that the get returned
   dynamoctl ring                             # members, tokens and partitions
   dynamoctl import words.ndjson --concurrency 16
 
-Exit codes: 0 done, 1 failed, 2 key not found, 3 several values (siblings) where one was asked for,
-4 the condition of a put does not hold, 64 wrong usage";
+Exit codes: 0 success, 1 failure, 2 key not found, 3 multiple values (siblings) where one was expected,
+4 condition of a conditional put not met, 64 usage error";
 
 #[derive(Debug, Args)]
 pub(crate) struct Global {
@@ -176,8 +176,8 @@ pub(crate) struct WriteQuorum {
 #[command(after_help = "\
 Examples:
   dynamoctl delete greeting --context TOKEN
-  dynamoctl delete greeting --force         # reads the key, then deletes what it read
-  dynamoctl delete --prefix cart:           # shows the keys, asks, then deletes them
+  dynamoctl delete greeting --force         # reads the key, then deletes the values it read
+  dynamoctl delete --prefix cart:           # shows the keys, asks for confirmation, then deletes them
   dynamoctl delete --all --bucket old --yes")]
 pub(crate) struct Delete {
     /// The key: text, or hexadecimal digits with --hex

@@ -147,7 +147,7 @@ async fn single_for(global: &Global, purpose: Purpose<'_>) -> Result<Client, Fai
         .deadline(global.timeout)
         .attempt_timeout(global.timeout.mul_f64(0.4))
         .build();
-    let client = client.map_err(|error| Failure::client("cannot make a client", &error))?;
+    let client = client.map_err(|error| Failure::client("cannot create a client", &error))?;
     Ok(client.with_bucket(&global.bucket))
 }
 
@@ -270,7 +270,7 @@ impl Admin {
         let channel = match tokio::time::timeout(timeout, connecting).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(error)) => return Err(failed(&error)),
-            Err(_) => return Err(failed(&std::io::Error::other("no connection in time"))),
+            Err(_) => return Err(failed(&std::io::Error::other("connection timed out"))),
         };
         let authorization = who.and_then(|who| who.authorization());
         // The token was validated when it was read.
@@ -311,10 +311,10 @@ impl Admin {
         let limit = self.timeout + Duration::from_millis(100);
         let stub = AdminClient::new(self.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
         let result = tokio::time::timeout(limit, send(stub, request)).await;
-        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
         let attempted = attempted.into();
         result.map(Response::into_inner).map_err(|status| {
-            Failure::admin(format!("{attempted} (asked {})", self.address), &status)
+            Failure::admin(format!("{attempted} (via {})", self.address), &status)
                 .if_silent(self.hint.as_deref())
         })
     }

@@ -111,7 +111,7 @@ impl Failure {
             _ if silent => Some(FORWARD_ADMIN),
             _ if of_identity(reason).is_some() => of_identity(reason),
             tonic::Code::FailedPrecondition => {
-                Some("`dynamoctl status` shows what the node is and what it waits for")
+                Some("`dynamoctl status` shows the node's state and what it is waiting for")
             }
             _ => None,
         };
@@ -200,7 +200,7 @@ impl fmt::Display for Failure {
 }
 
 const FORWARD_ADMIN: &str =
-    "name a node's admin port with --admin, or a cluster on Kubernetes with --cluster";
+    "specify a node's admin address with --admin, or a cluster on Kubernetes with --cluster";
 
 /// Returns the root cause of an error. Tonic hides the cause of a failed connection behind "transport error".
 pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
@@ -220,19 +220,22 @@ pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
 fn of_identity(reason: &str) -> Option<&'static str> {
     Some(match reason {
         "CERTIFICATE_REFUSED" => {
-            "`openssl x509 -noout -subject -issuer -dates -in tls.crt` in the folder of --credentials shows whose it is and how long it \
-             lasts; copy a new one from the cluster's Secret"
+            "run `openssl x509 -noout -subject -issuer -dates -in tls.crt` in the --credentials directory \
+             to check the certificate's subject, issuer and expiry; copy a new one from the cluster's \
+             Secret"
         }
         "NODE_CERTIFICATE_REFUSED" => {
-            "ca.crt in the folder of --credentials must be this cluster's, and the node's name one that its certificate has; behind a \
-             port-forward that is localhost"
+            "ca.crt in the --credentials directory must be this cluster's CA, and the node's host name \
+             must match its certificate; behind a port-forward, use localhost"
         }
-        "NO_TLS" => "begin the address with http:// if the cluster has no TLS, and look at the port",
-        "TLS_REQUIRED" => "name a folder with the cluster's ca.crt and your token: --credentials",
-        "NO_IDENTITY" => "put a token or a certificate into the folder of --credentials",
+        "NO_TLS" => "prefix the address with http:// if the cluster does not use TLS, and check the port",
+        "TLS_REQUIRED" => {
+            "pass --credentials with a directory that contains the cluster's ca.crt and your token"
+        }
+        "NO_IDENTITY" => "put a token or a client certificate into the --credentials directory",
         "INVALID_TOKEN" => {
-            "write a new token into the folder of --credentials: kubectl -n NAMESPACE create token ACCOUNT --audience \
-             dynamo.rs/NAMESPACE/NAME > FOLDER/token"
+            "write a new token into the --credentials directory: kubectl -n NAMESPACE create token ACCOUNT \
+             --audience dynamo.rs/NAMESPACE/NAME > DIR/token"
         }
         _ => return None,
     })
@@ -254,10 +257,12 @@ fn hint(error: &Error) -> Option<String> {
         }
         (_, reason) if of_identity(reason).is_some() => return of_identity(reason).map(str::to_owned),
         (_, "QUORUM_NOT_MET") => {
-            "too few of the key's replicas answer: `dynamoctl members` and `dynamoctl preference-list KEY` show which"
+            "too few of the key's replicas responded: `dynamoctl members` and `dynamoctl preference-list \
+             KEY` show which are unreachable"
         }
         (Error::Unavailable { .. } | Error::DeadlineExceeded { .. }, _) => {
-            "give more time with --timeout, name a node with --endpoint, or a cluster on Kubernetes with --cluster"
+            "increase --timeout, or specify a node with --endpoint or a cluster on Kubernetes with \
+             --cluster"
         }
         _ => return None,
     };

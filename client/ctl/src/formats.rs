@@ -192,10 +192,7 @@ impl<W: Write> Writer<W> {
             }
             Inner::Csv(writer) => {
                 let value = record.content.cell().ok_or_else(|| {
-                    io::Error::new(
-                        io::ErrorKind::InvalidInput,
-                        "CSV cannot express a value with parts",
-                    )
+                    io::Error::new(io::ErrorKind::InvalidInput, "CSV cannot express a set or a map")
                 })?;
                 let (key, key_b64) = cells(&record.key);
                 let (value, value_b64) = cells(&value);

@@ -63,7 +63,7 @@ impl Kubernetes {
         let has_tls = object.data.pointer("/status/security").is_some();
         // This ConfigMap exists once all nodes accept TLS.
         let client = format!("{name}-client");
-        let attempted = format!("cannot find out who signs the certificates of {full}");
+        let attempted = format!("cannot read the CA certificate of {full}");
         let (listed, told) = tokio::join!(
             server.ask(format!("cannot list the pods of {full}"), pods.list(&selected)),
             async {
@@ -78,8 +78,8 @@ impl Kubernetes {
         running.retain(|pod| phase(pod) == "Running");
         running.sort_by_key(|pod| !is_ready(pod));
         if running.is_empty() {
-            let failure = Failure::new(format!("cannot reach {full}"), "none of its pods runs");
-            return Err(failure.hint(format!("`kubectl -n {namespace} describe dync {name}` says why")));
+            let failure = Failure::new(format!("cannot reach {full}"), "none of its pods is running");
+            return Err(failure.hint(format!("`kubectl -n {namespace} describe dync {name}` shows why")));
         }
         let trusted = told?.and_then(|map| map.data?.remove("ca.crt"));
         let domain = format!("{name}-nodes.{namespace}.svc");
@@ -106,7 +106,8 @@ impl Kubernetes {
     pub(crate) fn see_pods(&self) -> String {
         let (namespace, name) = self.name.split_once('/').unwrap_or_default();
         format!(
-            "`kubectl -n {namespace} get pods -l app.kubernetes.io/instance={name}` shows how its pods are"
+            "`kubectl -n {namespace} get pods -l app.kubernetes.io/instance={name}` shows the state of its \
+             pods"
         )
     }
 
@@ -163,7 +164,7 @@ async fn object(server: &Server, namespace: &str, name: &str) -> Result<DynamicO
         [] => format!("there is no DynamoCluster at {}", server.address),
         there => format!("there is no such DynamoCluster; there are: {}", there.join(", ")),
     };
-    Err(Failure::new(attempted, cause).hint("another cluster of Kubernetes: --kube-context CONTEXT"))
+    Err(Failure::new(attempted, cause).hint("to use another Kubernetes cluster, pass --kube-context CONTEXT"))
 }
 
 fn phase(pod: &Pod) -> &str {

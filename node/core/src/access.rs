@@ -127,13 +127,13 @@ pub fn denial(caller: Option<&Caller>, wish: Action<'_>) -> String {
             let what = format!("set the policy of bucket {bucket:?}");
             (what, format!("admin: [{bucket}]"))
         }
-        Action::Ring => ("know the ring".to_owned(), "read: [BUCKET]".to_owned()),
+        Action::Ring => ("read the ring".to_owned(), "read: [BUCKET]".to_owned()),
         Action::Administer => ("administer the cluster".to_owned(), "admin: [\"*\"]".to_owned()),
     };
     let Some(caller) = caller else {
         return format!(
-            "to {what}, say who you are, by a token or a certificate; or let everybody do it, with the grant \
-             {{everyone: true, {grant}}}"
+            "to {what}, authenticate with a token or a certificate, or allow anonymous access with the \
+             grant {{everyone: true, {grant}}}"
         );
     };
     let whom = match caller {
@@ -239,8 +239,8 @@ mod tests {
         );
         assert_eq!(
             denial(None, wish),
-            "to write to bucket \"carts\", say who you are, by a token or a certificate; or let everybody do it, with \
-             the grant {everyone: true, write: [carts]}"
+            "to write to bucket \"carts\", authenticate with a token or a certificate, or allow anonymous \
+             access with the grant {everyone: true, write: [carts]}"
         );
         let billing = Caller::Certificate("billing".to_owned());
         assert!(

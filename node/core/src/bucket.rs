@@ -110,10 +110,11 @@ pub enum PolicyError {
     #[error("the bucket's time to live is {0} ms, it must be in 1..={max} ms", max = TTL_MS_MAX)]
     Ttl(u64),
     /// `n`, `r` or `w` is out of range.
-    #[error("the bucket's replicas cannot be so: {0}")]
+    #[error("invalid quorum in the bucket policy: {0}")]
     Quorum(#[from] QuorumError),
     /// The policy was changed concurrently.
-    #[error("the bucket {name} is at version {found}, so its next is {next}; read it and try again", next = found + 1)]
+    #[error("the bucket {name} is at version {found}, so the next version must be {next}; read the policy and \
+         try again", next = found + 1)]
     Outdated {
         name: String,
         /// The bucket's current version on this node.

@@ -63,7 +63,7 @@ impl Overload {
     /// Records the end of an admitted request. `took_ms` is its latency, or `None` if the client controls the
     /// request's duration.
     pub fn end(&mut self, took_ms: Option<u64>, now_ms: u64) {
-        debug_assert!(self.in_flight > 0, "what ends has begun");
+        debug_assert!(self.in_flight > 0, "a request ended without having been admitted");
         self.in_flight = self.in_flight.saturating_sub(1);
         if let Some(took_ms) = took_ms {
             self.slot.ended += 1;

@@ -627,7 +627,7 @@ fn read_partition(reader: &mut Reader) -> Result<PartitionRecovery, DecodeError>
     let whole = match reader.byte()? {
         0 => false,
         1 => true,
-        _ => return Err(DecodeError::Invalid("wholeness of a partition")),
+        _ => return Err(DecodeError::Invalid("partition's recovered flag")),
     };
     let mut pulled = BTreeSet::new();
     for _ in 0..reader.count(SOURCE_BYTES_MIN)? {

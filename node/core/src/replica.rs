@@ -112,7 +112,8 @@ impl SiblingCaps {
 pub enum UpdateRefused {
     /// The write would exceed the limit on the number of siblings.
     #[error(
-        "the key has {siblings} siblings, {siblings_max} at most can be added to; get it, and put one value with the context that the get returns"
+        "the key has {siblings} siblings and the limit is {siblings_max}; get the key, then put one merged \
+         value with the context that the get returns"
     )]
     TooManySiblings {
         /// The record's current number of siblings.
@@ -121,7 +122,8 @@ pub enum UpdateRefused {
     },
     /// The write would exceed the limit on the total size of the siblings.
     #[error(
-        "the key's siblings have {bytes} bytes, {bytes_max} at most with the new one; get it, and put one value with the context that the get returns"
+        "the key's siblings have {bytes} bytes, and the new value would exceed the limit of {bytes_max}; \
+         get the key, then put one merged value with the returned context"
     )]
     SiblingsTooLarge {
         /// The current total size of the record's values.

@@ -1,10 +1,10 @@
 // Two file systems on top of the real one:
 //
-//   RocksDB -> FaultFS: counts operations, lets chosen ones fail, remembers what is not synced
+//   RocksDB -> FaultFS: counts operations, injects failures, tracks unsynced data
 //           -> FaultInjectionTestFS (RocksDB's own): holds unsynced bytes in memory, and unsynced directory entries
 //           -> the default file system
 //
-// FaultInjectionTestFS alone loses every unsynced byte or none: its random drop cuts a copy that nobody writes out. A
+// FaultInjectionTestFS alone loses every unsynced byte or none: its random drop truncates a copy that is never written. A
 // torn tail is therefore written by FaultFS.
 
 #include <algorithm>
@@ -35,7 +35,7 @@ enum Fault : int {
 
 enum class Operation { kCreate, kWrite, kSync, kMetadata };
 
-// What of a file no sync covers.
+// A file's synced length and the unsynced bytes after it.
 struct Tail {
   uint64_t synced = 0;
   std::string unsynced;
@@ -78,7 +78,7 @@ class FaultFS : public FileSystemWrapper {
 
   IOStatus LosePower(bool tear, uint32_t seed, Loss* loss);
 
-  // Called before an operation; an error is what the operation has to return.
+  // Called before each operation. Returns the injected error, if any.
   IOStatus Step(Operation operation);
 
   void Created(const std::string& name) {
@@ -130,7 +130,7 @@ class FaultFS : public FileSystemWrapper {
                         uint64_t* free, IODebugContext* dbg) override;
 
  private:
-  // With the lock.
+  // Requires `mutex_` to be held.
   void Begin(Fault fault) {
     failing_ = fault;
     if (fault == kPowerOff) {
@@ -201,7 +201,7 @@ class FaultFile : public FSWritableFileOwnerWrapper {
   IOStatus Fsync(const IOOptions& options, IODebugContext* dbg) override {
     return Sync(options, dbg);
   }
-  // Only asks the kernel to begin: promises nothing.
+  // A range sync only starts writeback and guarantees no durability.
   IOStatus RangeSync(uint64_t, uint64_t, const IOOptions&,
                      IODebugContext*) override {
     return IOStatus::OK();
@@ -278,7 +278,7 @@ IOStatus FaultFS::NewWritableFile(const std::string& name,
   return status;
 }
 
-// RocksDB writes to a file once, as it is set up here; a second life of a file would need its length.
+// With our options RocksDB never reopens or recycles a file. Supporting that would require the file's length.
 IOStatus FaultFS::ReopenWritableFile(const std::string& name,
                                      const FileOptions&,
                                      std::unique_ptr<FSWritableFile>*,
@@ -358,7 +358,7 @@ IOStatus FaultFS::GetFreeSpace(const std::string& path,
   return FileSystemWrapper::GetFreeSpace(path, options, free, dbg);
 }
 
-// Writes what survived of a file's unsynced bytes behind those that were synced.
+// Appends the surviving part of a file's unsynced bytes to its synced bytes.
 IOStatus Restore(FileSystem* disk, const std::string& name, const Slice& kept) {
   std::unique_ptr<FSWritableFile> file;
   IOStatus status = disk->ReopenWritableFile(name, FileOptions(), &file, nullptr);
@@ -380,7 +380,7 @@ IOStatus FaultFS::LosePower(bool tear, uint32_t seed, Loss* loss) {
   countdown_ = -1;
   Begin(kNone);
   IOStatus status = inner_->DropUnsyncedFileData();
-  // A directory entry may have reached the disk without having been asked to.
+  // A directory entry may have reached the disk without a sync.
   bool entries_survive = tear && random.OneIn(2);
   if (status.ok() && !entries_survive) {
     status = inner_->DeleteFilesCreatedAfterLastDirSync(IOOptions(), nullptr);
@@ -411,8 +411,8 @@ IOStatus FaultFS::LosePower(bool tear, uint32_t seed, Loss* loss) {
     if (tear) {
       keep = random.Uniform(static_cast<int>(unsynced.size()) + 1);
       kept = unsynced.substr(0, keep);
-      // The length reached the disk, the bytes did not: they read as zeros. Only for logs: a manifest with such an end is
-      // found damaged by RocksDB, and the usual file systems lengthen a file after its bytes are there.
+      // The file size was persisted but the data was not, so it reads as zeros. Logs only: RocksDB reports such
+      // a manifest as corrupt, and common file systems extend a file only after writing its data.
       if (IsLog(name) && random.OneIn(4)) {
         kept.resize(unsynced.size());
       }
@@ -427,7 +427,7 @@ IOStatus FaultFS::LosePower(bool tear, uint32_t seed, Loss* loss) {
   return status;
 }
 
-// After a failed flush RocksDB waits a second before anything else, its own closing too.
+// Caps sleeps at 1 ms. After a failed flush RocksDB sleeps for a second, which also delays closing it.
 class ImpatientClock : public SystemClockWrapper {
  public:
   ImpatientClock() : SystemClockWrapper(SystemClock::Default()) {}
@@ -453,7 +453,7 @@ extern "C" {
 
 Handle* dynamo_fault_fs_new() {
   auto inner = std::make_shared<FaultInjectionTestFS>(FileSystem::Default());
-  // Without it, nothing is ever held back.
+  // Without this, unsynced data is written through instead of held in memory.
   inner->SetInjectUnsyncedDataLoss(true);
   return new Handle{std::make_shared<FaultFS>(inner)};
 }
@@ -480,7 +480,7 @@ uint64_t dynamo_fault_fs_operations(Handle* handle) {
   return handle->fs->Operations();
 }
 
-// 0: done; else the message has been written to `message`, which has room for `length` bytes, with a zero.
+// Returns 0 on success. Otherwise writes a NUL-terminated error to `message`, a buffer of `length` bytes.
 int dynamo_fault_fs_lose_power(Handle* handle, bool tear, uint32_t seed,
                                Loss* loss, char* message, size_t length) {
   IOStatus status = handle->fs->LosePower(tear, seed, loss);

@@ -162,7 +162,9 @@ impl History {
         let by_values = covered(found.iter().filter_map(|value| made.get(value).copied()), &made);
         for value in found.intersection(&by_values) {
             findings.ancestors += 1;
-            findings.example(format!("{key}: value {value} stands beside one that replaced it"));
+            findings.example(format!(
+                "{key}: value {value} is still a sibling of a value that replaced it"
+            ));
         }
         // A delete leaves no visible value, so any delete that may have been applied explains the absence of
         // the values that it covers.

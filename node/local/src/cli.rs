@@ -105,7 +105,7 @@ pub(crate) enum NoPlace {
         "cannot choose a directory for the data: HOME is not set; pass one with --data (make run: DATA=...)"
     )]
     NoHome,
-    #[error("cannot make a temporary directory: {0}")]
+    #[error("cannot create a temporary directory: {0}")]
     Temporary(std::io::Error),
     #[error(transparent)]
     Layout(#[from] dynamo_local::LayoutError),

@@ -51,14 +51,14 @@ enum Command {
 }
 
 const HELP: &str = "\
-\x20 status           every node: its process, its state, its data
-  tour             put, concurrent puts, siblings; a zone lost and brought back
-  kill TARGET      SIGKILL, as a crash would be; TARGET is node-1, zone-a or all
-  start TARGET     starts what does not run, and waits until it serves
-  stop TARGET      SIGTERM: a clean stop
-  pause TARGET     SIGSTOP: it is there but answers nothing
-  resume TARGET    lets it go on
-  quit             stops all nodes and ends (as Ctrl-C does); the data stay";
+\x20 status           show each node's process, state and data size
+  tour             guided tour: puts, concurrent puts, siblings, a zone outage and recovery
+  kill TARGET      simulate a crash (SIGKILL); TARGET is node-1, zone-a or all
+  start TARGET     start nodes that are down, and wait until they serve requests
+  stop TARGET      shut down cleanly (SIGTERM)
+  pause TARGET     freeze (SIGSTOP): connections stay open but get no response
+  resume TARGET    continue after a pause (SIGCONT)
+  quit             stop all nodes and exit (like Ctrl-C); the data is kept";
 
 impl Console {
     /// Starts reading standard input in the background.
@@ -207,7 +207,12 @@ fn parse(line: &str) -> Result<Command, String> {
         }
         _ => None,
     };
-    known.ok_or_else(|| format!("'{}' is not a command here; these are:\n{HELP}", words.join(" ")))
+    known.ok_or_else(|| {
+        format!(
+            "'{}' is not a command here. Available commands:\n{HELP}",
+            words.join(" ")
+        )
+    })
 }
 
 async fn status(ring: &LocalRing) -> String {

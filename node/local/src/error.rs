@@ -36,8 +36,8 @@ pub enum Error {
     },
     /// The stored ring's layout differs from the requested layout.
     #[error(
-        "{dir} holds a ring of {stored}, which does not change, but you asked for {differences}; \
-         leave that out, or pass another directory (DATA=...), or delete this one with `rm -r {dir}`",
+        "{dir} holds a ring of {stored}, which cannot be changed, but you asked for {differences}; omit \
+         those settings, pass another directory (DATA=...), or delete this one with `rm -r {dir}`",
         dir = dir.display()
     )]
     OtherLayout {
@@ -50,7 +50,7 @@ pub enum Error {
     },
     /// Another process is already running this ring.
     #[error(
-        "a ring runs on {dir} already; use it (at its prompt, `help` shows what it can do), stop it, or pass another \
+        "a ring is already running in {dir}; use it (type `help` at its prompt), stop it, or pass another \
          directory (DATA=...)",
         dir = dir.display()
     )]
@@ -59,7 +59,7 @@ pub enum Error {
         dir: PathBuf,
     },
     /// The TLS certificates could not be created.
-    #[error("cannot make certificates for the ring: {0}")]
+    #[error("cannot create certificates for the ring: {0}")]
     Security(String),
     /// A required binary was not found.
     #[error("cannot find the program {name} in {places}; build it with `cargo build --release --workspace`")]
@@ -80,7 +80,7 @@ pub enum Error {
         source: io::Error,
     },
     /// A node exited unexpectedly.
-    #[error("{member} ended by itself with {status}; its log {} ends:\n{tail}", log.display())]
+    #[error("{member} exited unexpectedly with {status}; last lines of its log {}:\n{tail}", log.display())]
     Ended {
         /// The node's member id.
         member: String,
@@ -92,7 +92,7 @@ pub enum Error {
         tail: String,
     },
     /// A node did not become ready in time.
-    #[error("{member} is not ready after {waited_s} s: {reason}; its log {} ends:\n{tail}", log.display())]
+    #[error("{member} is not ready after {waited_s} s: {reason}; last lines of its log {}:\n{tail}", log.display())]
     NotReady {
         /// The node's member id.
         member: String,
@@ -116,7 +116,7 @@ pub enum Error {
         log: PathBuf,
     },
     /// The target is neither a node nor a zone.
-    #[error("there is no node or zone '{name}'; there are {known}, and 'all'")]
+    #[error("there is no node or zone '{name}'; valid targets are {known}, and 'all'")]
     Unknown {
         /// The requested target.
         name: String,

@@ -57,7 +57,7 @@ pub struct Planned {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     /// A value is out of range.
-    #[error("cannot lay out a ring with {value} {what}: it takes {allowed}")]
+    #[error("cannot create a ring with {value} {what}: expected {allowed}")]
     OutOfRange {
         /// The name of the quantity.
         what: &'static str,
@@ -78,7 +78,8 @@ pub enum LayoutError {
     },
     /// There are more replicas than nodes.
     #[error(
-        "cannot keep {factor} replicas (N) on {nodes} nodes: each is on a node of its own; use N={nodes} or NODES={factor}"
+        "cannot place {factor} replicas (N) on {nodes} nodes: each replica needs its own node; use \
+         N={nodes} or NODES={factor}"
     )]
     FactorAboveNodes {
         /// The requested replication factor.
@@ -87,7 +88,7 @@ pub enum LayoutError {
         nodes: u32,
     },
     /// A quorum is outside 1..=N.
-    #[error("a {what} quorum of {value} cannot be: with {factor} replicas (N) it is 1 to {factor}")]
+    #[error("a {what} quorum of {value} is invalid: with {factor} replicas (N) it must be 1 to {factor}")]
     Quorum {
         /// `read` or `write`.
         what: &'static str,
@@ -292,17 +293,17 @@ mod tests {
     #[test]
     fn bad_combinations_name_what_would_work() {
         let cases = [
-            (wanted(Some(0), None, None, None), "0 nodes: it takes 1 to 64"),
+            (wanted(Some(0), None, None, None), "0 nodes: expected 1 to 64"),
             (wanted(Some(65), None, None, None), "65 nodes"),
             (wanted(None, Some(7), None, None), "use ZONES=6 or NODES=7"),
             (wanted(Some(2), None, Some(3), None), "use N=2 or NODES=3"),
             (
                 wanted(None, None, Some(8), None),
-                "8 replicas (N): it takes 1 to 7",
+                "8 replicas (N): expected 1 to 7",
             ),
             (
                 wanted(None, None, None, Some(100)),
-                "100 partitions (Q): it takes a power of two",
+                "100 partitions (Q): expected a power of two",
             ),
             (wanted(Some(9), None, None, Some(8)), "at least 9"),
         ];
@@ -314,7 +315,7 @@ mod tests {
         assert!(layout.check_quorum("read", 3).is_ok());
         for quorum in [0, 4] {
             let error = layout.check_quorum("read", quorum).unwrap_err().to_string();
-            assert!(error.contains("it is 1 to 3"), "{error}");
+            assert!(error.contains("it must be 1 to 3"), "{error}");
         }
     }
 

@@ -154,8 +154,8 @@ async fn stop(mut ring: LocalRing, place: &Place, signals: &mut Signals) -> bool
         show::complain(error);
     }
     let rest = match place {
-        Place::Kept(_) => format!("data and logs stay in {}", ring.dir().display()),
-        Place::Temporary(_) => "its data are removed".to_owned(),
+        Place::Kept(_) => format!("data and logs are kept in {}", ring.dir().display()),
+        Place::Temporary(_) => "the temporary data is removed".to_owned(),
     };
     show::progress(&format!(
         "stopped in {:.1} s; {rest}",
@@ -184,8 +184,8 @@ impl Signals {
     async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "interrupted",
-            _ = self.terminate.recv() => "asked to terminate",
-            _ = self.hang_up.recv() => "the terminal is gone",
+            _ = self.terminate.recv() => "received SIGTERM",
+            _ = self.hang_up.recv() => "received SIGHUP",
         }
     }
 }

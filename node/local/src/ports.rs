@@ -44,7 +44,8 @@ pub(crate) struct Block {
 pub enum PortError {
     /// Another process is listening on one of the ports.
     #[error(
-        "port {port} of {member} is taken; see who has it with `ss -ltnp sport = :{port}`, then end that, or pass {remedy}"
+        "port {port} of {member} is taken; find the process with `ss -ltnp sport = :{port}` and stop it, \
+         or pass {remedy}"
     )]
     Taken {
         /// The port.
@@ -55,7 +56,7 @@ pub enum PortError {
         remedy: &'static str,
     },
     /// Another ring has reserved the block.
-    #[error("ports from {base} belong to another local ring that runs now; stop it, or pass {remedy}")]
+    #[error("ports from {base} are reserved by another running local ring; stop it, or pass {remedy}")]
     Reserved {
         /// The block's first port.
         base: u16,
@@ -64,7 +65,8 @@ pub enum PortError {
     },
     /// The block does not fit into the usable port range.
     #[error(
-        "ports from {base} do not fit: {nodes} nodes take {count} ports, and the last may be {PORT_LAST}"
+        "ports from {base} are out of range: {nodes} nodes need {count} ports, and the highest allowed is \
+         {PORT_LAST}"
     )]
     OutOfRange {
         /// The block's first port.

@@ -48,7 +48,7 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn start(member: &str, start: &Start<'_>) -> Result<Self, Error> {
         let dir = start.dir;
-        std::fs::create_dir_all(dir).map_err(Error::file("make the directory", dir))?;
+        std::fs::create_dir_all(dir).map_err(Error::file("create the directory", dir))?;
         let log = open_log(&log_path(dir))?;
         let copy = log.try_clone().map_err(Error::file("open", log_path(dir)))?;
         let Addresses {
@@ -174,7 +174,7 @@ fn read_tail(path: &Path) -> std::io::Result<String> {
 
 fn open_log(path: &Path) -> Result<File, Error> {
     if std::fs::metadata(path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
-        std::fs::rename(path, path.with_extension("log.1")).map_err(Error::file("set aside", path))?;
+        std::fs::rename(path, path.with_extension("log.1")).map_err(Error::file("rotate", path))?;
     }
     OpenOptions::new()
         .create(true)

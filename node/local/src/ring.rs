@@ -75,7 +75,11 @@ impl LocalRing {
             quorum.map_or(Ok(()), |quorum| layout.check_quorum(what, quorum))?;
         }
         let ports = match settings.port_base.or(description.port_base) {
-            Some(base) => Block::reserve(base, layout.nodes, "other ports (PORT=9000, say)")?,
+            Some(base) => Block::reserve(
+                base,
+                layout.nodes,
+                "a different base port (for example PORT=9000)",
+            )?,
             None => Block::find(layout.nodes)?,
         };
         description.port_base = Some(ports.base());

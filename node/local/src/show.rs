@@ -26,7 +26,7 @@ pub(crate) fn banner(ring: &LocalRing, took: Duration) -> String {
     let what = if ring.created() {
         "a new ring"
     } else {
-        "the ring of last time"
+        "the existing ring"
     };
     let dir = ring.dir().display();
     let first = ring.nodes().first().map(dynamo_local::Node::addresses);
@@ -137,24 +137,24 @@ fn quorum_note(ring: &LocalRing) -> Option<String> {
 }
 
 pub(crate) fn prompt_hint() -> String {
-    "A tour of what makes it a Dynamo: type `tour`. All commands: `help`. Ctrl-C stops the nodes; the data stay.\n".to_owned()
+    "Type `tour` for a guided tour or `help` for all commands. Ctrl-C stops the nodes; the data is kept.\n"
+        .to_owned()
 }
 
 /// Returns instructions for a manual tour, printed when there is no interactive prompt.
 pub(crate) fn tour_by_hand() -> String {
-    "A tour by hand (in a terminal there is a prompt here, whose `tour` does it; `make tour` does it unattended):
+    "A manual tour (in a terminal, type `tour` at the prompt instead; `make tour` runs it unattended):
   dynamoctl put basket milk
-  dynamoctl get basket                                          # the value, and a context: TOKEN
-  dynamoctl put basket milk,bread --context TOKEN               # two who have seen the same ...
+  dynamoctl get basket                                          # prints the value and a context: TOKEN
+  dynamoctl put basket milk,bread --context TOKEN               # two writes with the same context ...
   dynamoctl put basket milk,eggs --context TOKEN
-  dynamoctl get basket                                          # ... make siblings: both are kept
+  dynamoctl get basket                                          # ... create siblings: both are kept
   dynamoctl put basket milk,bread,eggs --context NEWER_TOKEN    # resolved: the context covers both
-  kill -9 PID...                                                # those of a zone, from the table above
-  dynamoctl get basket                                          # reads and writes go on
+  kill -9 PID...                                                # one zone's PIDs, from the table above
+  dynamoctl get basket                                          # reads and writes continue
 Commands on standard input work as at the prompt: kill zone-a, start zone-a, status, quit, ...
-Ctrl-C or SIGTERM stops the nodes; the data stay.
-"
-    .to_owned()
+Ctrl-C or SIGTERM stops the nodes; the data is kept.\n"
+        .to_owned()
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ impl Drop for Directory {
 impl Directory {
     /// Creates the directory if necessary, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(path).map_err(Error::file("make the directory", path))?;
+        fs::create_dir_all(path).map_err(Error::file("create the directory", path))?;
         // Use an absolute path, both for the nodes and in messages.
         let path = path.canonicalize().map_err(Error::file("resolve", path))?;
         let lock = path.join("ring.lock");
@@ -130,7 +130,7 @@ impl Directory {
             serde_json::from_str(&text).map_err(|error| self.damaged(format!("ring.json: {error}")))?;
         if description.format != FORMAT {
             let reason = format!(
-                "ring.json has format {}, this release knows {FORMAT}",
+                "ring.json has format {}, but this release supports format {FORMAT}",
                 description.format
             );
             return Err(self.damaged(reason));
@@ -147,10 +147,10 @@ impl Directory {
             let name = entry.map_err(Error::file("list", &self.path))?.file_name();
             if name != "ring.lock" && name != "ring.json.partial" {
                 return Err(Error::File {
-                    what: "make a ring in",
+                    what: "create a ring in",
                     path: self.path.clone(),
                     source: std::io::Error::other(format!(
-                        "it is not empty (it has {}) and no ring; pass a new directory",
+                        "it is not empty (it contains {}) and holds no ring; pass a new directory",
                         name.display()
                     )),
                 });

@@ -101,7 +101,8 @@ impl<'a> Tour<'a> {
             let quorum = self.ring.quorum();
             let factor = self.ring.layout().factor;
             say(format!(
-                "\nWith N={factor} and quorums of {quorum} every replica is needed, so this ring cannot do without a node."
+                "\nWith N={factor} and quorums of {quorum} every replica is needed, so this ring cannot \
+                 tolerate a node failure."
             ));
         }
         Ok(())
@@ -109,7 +110,8 @@ impl<'a> Tour<'a> {
 
     async fn one_value(&mut self) -> Result<(), TourEnd> {
         title(
-            "1. A value. Its coordinator sends it to the N nodes that the ring names for the key, and waits for W of them.",
+            "1. Write a value. The coordinator sends it to the key's N replicas and waits for W \
+             acknowledgements.",
         );
         let key = self.key.clone();
         self.ctl(&["put", &key, "milk"]).await?;
@@ -120,8 +122,9 @@ impl<'a> Tour<'a> {
     async fn two_writers(&mut self) -> Result<(), TourEnd> {
         self.next().await?;
         title(
-            "2. Two writers who have both read `milk`, and know nothing of each other. Each passes the context of what it has\n   \
-             read. Neither may overwrite the other, so the store keeps both: siblings (paper: §4.4).",
+            "2. Concurrent writes. Two clients have both read `milk`, and each writes with the context \
+             from that read.\n   Neither write may overwrite the other, so the store keeps both as \
+             siblings (paper: §4.4).",
         );
         let context = self.context().await?;
         let key = self.key.clone();
@@ -143,8 +146,9 @@ impl<'a> Tour<'a> {
     async fn resolution(&mut self) -> Result<(), TourEnd> {
         self.next().await?;
         title(
-            "3. What both mean together, only the application knows: here, the union. The context of that get covers both\n   \
-             siblings, so a put with it supersedes them.",
+            "3. Resolve the conflict. Only the application knows how to combine siblings; here it takes \
+             the union.\n   The context from the last get covers both siblings, so a put with that context \
+             supersedes them.",
         );
         let context = self.context().await?;
         let key = self.key.clone();
@@ -157,7 +161,8 @@ impl<'a> Tour<'a> {
     async fn placement(&mut self) -> Result<(), TourEnd> {
         self.next().await?;
         title(
-            "4. Where it is: the key's preference list, with one primary in each zone as far as there are zones (§4.3).",
+            "4. Placement. The key's preference list names its replicas, in different zones where possible \
+             (§4.3).",
         );
         let key = self.key.clone();
         self.ctl(&["preference-list", &key]).await.map(drop)
@@ -167,13 +172,13 @@ impl<'a> Tour<'a> {
         self.next().await?;
         let (Victim::Zone(name) | Victim::Node(name)) = victim;
         let what = match victim {
-            Victim::Zone(name) => format!("The whole of {name} crashes (kill -9)"),
+            Victim::Zone(name) => format!("All of {name} crashes (kill -9)"),
             Victim::Node(name) => {
-                format!("{name} crashes (kill -9; too many replicas are in one zone to lose a whole one)")
+                format!("{name} crashes (kill -9; a whole zone holds too many replicas to lose)")
             }
         };
         title(&format!(
-            "5. {what}. Quorums are still met, so reads and writes go on."
+            "5. {what}. Quorums are still met, so reads and writes continue."
         ));
         say(format!("ring> kill {name}"));
         self.ring.kill(name).await?;
@@ -192,7 +197,7 @@ impl<'a> Tour<'a> {
         self.next().await?;
         let (Victim::Zone(name) | Victim::Node(name)) = victim;
         title(&format!(
-            "6. {name} comes back, with its data and its place in the ring, which never changed (§4.8.1)."
+            "6. {name} restarts with its data. The outage did not change ring membership (§4.8.1)."
         ));
         say(format!("ring> start {name}"));
         self.ring.start_again(name).await?;
@@ -251,7 +256,7 @@ impl<'a> Tour<'a> {
         expect(
             output.status.success(),
             &format!("`{line}` succeeds"),
-            &format!("it ended with {}", output.status),
+            &format!("it exited with {}", output.status),
         )?;
         Ok(out.into_owned())
     }

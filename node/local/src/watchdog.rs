@@ -69,7 +69,7 @@ impl Watchdog {
 
     pub(crate) fn add(&mut self, pid: u32) -> Result<(), Error> {
         self.tell("add", pid)
-            .map_err(Error::process("talk to", "the watchdog"))
+            .map_err(Error::process("write to", "the watchdog"))
     }
 
     /// Unregisters a reaped process, whose pid may now be reused.

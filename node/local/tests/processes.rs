@@ -248,7 +248,7 @@ async fn mistakes_are_told() {
     other.wanted = Wanted::default();
     other.read_quorum = Some(2);
     let error = LocalRing::start(other.clone()).await.unwrap_err().to_string();
-    assert!(error.contains("a read quorum of 2 cannot be"), "{error}");
+    assert!(error.contains("a read quorum of 2 is invalid"), "{error}");
 
     // If a node exits at startup, the error includes the end of its log.
     other.read_quorum = None;
@@ -402,12 +402,9 @@ async fn a_ring_runs_before_dynamoctl_is_there() {
 async fn the_tour_goes_as_it_says() {
     let _alone = alone().await;
     for (args, said) in [
-        (
-            &["--nodes", "6", "--zones", "3"][..],
-            "The whole of zone-c crashes",
-        ),
+        (&["--nodes", "6", "--zones", "3"][..], "All of zone-c crashes"),
         (&["--nodes", "4", "--zones", "2"], "node-4 crashes"),
-        (&["--nodes", "1"], "cannot do without a node"),
+        (&["--nodes", "1"], "cannot tolerate a node failure"),
     ] {
         let output = dynamo_local(&[&["--temporary", "--tour"], args].concat())
             .output()

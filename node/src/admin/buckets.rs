@@ -34,7 +34,7 @@ pub(crate) async fn set(
     let factor = in_use.placement().ring().factor();
     if policy.n.is_some_and(|n| n > factor) {
         return Err(Failure::invalid(format!(
-            "replicas may be {factor} at most, the ring's factor"
+            "replicas may be {factor} at most, the ring's replication factor"
         )));
     }
     let (set, unreached) = policies::set(node, policy, false).await?;
@@ -105,7 +105,7 @@ pub(crate) async fn ensure(
         } else {
             match policies::set(node, wanted.clone(), true).await {
                 Ok((set, unreached)) => {
-                    tracing::info!(bucket = name, version = set.version, ?unreached, "bucket made");
+                    tracing::info!(bucket = name, version = set.version, ?unreached, "bucket created");
                 }
                 // A concurrent policy won; it is compared below.
                 Err(failure)
@@ -182,7 +182,7 @@ fn accept(current: &BucketPolicy, wanted: &BucketPolicy) -> Option<v1::EnsureBuc
 
 fn wanted(asked: v1::EnsureBucketRequest) -> Result<BucketPolicy, Failure> {
     if v1::ensure_bucket_request::Conflict::try_from(asked.conflict).is_err() {
-        let message = format!("this node does not know the conflict rule {}", asked.conflict);
+        let message = format!("this node does not support the conflict rule {}", asked.conflict);
         return Err(Failure::invalid(message));
     }
     policy_from_proto(&Bucket {

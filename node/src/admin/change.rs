@@ -94,21 +94,24 @@ pub(crate) async fn commit(
     }
     if request.expected_epoch != newest.epoch {
         return Err(stale(format!(
-            "the plan begins from epoch {}, but the newest ring has epoch {}; plan again, look at it, and commit that",
+            "the plan is based on epoch {}, but the newest ring has epoch {}; plan again, then review and \
+             commit the new plan",
             request.expected_epoch, newest.epoch
         )));
     }
     let ring = planned.plan.ring;
     if request.expected_hash != 0 && request.expected_hash != ring.hash() {
         return Err(stale(format!(
-            "the target comes to ring {:016x} by now, not to {:016x}; plan again, look at it, and commit that",
+            "the target now results in ring {:016x}, not {:016x}; plan again, then review and commit the \
+             new plan",
             ring.hash(),
             request.expected_hash
         )));
     }
     if node.trust.waits() || node.trust.is_suspect_anywhere() {
         return Err(stale(
-            "this node's store is not whole, so it may have forgotten other rings; ask another member"
+            "this node's store is not confirmed or fully recovered, so it may be missing other rings; try \
+             another member"
                 .to_owned(),
         ));
     }
@@ -119,8 +122,8 @@ pub(crate) async fn commit(
     {
         apply_and_announce(node).await;
         return Err(stale(
-            "members read from the newest ring already, so that no other may be proposed; it does not wait for the dead any more: \
-             ask again when it serves"
+            "cannot propose a ring: members already read from the newest ring. That change no longer waits \
+             for the dead members; retry when it has finished"
                 .to_owned(),
         ));
     }
@@ -131,7 +134,7 @@ pub(crate) async fn commit(
         partitions = ring.partitions(),
         moves = planned.plan.moves,
         dead = ?planned.dead,
-        "a ring is proposed"
+        "proposing a new ring"
     );
     let (epoch, hash) = ring.version();
     node.membership
@@ -198,7 +201,7 @@ fn known(node: &Node) -> Result<Transition, Failure> {
     let no_ring = || {
         Failure::new(
             Reason::NoRing,
-            "this node knows no ring yet; ask a member of the cluster",
+            "this node has no ring yet; try a member of the cluster",
         )
     };
     node.membership.transition().ok_or_else(no_ring)
@@ -230,7 +233,7 @@ async fn work_out(
     })
     .await;
     let plan = worked_out
-        .map_err(|error| Failure::new(Reason::Storage, format!("working out the ring: {error}")))?
+        .map_err(|error| Failure::new(Reason::Storage, format!("failed to plan the ring: {error}")))?
         .map_err(|error| Failure::invalid(error.to_string()).at_limit(Limit::AdminArgument))?;
     Ok(PlannedChange {
         plan,
@@ -250,7 +253,7 @@ fn dead(transition: &Transition, target: &RingTarget) -> Result<BTreeSet<MemberI
         }
         if !transition.lists(&member) {
             return Err(Failure::invalid(format!(
-                "{id} is said to be dead, but it is no member now"
+                "cannot declare {id} dead: it is not a current member"
             )));
         }
         dead.insert(member);
@@ -300,11 +303,12 @@ fn member(node: &Node, id: &MemberId, asked: &TargetMember, now: Option<&Member>
         None if now.is_none() => Err(Failure::new(
             Reason::StalePlan,
             format!(
-                "{id} has not joined, as far as this node has heard: let it join first, or ask again in a moment"
+                "{id} has not joined, or this node has not learned of it yet; join it first, or retry \
+                 shortly"
             ),
         )),
         Some(said) if now.is_none() && said != zone => Err(Failure::invalid(format!(
-            "{id} says that it is in zone {:?}, not in {:?}",
+            "{id} reports zone {:?}, not {:?}",
             said.as_str(),
             zone.as_str()
         ))),
@@ -329,7 +333,7 @@ fn bytes_per_partition(node: &Node, in_use: &RingsInUse) -> u64 {
 fn warnings(node: &Node, planned: &PlannedChange) -> Vec<String> {
     let mut warnings = Vec::new();
     for dead in &planned.dead {
-        warnings.push(format!("{dead} is declared dead: what only it held is lost"));
+        warnings.push(format!("{dead} is declared dead: data stored only on it is lost"));
     }
     let (before, after) = planned.plan.zone_violations;
     if after > before {

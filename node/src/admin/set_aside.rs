@@ -22,9 +22,9 @@ pub(crate) async fn delete(node: &Node, name: String) -> Result<DeleteSetAsideRe
         let names: Vec<&str> = stores.iter().map(|store| store.name.as_str()).collect();
         if !name.is_empty() && !names.contains(&name.as_str()) {
             let there = if names.is_empty() {
-                "this node has set no store aside".to_owned()
+                "this node has no quarantined stores".to_owned()
             } else {
-                format!("there are {}", names.join(", "))
+                format!("the quarantined stores are {}", names.join(", "))
             };
             return Err(Failure::invalid(format!(
                 "there is no store {name:?} to delete: {there}"
@@ -37,7 +37,7 @@ pub(crate) async fn delete(node: &Node, name: String) -> Result<DeleteSetAsideRe
             tracing::warn!(
                 store = store.name,
                 bytes = store.bytes,
-                "an administrator has deleted data that were set aside"
+                "an administrator deleted a quarantined store"
             );
         }
         Ok(DeleteSetAsideResponse { deleted })
@@ -58,7 +58,7 @@ pub(crate) async fn of(node: &Node) -> Vec<SetAsideStore> {
     let listed = spawn_blocking(move || list(&data_dir)).await;
     let listed = listed.map_err(io::Error::from).flatten();
     listed.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot read what was set aside");
+        tracing::warn!(%error, "failed to list the quarantined stores");
         Vec::new()
     })
 }
@@ -76,6 +76,6 @@ fn list(data_dir: &Path) -> io::Result<Vec<SetAsideStore>> {
 fn cannot(what: &str, error: &io::Error) -> Failure {
     Failure::new(
         Reason::Storage,
-        format!("cannot {what} what was set aside: {error}"),
+        format!("cannot {what} quarantined data: {error}"),
     )
 }

@@ -36,7 +36,7 @@ pub(crate) async fn finish(node: &Arc<Node>, dry_run: bool) -> Result<FinishUpgr
         }
         if !dry_run {
             membership.finish_upgrade(&node.records.writer).await?;
-            tracing::info!("the upgrade is finished: the cluster cannot go back to an older release");
+            tracing::info!("upgrade finished; the cluster can no longer be downgraded to an older release");
             unreached = policies::announce(node)
                 .await
                 .iter()
@@ -66,6 +66,6 @@ async fn hindrance(node: &Node, member: &MemberId) -> Option<String> {
             None
         }
         Ok(theirs) => Some(format!("{member} runs an older release ({})", theirs.release)),
-        Err(error) => Some(format!("{member} does not answer ({})", error.status.message())),
+        Err(error) => Some(format!("{member} did not respond ({})", error.status.message())),
     }
 }

@@ -50,7 +50,7 @@ pub(crate) fn merkle_root(
     let partition = partition_of(in_use, partition)?;
     if !in_use.holds(partition) {
         return Err(Failure::invalid(format!(
-            "{} is no primary of partition {}",
+            "{} is not a primary of partition {}",
             in_use.me(),
             partition.0
         )));
@@ -84,7 +84,7 @@ pub(crate) async fn repair(
     let partition = partition_of(in_use, partition)?;
     if !in_use.holds(partition) {
         return Err(Failure::invalid(format!(
-            "{} is no primary of partition {}; ask one of its primaries",
+            "{} is not a primary of partition {}; run the repair on one of its primaries",
             in_use.me(),
             partition.0
         )));
@@ -106,17 +106,18 @@ pub(crate) async fn repair(
                 if report.peer_suspect && !report.complete && mode == Mode::PullOnly {
                     response
                         .failed
-                        .push(format!("{member}: its data are not whole either"));
+                        .push(format!("{member}: it has not fully recovered its data either"));
                 } else if report.finished {
                     response.exchanged.push(member.to_string());
                 } else {
-                    response
-                        .failed
-                        .push(format!("{member}: it did not answer, its tree is being made, or another exchange of the partition is under way there"));
+                    response.failed.push(format!(
+                        "{member}: it did not respond, is rebuilding its Merkle tree, or is already \
+                             running an exchange of the partition"
+                    ));
                 }
             }
             None => response.failed.push(format!(
-                "{member}: this node's own tree is being made, or its address is unknown"
+                "{member}: its address is unknown, or this node is rebuilding its own Merkle tree"
             )),
         }
     }
@@ -173,7 +174,8 @@ async fn tell_accepted(node: &Node, member: &MemberId, partitions: &[u32]) -> Re
     let answer = node.peers.gossip(&to, request).await;
     let answer = answer.map_err(|error| error.status.message().to_owned())?;
     let accepted = answer.loss_accepted.ok_or(
-        "it runs an older release, which takes this word only from an administrator: type the command there, too",
+        "it runs an older release, which accepts data loss only directly from an administrator; run the \
+         command on that member too",
     )?;
     Ok(accepted.partitions)
 }
@@ -196,7 +198,7 @@ pub(crate) fn pause_task(node: &Node, name: &str, paused: bool) -> Result<(), Fa
     let names: Vec<&str> = Task::ALL.iter().map(|task| task.name()).collect();
     let task = Task::named(name).ok_or_else(|| {
         Failure::invalid(format!(
-            "there is no task {name:?}; there are {}",
+            "there is no task {name:?}; the tasks are {}",
             names.join(", ")
         ))
     })?;

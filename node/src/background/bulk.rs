@@ -65,10 +65,10 @@ pub(super) async fn copy_partition(node: &Arc<Node>, task: Task, partition: Part
     match from.copy_runs().await {
         Ok(0) => {}
         Ok(bytes) => {
-            tracing::debug!(partition = partition.0, peer = %member, bytes, "a partition was taken in");
+            tracing::debug!(partition = partition.0, peer = %member, bytes, "bulk-copied a partition");
         }
         Err(error) => {
-            tracing::debug!(partition = partition.0, peer = %member, error = format!("{error:#}"), "a partition is not taken in as a whole");
+            tracing::debug!(partition = partition.0, peer = %member, error = format!("{error:#}"), "bulk copy of a partition failed; falling back to anti-entropy");
         }
     }
 }
@@ -113,7 +113,10 @@ impl BulkSource {
             let (piece, next) = self.write_run(page).await?;
             if let Some(piece) = piece {
                 bytes += piece.run.bytes();
-                ensure!(self.take_in(piece).await?, "much was written here meanwhile");
+                ensure!(
+                    self.take_in(piece).await?,
+                    "too many concurrent writes to the partition"
+                );
             }
             match next {
                 Some(next) => page = next,
@@ -145,7 +148,7 @@ impl BulkSource {
             after,
         };
         let page = self.node.peers.page(&self.to, request).await;
-        let page = page.map_err(|error| anyhow::anyhow!("asking for a page: {}", error.status.message()))?;
+        let page = page.map_err(|error| anyhow::anyhow!("fetching a page: {}", error.status.message()))?;
         background.wait_turn(self.task, 0, bytes_of(&page.states)).await;
         Ok(page)
     }
@@ -162,7 +165,7 @@ impl BulkSource {
         let least = self.node.config.storage.free_bytes_min;
         ensure!(
             has_room(&*store, least, 2 * RUN_BYTES),
-            "the disk has no room for it"
+            "not enough free disk space"
         );
         let mut write = move || {
             let mut hashes = Vec::new();
@@ -211,7 +214,10 @@ impl BulkSource {
             let (key, decoded) = parsed(position.clone(), state.clone())?;
             let in_use = self.node.rings.in_use();
             let here = in_use.is_some_and(|in_use| in_use.partition_of(&key) == self.partition);
-            ensure!(here && position > *last, "a record is not where it belongs");
+            ensure!(
+                here && position > *last,
+                "a record is out of order or outside the partition"
+            );
             last.clone_from(&position);
             if !dynamo_core::reap::can_become_garbage(&decoded, self.node.config.background.actors_max) {
                 records.push((position, state));
@@ -260,7 +266,7 @@ fn bytes_of(states: &[StoredState]) -> u64 {
 }
 
 fn parsed(position: Bytes, state: Bytes) -> anyhow::Result<(DataKey, KeyState)> {
-    let key = DataKey::parse(position).context("a record's place cannot be read")?;
-    let state = KeyState::decode(state).context("a record cannot be read")?;
+    let key = DataKey::parse(position).context("failed to parse a storage key")?;
+    let state = KeyState::decode(state).context("failed to decode a record")?;
     Ok((key, state))
 }

@@ -45,7 +45,7 @@ async fn compare(node: &Arc<Node>, member: MemberId, keys: HashSet<DataKey>) {
             }
             // Hinted handoff and anti-entropy will repair the peer.
             Err(error) => {
-                tracing::debug!(peer = %member, error = error.status.message(), "cannot compare what gets left out");
+                tracing::debug!(peer = %member, error = error.status.message(), "failed to compare replicas that gets skipped");
                 return;
             }
         }
@@ -95,6 +95,6 @@ async fn repair(node: &Arc<Node>, key: DataKey) {
     };
     let deadline = Deadline::after(node.peers.call_timeout());
     if let Err(failure) = get::coordinate(node, &in_use, query, deadline).await {
-        tracing::debug!(?failure, "cannot repair what a get left out");
+        tracing::debug!(?failure, "failed to repair a replica that a get skipped");
     }
 }

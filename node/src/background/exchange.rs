@@ -182,7 +182,7 @@ impl ExchangeContext {
         {
             Ok(page) => ExchangeEvent::LocalKeys(page),
             Err(error) => {
-                tracing::warn!(partition = self.partition.0, %error, "an exchange cannot list keys");
+                tracing::warn!(partition = self.partition.0, %error, "anti-entropy failed to list local keys");
                 ExchangeEvent::Failed
             }
         }
@@ -257,7 +257,7 @@ impl ExchangeContext {
             DataKey::parse(position.as_bytes().clone()),
             KeyState::decode(state),
         ) else {
-            tracing::warn!(peer = %self.to.member, "a peer sent a record that cannot be read");
+            tracing::warn!(peer = %self.to.member, "a peer sent a record that cannot be decoded");
             return PullResult::Failed;
         };
         let merged = self.node.records.merge(key, state.clone(), true).await;
@@ -331,12 +331,12 @@ impl ExchangeContext {
             peer = %self.to.member,
             partition = self.partition.0,
             error = error.status.message(),
-            "an exchange failed {attempted}"
+            "anti-entropy failed while {attempted}"
         );
         ExchangeEvent::Failed
     }
 }
 
 fn cannot_read(key: &DataKey, error: &StoreError) {
-    tracing::warn!(key_hash = %key.hash(), %error, "an exchange cannot read a record");
+    tracing::warn!(key_hash = %key.hash(), %error, "anti-entropy failed to read a record");
 }

@@ -29,7 +29,7 @@ pub(crate) async fn deliver(node: &Arc<Node>) -> bool {
         if !node.records.hints.is_empty() && is_unlisted(node) {
             // Tombstone garbage collection does not consult a node outside the ring. If the node rejoined,
             // its hints would resurrect deleted keys.
-            tracing::warn!("no ring lists this node; giving up its hints");
+            tracing::warn!("no ring lists this node; discarding its hints");
             give_up(node, None).await;
         }
         return true;
@@ -90,7 +90,7 @@ async fn deliver_to(node: &Arc<Node>, in_use: &Arc<RingsInUse>, owner: &MemberId
             }
         };
         for key in &page.damaged {
-            tracing::error!(%owner, key_hash = %key.hash(), "a hint is damaged and given up; anti-entropy brings what it held");
+            tracing::error!(%owner, key_hash = %key.hash(), "discarding a damaged hint; anti-entropy will repair the owner");
             if let Err(error) = node.records.hints.remove_corrupt(owner, key).await {
                 tracing::warn!(%owner, %error, "cannot remove a damaged hint");
             }
@@ -170,7 +170,7 @@ pub(super) async fn bring(
         match node.peers.write(&to, key, bytes.clone(), replication).await {
             Ok(ack) if ack.durable => {}
             Ok(_) => {
-                tracing::warn!(peer = %target, task = task.name(), "a peer took a record without making it durable");
+                tracing::warn!(peer = %target, task = task.name(), "a peer acknowledged a record without syncing it");
                 return false;
             }
             Err(_) => return false,

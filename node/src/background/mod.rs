@@ -113,7 +113,7 @@ async fn rebuild_loop(node: Arc<Node>) {
             }
             Ok(None) => idle(&node).await,
             Err(error) => {
-                tracing::warn!(%error, "cannot make a Merkle tree");
+                tracing::warn!(%error, "failed to build a Merkle tree");
                 rot::met(&node, &error).await;
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -142,7 +142,7 @@ async fn index_loop(node: Arc<Node>) {
             }
             Ok(None) => return,
             Err(error) => {
-                tracing::warn!(%error, "cannot go on with the index of listings");
+                tracing::warn!(%error, "failed to build the listing index");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -63,13 +63,15 @@ async fn drop_marks(node: &Arc<Node>, partition: Option<PartitionId>, all: bool)
     let mut none_left = true;
     loop {
         let next = range.clone();
-        let page = look(&node.records.store, "looking for marks", move |store| {
-            records::marks(store, &next, ROUND_KEYS_MAX)
-        });
+        let page = look(
+            &node.records.store,
+            "scanning garbage collection marks",
+            move |store| records::marks(store, &next, ROUND_KEYS_MAX),
+        );
         let marks = match page.await {
             Ok(marks) => marks,
             Err(error) => {
-                tracing::warn!(%error, "cannot look for marks of reaping");
+                tracing::warn!(%error, "failed to scan garbage collection marks");
                 return false;
             }
         };
@@ -164,7 +166,11 @@ async fn round(
     loop {
         for effect in std::mem::take(&mut effects) {
             if let ReapEffect::Done(report) = effect {
-                tracing::debug!(partition = partition.0, ?report, "a round of reaping has ended");
+                tracing::debug!(
+                    partition = partition.0,
+                    ?report,
+                    "garbage collection round finished"
+                );
                 node.metrics.garbage.on_round(&report);
                 return report;
             }

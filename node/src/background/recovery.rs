@@ -93,7 +93,7 @@ pub(crate) async fn accept_loss(node: &Arc<Node>, partitions: &[u32], at_once: b
     if !accepted.is_empty() {
         tracing::error!(
             partitions = accepted.len(),
-            "an administrator accepts that acknowledged writes may be lost"
+            "an administrator accepted that acknowledged writes may be lost"
         );
         node.trust.is_old(false);
         keep(node).await;
@@ -127,9 +127,9 @@ pub(crate) async fn keep(node: &Arc<Node>) {
     match node.records.writer.meta(batch, true).await {
         Ok(_) if whole => {
             node.trust.recovered();
-            tracing::info!("the store is whole again");
+            tracing::info!("the store is fully recovered");
         }
         Ok(_) => {}
-        Err(error) => tracing::warn!(%error, "cannot keep how far the recovery has come"),
+        Err(error) => tracing::warn!(%error, "failed to persist the recovery progress"),
     }
 }

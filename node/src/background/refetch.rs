@@ -23,7 +23,7 @@ pub(crate) async fn serve(node: Arc<Node>) {
             node.upkeep.wait_turn(Task::Exchange, 1, 0).await;
             match run(&node, &key).await {
                 Ok(()) => {
-                    tracing::warn!(key_hash = %key.hash(), "a damaged record was replaced by what the other primaries hold");
+                    tracing::warn!(key_hash = %key.hash(), "replaced a damaged record with the other primaries' copy");
                     node.records.damaged.replaced(&key);
                 }
                 Err(why) => {
@@ -43,7 +43,7 @@ pub(crate) async fn serve(node: Arc<Node>) {
 async fn run(node: &Arc<Node>, key: &DataKey) -> Result<(), String> {
     let in_use = node.rings.in_use().ok_or("there is no ring")?;
     if !in_use.is_primary(key) {
-        return Err("this node is no primary of the key".to_owned());
+        return Err("this node is not a primary of the key".to_owned());
     }
     let dead = in_use.layouts().dead();
     let others = in_use
@@ -57,7 +57,7 @@ async fn run(node: &Arc<Node>, key: &DataKey) -> Result<(), String> {
         let read = node.peers.read(&to, key, false, None).await;
         let read = read.map_err(|failure| format!("{member}: {}", failure.kind.as_str()))?;
         if read.suspect {
-            return Err(format!("{member} does not trust its own store"));
+            return Err(format!("the store of {member} is suspect"));
         }
         Ok(read.state)
     }))

@@ -44,14 +44,14 @@ pub(crate) async fn start(
     tracing::warn!(
         store = name,
         dry_run,
-        "an administrator has a store that was set aside merged again"
+        "salvaging a quarantined store on an administrator's request"
     );
     let (reports_in, reports) = mpsc::channel(REPORTS);
     let node = Arc::clone(node);
     tokio::spawn(async move {
         tokio::select! {
             () = run(&node, &in_use, salvage, dry_run, &reports_in) => {}
-            () = reports_in.closed() => tracing::warn!(store = name, "merging it was given up: nobody waits for it"),
+            () = reports_in.closed() => tracing::warn!(store = name, "salvage cancelled: the caller disconnected"),
         }
         drop(salvages);
     });
@@ -66,8 +66,8 @@ async fn open(node: &Node, in_use: &RingsInUse, name: String) -> Result<Salvage,
         let names = set_aside::names(&data_dir).map_err(|error| cannot(error.to_string()))?;
         if !names.contains(&name) {
             let there = match names.join(", ") {
-                none if none.is_empty() => "no store was set aside on this node".to_owned(),
-                names => format!("there are {names}"),
+                none if none.is_empty() => "this node has no quarantined stores".to_owned(),
+                names => format!("the quarantined stores are {names}"),
             };
             return Err(Failure::invalid(format!(
                 "there is no store {name:?} to salvage: {there}"
@@ -77,7 +77,7 @@ async fn open(node: &Node, in_use: &RingsInUse, name: String) -> Result<Salvage,
         match salvage.cluster() {
             Some(other) if other != cluster => Err(Failure::new(
                 Reason::ForeignCluster,
-                format!("{name} holds data of cluster {other}, this node is one of {cluster}"),
+                format!("{name} holds data of cluster {other}, but this node belongs to cluster {cluster}"),
             )),
             _ => Ok(salvage),
         }

@@ -62,7 +62,7 @@ pub(super) async fn steps(node: Arc<Node>) {
             }
             if !in_use.leaves() && node.process.clients_closing().is_cancelled() {
                 node.process
-                    .end("another ring lists this member after all: the next start lets clients in");
+                    .end("a newer ring lists this member again; restarting to accept clients");
                 return;
             }
             let Some(mark) = node.membership.give_mark(&node.records.writer, local).await else {
@@ -71,7 +71,7 @@ pub(super) async fn steps(node: Arc<Node>) {
             tracing::info!(
                 epoch = mark.ring.epoch,
                 step = step_name(mark.step),
-                "a step of a change of the ring is taken"
+                "completed a ring transition step"
             );
             if mark.step == Step::Reading && in_use.leaves() {
                 // This node exits once all members have confirmed this step, and the others cannot proceed
@@ -174,14 +174,11 @@ pub(super) async fn strays(node: Arc<Node>) {
                     looked = Some(Instant::now());
                     if !found.is_empty() {
                         let partitions = found.len();
-                        tracing::info!(
-                            partitions,
-                            "records that this node does not hold are handed to their owners"
-                        );
+                        tracing::info!(partitions, "handing off stray records to their owners");
                         node.stray(&in_use, found);
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot look for strays"),
+                Err(error) => tracing::warn!(%error, "failed to scan for stray records"),
             }
         }
         if !hand_over_next(&node, &in_use).await && !erase_next(&node, &in_use).await {
@@ -193,7 +190,7 @@ pub(super) async fn strays(node: Arc<Node>) {
 /// Returns the partitions in which this node has records although no ring assigns them to it.
 async fn find(node: &Arc<Node>, in_use: &Arc<RingsInUse>) -> Result<BTreeSet<PartitionId>, StoreError> {
     let in_use = Arc::clone(in_use);
-    look(&node.records.store, "looking for strays", move |store| {
+    look(&node.records.store, "scanning for stray records", move |store| {
         let ring = in_use.placement().ring();
         let mut found = BTreeSet::new();
         for partition in (0..ring.partitions()).map(PartitionId) {
@@ -234,7 +231,7 @@ async fn erase_next(node: &Arc<Node>, in_use: &RingsInUse) -> bool {
             tracing::info!(
                 partition = partition.0,
                 records,
-                "a partition that this node holds no more is erased"
+                "erased a partition that this node no longer holds"
             );
             node.erased(partition);
             true

@@ -332,10 +332,7 @@ fn a_marker_that_proves_nothing_begins_another_life() {
         batch
     };
     let other_start = |store: &MemoryStore| write(store, meta_batch(meta::STARTS, &varint(2)));
-    renewed(
-        &other_start,
-        "the marker of the last stop belongs to another start",
-    );
+    renewed(&other_start, "the clean-stop marker belongs to another start");
     let other_life = |store: &MemoryStore| {
         write(
             store,
@@ -345,11 +342,11 @@ fn a_marker_that_proves_nothing_begins_another_life() {
     renewed_generation(&other_life);
     renewed(
         &|store| write(store, marker(1, b"\x01")),
-        "the marker of the last stop is not one",
+        "the clean-stop marker is malformed",
     );
     renewed(
         &|store| write(store, marker(2, b"?")),
-        "the marker of the last stop cannot be read",
+        "the clean-stop marker is unreadable",
     );
     let flip = |store: &MemoryStore| {
         let mut value = stored(store, meta::CLEAN_STOP).unwrap().to_vec();
@@ -358,7 +355,7 @@ fn a_marker_that_proves_nothing_begins_another_life() {
         batch.put(Space::Meta, meta::CLEAN_STOP, value);
         write(store, batch);
     };
-    renewed(&flip, "the marker of the last stop cannot be read");
+    renewed(&flip, "the clean-stop marker is unreadable");
 }
 
 fn renewed_generation(alter: &dyn Fn(&MemoryStore)) {

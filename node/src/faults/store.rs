@@ -34,7 +34,7 @@ impl FaultyStore {
 
     fn synced(&self) -> Result<(), StoreError> {
         self.faults.synced(&self.path).map_err(|error| StoreError::Io {
-            attempted: "noting what is synced".to_owned(),
+            attempted: "recording the synced log length".to_owned(),
             reason: error.to_string(),
         })
     }
@@ -55,7 +55,7 @@ impl FaultyStore {
         }
         Err(StoreError::Io {
             attempted: attempted.to_owned(),
-            reason: "a fault on demand".to_owned(),
+            reason: "injected fault".to_owned(),
         })
     }
 }

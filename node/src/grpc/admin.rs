@@ -118,7 +118,8 @@ impl Admin for AdminService {
             );
         }
         let ring = Ring::bootstrap(cluster, members, partitions, factor).map_err(|error| {
-            Failure::invalid(format!("these members make no ring: {error}")).at_limit(Limit::AdminArgument)
+            Failure::invalid(format!("cannot build a ring from these members: {error}"))
+                .at_limit(Limit::AdminArgument)
         })?;
         let others = request
             .members
@@ -377,7 +378,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetBucketResponse>, Status> {
         let requester = Requester::of(&request);
         let asked = request.into_inner().bucket;
-        let asked = asked.ok_or_else(|| Failure::invalid("the request must hold a bucket"))?;
+        let asked = asked.ok_or_else(|| Failure::invalid("the request must contain a bucket"))?;
         self.may_set(&requester, &asked.name)?;
         let in_use = self.ring_in_use()?;
         Ok(Response::new(buckets::set(&self.node, &in_use, asked).await?))

@@ -78,7 +78,7 @@ where
             return Poll::Pending;
         };
         ready!(late.poll(context));
-        let message = "the deadline came before the answer; a write may have been applied";
+        let message = "the deadline expired before the request finished; a write may have been applied";
         let failure = Failure::new(Reason::DeadlineExceeded, message);
         Poll::Ready(Ok(tonic::Status::from(failure).into_http()))
     }

@@ -268,7 +268,7 @@ impl http_body::Body for MeteredBody {
                 let (reason, advice) = if self.one_value {
                     (Reason::PutTooLarge, "; its value is too large")
                 } else {
-                    (Reason::RequestTooLarge, "; send it in parts")
+                    (Reason::RequestTooLarge, "; split it into smaller requests")
                 };
                 let message = format!("the request has {bytes} bytes but may have at most {most}{advice}");
                 return Poll::Ready(Some(Err(Failure::new(reason, message).not_applied().into())));
@@ -370,7 +370,8 @@ impl http_body::Body for SizeCheckedBody {
         {
             let most = self.heads.message_bytes_max;
             let why = format!(
-                "a message of {bytes} bytes on a stream that takes {most}; send it by a call of its own"
+                "a message of {bytes} bytes exceeds the stream's limit of {most}; send it as a separate \
+                 call"
             );
             return Poll::Ready(Some(Err(Status::out_of_range(why))));
         }

@@ -91,7 +91,8 @@ impl Peer for PeerService {
         let version = max.min(request.protocol_version_max);
         if version < min.max(request.protocol_version_min) {
             let message = format!(
-                "release {} speaks protocol versions {}..={}, this release ({}) {min}..={max}",
+                "release {} supports protocol versions {}..={}, but this release ({}) supports \
+                 {min}..={max}",
                 request.release,
                 request.protocol_version_min,
                 request.protocol_version_max,
@@ -142,7 +143,8 @@ impl Peer for PeerService {
         if let Some(delta) = request.delta
             && !tasks::merge(&self.node, delta).await
         {
-            let message = format!("another node runs as {me}, and these news are for that one");
+            let message =
+                format!("another node is running as {me}, and this gossip is intended for that node");
             return Err(Failure::new(Reason::Namesake, message).into());
         }
         if let (Some(digest), Some(cluster)) = (request.digest, self.node.membership.cluster_id()) {

@@ -16,7 +16,8 @@ pub(crate) fn fit(limits: &mut LimitsConfig) {
         tracing::warn!(
             wanted = limits.connections_max,
             connections_max = share,
-            "few files may be open, so each port takes fewer connections; raise the hard limit (ulimit -Hn)"
+            "lowered the per-port connection limit because the open file limit is low; raise the hard \
+             limit (ulimit -Hn)"
         );
         limits.connections_max = share;
     }

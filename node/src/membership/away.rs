@@ -55,12 +55,12 @@ impl AwayStore {
         } = self;
         if self.copy {
             format!(
-                "copy: this store is a copy of the data of {member}, which runs elsewhere (its home is {home}), in cluster {cluster}. \
-                 `dynamoctl new-cluster` makes the copies a cluster of their own; `dynamoctl moved` gives this node the member's \
-                 place, once nobody answers there any more"
+                "copy: this store is a copy of the data of {member}, which runs elsewhere (last address: \
+                 {home}) in cluster {cluster}. Run `dynamoctl new-cluster` to form a separate cluster from \
+                 the copies, or stop the original and run `dynamoctl moved` to replace it with this node"
             )
         } else {
-            format!("moving: the store of {member} was at home at {home}; asking who is there")
+            format!("moving: checking whether {member} is still running at its previous address {home}")
         }
     }
 }
@@ -149,7 +149,7 @@ impl Membership {
             let held = state.held.as_ref().map(|held| &held.view);
             held.or(state.view.as_ref()).cloned()
         };
-        let no_ring = || Failure::new(Reason::NoRing, "this node belongs to no cluster yet");
+        let no_ring = || Failure::new(Reason::NoRing, "this node does not belong to a cluster yet");
         let copied = copied.ok_or_else(no_ring)?;
         let cluster = cluster.unwrap_or_else(|| copied.cluster_id().of_copies());
         let view = copied.of_new_cluster(cluster);

@@ -16,7 +16,7 @@ use crate::{failure::Failure, limit::Limit};
 pub(crate) fn operation(request: &UpdateRequest) -> Result<TypedOperation, Failure> {
     use update_request::Operation as OperationKind;
     let Some(asked) = request.operation.clone() else {
-        return Err(Failure::invalid("an update must hold an operation"));
+        return Err(Failure::invalid("an update must contain an operation"));
     };
     Ok(match asked {
         OperationKind::Increment(by) => TypedOperation::Leaf(LeafOperation::Increment(by)),
@@ -39,10 +39,10 @@ pub(crate) fn wanted(request: &UpdateRequest) -> (&'static str, &'static str) {
     use update_request::Operation as OperationKind;
     match request.operation {
         Some(OperationKind::Increment(_)) => ("count", "counter"),
-        Some(OperationKind::Set(_)) => ("keep sets", "set"),
-        Some(OperationKind::Flag(_)) => ("keep flags", "flag"),
-        Some(OperationKind::Register(_)) => ("keep registers", "register"),
-        Some(OperationKind::Map(_)) | None => ("keep maps", "map"),
+        Some(OperationKind::Set(_)) => ("store sets", "set"),
+        Some(OperationKind::Flag(_)) => ("store flags", "flag"),
+        Some(OperationKind::Register(_)) => ("store registers", "register"),
+        Some(OperationKind::Map(_)) | None => ("store maps", "map"),
     }
 }
 
@@ -80,7 +80,8 @@ fn set_operation(set: SetUpdate) -> Result<LeafOperation, Failure> {
         (false, true) => Ok(LeafOperation::Add(set.add)),
         (true, false) => Ok(LeafOperation::Remove(set.remove)),
         _ => Err(Failure::invalid(
-            "an update of a set must hold members to add, or members to remove; send two updates for both",
+            "an update of a set must contain members to add, or members to remove; send two updates for \
+             both",
         )),
     }
 }
@@ -111,7 +112,7 @@ fn field_operations(update: FieldUpdate) -> Result<Vec<FieldOperation>, Failure>
             return Ok(LEAF_TYPES.map(remove).to_vec());
         }
         Some(OperationKind::Remove(false)) | None => {
-            return Err(Failure::invalid("an update of a field must hold an operation"));
+            return Err(Failure::invalid("an update of a field must contain an operation"));
         }
     };
     let update = |operation| FieldOperation::Update {

@@ -54,8 +54,8 @@ pub(crate) fn fit(
 pub(crate) fn too_large(bytes: usize) -> Failure {
     let needed = bytes + REST_BYTES;
     let message = format!(
-        "the value has no room in the reply: raise the client's limit for messages to at least {needed} bytes, and name it in \
-         reply_bytes_max"
+        "the value does not fit in the reply: raise the client's message size limit to at least {needed} \
+         bytes, and set reply_bytes_max to match"
     );
     Failure::new(Reason::ValueTooLarge, message)
 }
@@ -89,7 +89,7 @@ impl ReplyFiller {
     /// Returns a reply with `requests` results. Requests without a result get a REPLY_FULL error.
     pub(crate) fn finish(mut self, requests: usize) -> v1::BatchGetResponse {
         while self.results.len() < requests {
-            let message = "the reply has no room for this key: ask for it again";
+            let message = "this key does not fit in the reply: request it again";
             let failure = Failure::new(Reason::ReplyFull, message);
             self.results.push(answer(Err(failure)));
         }

@@ -237,7 +237,8 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     let key = convert::record_key(&put.bucket, &put.key)?;
     if let Some(data_type) = policy.conflict.data_type() {
         let message = format!(
-            "bucket {:?} holds values of type {data_type}, which Update changes; put plain values into another bucket",
+            "bucket {:?} holds values of type {data_type}, which are written with Update; put plain values \
+             into another bucket",
             key.bucket()
         );
         return Err(Failure::new(Reason::WrongKind, message));
@@ -271,7 +272,8 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
     if delete.context.is_empty() {
         return Err(Failure::new(
             Reason::ContextRequired,
-            "a delete needs the context of a get, so that it deletes what was seen; or set force",
+            "a delete needs the context of a get, so that it deletes only the versions that were read; or \
+             set force",
         ));
     }
     let overrides = overrides(delete.w, delete.pw, delete.dw, delete.zones);
@@ -302,13 +304,13 @@ fn wrong_kind(policy: &BucketPolicy, bucket: &str, update: &v1::UpdateRequest) -
     let (to_do, conflict) = data_types::wanted(update);
     let holds = match policy.conflict.data_type() {
         Some(data_type) => format!("values of type {data_type}"),
-        None => "plain values, which Put changes".to_owned(),
+        None => "plain values, which are written with Put".to_owned(),
     };
     // Suggest a new bucket if this bucket may be used for plain values, which another policy would reject.
     let advice = if policy.version == 0 && bucket != convert::DEFAULT_BUCKET {
         format!("to {to_do} in bucket {bucket:?}: dynamoctl bucket set {bucket} --conflict {conflict}")
     } else {
-        format!("to {to_do}, use a bucket of its own: dynamoctl bucket set NAME --conflict {conflict}")
+        format!("to {to_do}, use a separate bucket: dynamoctl bucket set NAME --conflict {conflict}")
     };
     Failure::new(
         Reason::WrongKind,
@@ -334,7 +336,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
     if operation.removes() && update.context.is_empty() {
         return Err(Failure::new(
             Reason::ContextRequired,
-            "a removal needs the context of a get, so that it removes what was seen",
+            "a removal needs the context of a get, so that it removes only the elements that were read",
         ));
     }
     let (expires_at_ms, keeps_expiry) = update_expiry(policy, update)?;
@@ -411,7 +413,9 @@ impl WriteReply {
             Some(Response::Delete(delete)) => (delete.context, delete.outcome, delete.info, None),
             Some(Response::Update(update)) => (update.context, update.outcome, update.info, update.typed),
             Some(Response::PutIf(_) | Response::UpdateIf(_)) | None => {
-                return Err(Status::internal("the coordinator has answered something else"));
+                return Err(Status::internal(
+                    "the coordinator returned an unexpected response type",
+                ));
             }
         };
         let info = info.map(|info| v1::ResponseInfo {

@@ -104,7 +104,7 @@ impl Handshaker {
             // The client disconnected, possibly without sending anything. This is not a TLS error.
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => (None, "broken"),
             Ok(Err(error)) => {
-                tracing::debug!(port = self.port.name(), %error, "a TLS connection did not begin");
+                tracing::debug!(port = self.port.name(), %error, "TLS handshake failed");
                 (None, outcome(&error))
             }
             Err(_) => (None, "late"),

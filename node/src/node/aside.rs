@@ -28,8 +28,10 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
         tokio::time::sleep(clock::until_next(INTERVAL)).await;
         let why = node.refuses_writes();
         match &why {
-            Some(why) if !refuses => tracing::warn!("this node takes no writes: {why}"),
-            None if refuses => tracing::info!("this node takes writes again: its disk has room"),
+            Some(why) if !refuses => tracing::warn!("this node is rejecting writes: {why}"),
+            None if refuses => {
+                tracing::info!("this node accepts writes again: its disk has enough free space")
+            }
             _ => {}
         }
         refuses = why.is_some();
@@ -56,9 +58,9 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
                 store = store.name,
                 bytes = store.bytes,
                 set_aside_because = store.reason,
-                "data that were set aside are deleted: {why}"
+                "deleted a quarantined store: {why}"
             ),
-            Err(error) => tracing::error!(store = store.name, %error, "cannot delete what was set aside"),
+            Err(error) => tracing::error!(store = store.name, %error, "failed to delete a quarantined store"),
         }
     }
 }
@@ -69,8 +71,8 @@ impl Node {
         let (disk, least) = self.disk()?;
         (disk.free_bytes < least).then(|| {
             format!(
-                "its disk has {} MiB left and writes need {}: give it more room, delete data (`dynamoctl bucket list`), or \
-                 delete older copies (`dynamoctl set-aside`)",
+                "its disk has {} MiB left and writes need {} MiB: enlarge the disk, delete data \
+                 (`dynamoctl bucket list`), or delete quarantined stores (`dynamoctl set-aside`)",
                 disk.free_bytes / MIB,
                 least.div_ceil(MIB)
             )
@@ -93,7 +95,7 @@ impl Node {
         });
         let found = found.await.map_err(std::io::Error::from).flatten();
         found.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read what was set aside");
+            tracing::warn!(%error, "failed to list the quarantined stores");
             None
         })
     }

@@ -78,7 +78,7 @@ impl RingsInUse {
     /// UNAVAILABLE while this node must not coordinate reads because it lost its state during a ring
     /// transition.
     pub(crate) fn reading(&self) -> Result<&Placement, Failure> {
-        let waits = "it lost its disk while the ring changes, and has not heard from all members since";
+        let waits = "it lost its disk during a ring transition and has not yet reached all members";
         self.layouts.reading().ok_or_else(|| not_ready(waits))
     }
 

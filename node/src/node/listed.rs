@@ -87,7 +87,7 @@ impl Node {
         request: peer::CountRequest,
     ) -> Result<peer::CountResponse, Failure> {
         if self.trust.is_suspect_anywhere() {
-            return Err(not_ready("its store is still to get back what it lost"));
+            return Err(not_ready("its store is still recovering lost data"));
         }
         let wanted = IndexQuery {
             bucket: Some(request.bucket).filter(|bucket| !bucket.is_empty()),
@@ -147,7 +147,7 @@ impl Node {
 }
 
 fn position(after: Bytes) -> Result<Option<DataKey>, Failure> {
-    let invalid = |error| Failure::invalid(format!("the position to go on from is not valid: {error}"));
+    let invalid = |error| Failure::invalid(format!("invalid continuation position: {error}"));
     if after.is_empty() {
         return Ok(None);
     }

@@ -172,7 +172,8 @@ impl Node {
         self.room.take().map_err(|bound| {
             self.metrics.shed();
             Limit::RequestsInFlight.record();
-            let message = format!("{bound} requests are in flight here; try another node, or later");
+            let message =
+                format!("{bound} requests are in flight on this node; try another node or retry later");
             Failure::new(Reason::Overloaded, message).not_applied()
         })
     }
@@ -206,7 +207,9 @@ impl Node {
     /// As `serving`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn coordinating(&self) -> Result<Arc<RingsInUse>, Failure> {
         if !self.trust.may_coordinate() {
-            return Err(not_ready("it waits for a peer's word on its disk"));
+            return Err(not_ready(
+                "waiting for a peer to confirm that local data is not stale",
+            ));
         }
         self.serving()
     }
@@ -218,7 +221,9 @@ impl Node {
     /// As `serving`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn reading(&self) -> Result<Arc<RingsInUse>, Failure> {
         if self.trust.waits() {
-            return Err(not_ready("it waits for a peer's word on its disk"));
+            return Err(not_ready(
+                "waiting for a peer to confirm that local data is not stale",
+            ));
         }
         self.serving()
     }
@@ -438,33 +443,36 @@ impl Node {
     fn leave(&self, base: &Ring, handed_over: bool) {
         let epoch = base.epoch();
         let (reason, fate) = if handed_over {
-            (format!("the member left with ring {epoch}"), Disposal::Erased)
-        } else {
-            let why = "while it was away or declared dead: others may lack what it has";
             (
-                format!("the member left with ring {epoch} {why}"),
+                format!("the member was removed in ring {epoch}"),
+                Disposal::Erased,
+            )
+        } else {
+            let why = "while it was down or declared dead; other members may lack some of its data";
+            (
+                format!("the member was removed in ring {epoch} {why}"),
                 Disposal::SetAside,
             )
         };
         tracing::warn!(
             reason,
             handed_over,
-            "no ring lists this node any more; beginning anew with an empty store"
+            "no ring lists this node any more; restarting with an empty store"
         );
         self.begin_anew(&reason, fate);
     }
 
     /// Ends the process. The next start quarantines the store and recovers the data from other members.
     pub(crate) fn set_data_aside(&self, reason: &str) {
-        tracing::error!(reason, "setting the data aside");
+        tracing::error!(reason, "quarantining the store");
         self.begin_anew(reason, Disposal::SetAside);
     }
 
     /// Ends the process. The next start uses an empty store.
     fn begin_anew(&self, reason: &str, fate: Disposal) {
         match set_aside::request(&self.config.data_dir, reason, fate) {
-            Ok(()) => self.process.end("the node is to begin with an empty store"),
-            Err(error) => tracing::error!(%error, "cannot ask the next start for an empty store"),
+            Ok(()) => self.process.end("restarting with an empty store"),
+            Err(error) => tracing::error!(%error, "failed to schedule a restart with an empty store"),
         }
     }
 

@@ -28,7 +28,7 @@ impl NameConflicts {
     pub(crate) fn meets_namesake(&self, what: String) {
         let mut namesake = self.namesake.lock();
         if namesake.is_none() {
-            tracing::error!(what, "two nodes go by one name");
+            tracing::error!(what, "two nodes use the same member ID");
         }
         *namesake = Some(what);
     }
@@ -39,7 +39,7 @@ impl NameConflicts {
         if let Some(what) = &what
             && twice.is_none()
         {
-            tracing::error!(what, "two nodes go by one name");
+            tracing::error!(what, "two nodes use the same member ID");
         }
         *twice = what;
     }
@@ -73,7 +73,7 @@ impl NameConflicts {
     /// Returns the not-ready reason, with a remedy, if peers treat another node as this member.
     pub(super) fn namesake(&self) -> Option<String> {
         let namesake = self.namesake.lock();
-        let way_out = "it is to be stopped, or this one: then the other goes on by itself";
+        let way_out = "stop one of the two nodes, and the other continues automatically";
         namesake
             .as_ref()
             .map(|what| format!("namesake: {what}; {way_out}"))

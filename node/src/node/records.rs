@@ -234,7 +234,7 @@ impl Records {
             entries,
             bytes: SCAN_BYTES_MAX,
         };
-        look(&self.store, "looking through a partition", move |store| {
+        look(&self.store, "scanning a partition", move |store| {
             records::scan(store, &range, limit)
         })
         .await
@@ -301,7 +301,7 @@ impl Records {
 
     async fn mark(&self, key: &DataKey) -> Result<Option<ReapMark>, StoreError> {
         let key = key.clone();
-        let mark = look(&self.store, "reading a mark", move |store| {
+        let mark = look(&self.store, "reading a garbage collection mark", move |store| {
             records::read_mark(store, &(&key).into())
         })
         .await?;

@@ -195,7 +195,8 @@ impl Node {
             }),
             Err(HintError::Write(error @ WriteError::Storage(_))) => Err(error),
             Err(error) => {
-                tracing::warn!(key_hash = %key.hash(), %error, "a write is kept only by a store that no peer has compared yet");
+                tracing::warn!(key_hash = %key.hash(), %error, "failed to store a safety hint; the write exists only in a store that no peer has \
+                     confirmed yet");
                 Ok(committed)
             }
         }

@@ -23,14 +23,12 @@ impl Node {
             return Some(namesake);
         }
         if self.trust.waits() {
-            return Some(
-                "confirming: waits for a peer's word that nothing is missing on this disk".to_owned(),
-            );
+            return Some("confirming: waiting for a peer to confirm that local data is not stale".to_owned());
         }
         let restore = self.trust.recovery(|recovery| recovery.restore()).flatten();
         if restore.is_some_and(|restore| !restore.finished) {
-            let why = "restoring: no reads are answered before all of a backup is there. If nobody restores it any more, run \
-                       `dynamoctl backup restore` again, or give it up: `dynamoctl backup cancel-restore`";
+            let why = "restoring: reads are rejected until the restore completes. If it was interrupted, run \
+                 `dynamoctl backup restore` again, or cancel it with `dynamoctl backup cancel-restore`";
             return Some(why.to_owned());
         }
         let suspect = self.trust.partitions_suspect();
@@ -39,7 +37,8 @@ impl Node {
             .recovery(|recovery| recovery.progress().stuck)
             .unwrap_or_default();
         let progress = || {
-            let begins = format!("suspect: {suspect} partitions are still to be got back from other members");
+            let begins =
+                format!("suspect: {suspect} partitions still have to be recovered from other members");
             if stuck == 0 {
                 begins
             } else {
@@ -53,29 +52,29 @@ impl Node {
     fn way_out(&self, stuck: usize) -> String {
         let aside = set_aside::names(&self.config.data_dir).unwrap_or_default();
         let first = aside.last().map_or_else(String::new, |store| {
-            format!("bring back what this one held before (`dynamoctl salvage {store} --yes`), then ")
+            format!("salvage this node's quarantined data (`dynamoctl salvage {store} --yes`), then ")
         });
         format!(
-            "of {stuck} nobody can give what is missing: the other members' stores are suspect, too. \
-             The way out: {first}`dynamoctl accept-loss --yes` at any member"
+            "{stuck} cannot be recovered because the other replicas are also suspect. To continue, \
+             {first}run `dynamoctl accept-loss --yes` on any member"
         )
     }
 
     /// Returns the not-ready reason of a node that the base ring does not list.
     fn joining(&self, in_use: &RingsInUse) -> String {
         let Some(next) = in_use.layouts().next() else {
-            return "leaving: keeps what it holds until a ring without the dead takes the place of the one that serves".to_owned();
+            return "leaving: keeping its data until a ring without the dead members replaces the active ring".to_owned();
         };
         let epoch = next.ring().epoch();
         let progress = self.rings.with_sync(|sync| sync.progress()).unwrap_or_default();
         let waits = self.membership.transition().and_then(|transition| {
             transition.waits_for().map(|(step, members)| {
                 let members: Vec<&str> = members.into_iter().map(MemberId::as_str).collect();
-                format!("waits for step {} of {}", step_name(step), members.join(", "))
+                format!("waiting for step {} of {}", step_name(step), members.join(", "))
             })
         });
         let mut why = format!(
-            "joining: ring {epoch} is to list it; {} of {} partitions are here; {}",
+            "joining: ring {epoch} adds this member; {} of {} partitions transferred; {}",
             progress.done,
             progress.partitions,
             waits.unwrap_or_default()

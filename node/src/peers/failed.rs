@@ -72,7 +72,7 @@ pub(super) fn lost(lost: Lost) -> CallError {
             sent: false,
             kind: FailureKind::Overloaded,
             answered: false,
-            status: Status::resource_exhausted("too many requests wait to be sent to this peer"),
+            status: Status::resource_exhausted("too many requests are queued for this peer"),
         },
         Lost::Unsent(status) => classify(status, false),
         Lost::Sent(status) => classify(status, true),
@@ -86,7 +86,7 @@ pub(super) fn refused(refusal: &Refusal) -> CallError {
 
 /// Returns the error for a response that does not match the request.
 pub(super) fn unfitting(to: &Destination) -> CallError {
-    let message = format!("{} answered another question", to.member);
+    let message = format!("{} sent a response that does not match the request", to.member);
     answered("", true, Status::internal(message))
 }
 

@@ -75,7 +75,7 @@ async fn run(
             None => report.not_counted += 1,
         }
         if all.len() > BUCKETS_MAX {
-            let message = format!("there are more than {BUCKETS_MAX} buckets; name the one to be counted");
+            let message = format!("there are more than {BUCKETS_MAX} buckets; specify the bucket to count");
             return Err(Failure::new(Reason::Overloaded, message).at_limit(Limit::CountedBuckets));
         }
         // A slow reader gets fewer progress reports.

@@ -226,13 +226,14 @@ impl Pager {
 
 /// Returns the failure for a listing whose task exited without a result, leaving the listing incomplete.
 fn broken_off() -> Failure {
-    let message = "the listing broke off at this node; go on from the last page's token, at another node";
+    let message =
+        "the listing was interrupted on this node; resume from the last page's token on another node";
     Failure::new(Reason::NotReady, message)
 }
 
 fn unread() -> Failure {
     let waited_s = UNREAD_MAX.as_secs();
-    let message = format!("no page was taken for {waited_s} s; go on from the last page's token");
+    let message = format!("the client read no page for {waited_s} s; resume from the last page's token");
     Failure::new(Reason::ReadTimedOut, message)
 }
 

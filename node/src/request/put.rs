@@ -464,7 +464,7 @@ fn local_done(key: &DataKey, result: Result<Ack, WriteError>) -> Arrival {
         Err(error) => error,
     };
     let refused = |reason, why: String| {
-        let message = format!("the put of the key with hash {} is refused: {why}", key.hash());
+        let message = format!("the put of the key with hash {} was rejected: {why}", key.hash());
         Arrival::Refused(Failure::new(reason, message))
     };
     match error {
@@ -472,7 +472,7 @@ fn local_done(key: &DataKey, result: Result<Ack, WriteError>) -> Arrival {
         WriteError::TypedRefused(why) => refused(Reason::from(&why), why.to_string()),
         WriteError::Overloaded => refused(
             Reason::Overloaded,
-            "this node's queue of writes is full; try another node".to_owned(),
+            "this node's write queue is full; try another node".to_owned(),
         ),
         WriteError::KeyBusy => refused(Reason::Overloaded, error.to_string()),
         WriteError::DiskFull { .. } | WriteError::BudgetSpent => refused(Reason::DiskFull, error.to_string()),
@@ -515,12 +515,12 @@ fn refuse(command: &Command, failure: Option<&WriteFailure>, state: WriteState) 
             format!("{why}{}", who_failed(failed))
         }
         Some(why) => why.to_string(),
-        None => "it ended without a dot".to_owned(),
+        None => "the write ended before it was assigned a version".to_owned(),
     };
     let advice = match state {
-        WriteState::NotApplied => "nothing was sent or stored: repeat it",
+        WriteState::NotApplied => "nothing was sent or stored: it is safe to retry",
         WriteState::Applied | WriteState::Partial => {
-            "some replicas may hold it: repeat it with the same op id"
+            "some replicas may have stored the write: retry with the same op id"
         }
     };
     Failure::new(

@@ -158,8 +158,8 @@ async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Resu
             Ok(Forwarded::NotSent) => asked = Some(first),
             Err(status) if does_not_know(&status) => {
                 let message = format!(
-                    "{first} is to decide about the key with hash {hash}, and runs an older release, which has no conditional \
-                     writes; nothing was written: upgrade all nodes first"
+                    "{first}, the coordinator of the key with hash {hash}, runs an older release without \
+                     conditional writes; nothing was written: upgrade all nodes first"
                 );
                 return Err(Failure::new(Reason::OlderRelease, message).not_applied().into());
             }
@@ -167,8 +167,8 @@ async fn route(node: &Arc<Node>, write: ClientWrite, deadline: Deadline) -> Resu
         }
     }
     let message = format!(
-        "no primary of the key with hash {hash} can be reached, or the nodes do not agree yet on which of them is the first; \
-         nothing was written: try again"
+        "no primary of the key with hash {hash} can be reached, or the nodes do not agree yet on its \
+         coordinator; nothing was written: try again"
     );
     Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
 }
@@ -292,7 +292,8 @@ fn decide(
 
 fn too_late(key: &DataKey) -> Failure {
     let message = format!(
-        "the time was over before it was the turn of this write of the key with hash {}; nothing was written",
+        "conditional write timed out waiting for earlier writes to the key with hash {}; nothing was \
+         written",
         key.hash()
     );
     Failure::new(Reason::WriteTimedOut, message).not_applied()
@@ -324,7 +325,7 @@ async fn first_here(node: &Arc<Node>, key: &DataKey) -> Result<Arc<RingsInUse>, 
         }
     }
     let message = format!(
-        "another primary is to decide about the key with hash {}",
+        "another primary coordinates conditional writes of the key with hash {}",
         key.hash()
     );
     Err(Failure::new(Reason::StaleRing, message))

@@ -267,7 +267,7 @@ pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
         failed,
     } = result
     else {
-        return Failure::new(Reason::QuorumNotMet, "the get has ended early");
+        return Failure::new(Reason::QuorumNotMet, "the get ended early");
     };
     let reason = if timed_out {
         Reason::ReadTimedOut
@@ -275,7 +275,7 @@ pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
         Reason::QuorumNotMet
     };
     let message = format!(
-        "the get of the key with hash {} had {got} answers of the {needed} that it needs{}; try again",
+        "the get of the key with hash {} received {got} of {needed} required responses{}; try again",
         key.hash(),
         who_failed(&failed)
     );

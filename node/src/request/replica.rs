@@ -92,7 +92,7 @@ async fn answer(
         match request.request {
             Some(RequestKind::Read(asked)) => read(node, &asked).await.map(ResponseKind::Read),
             Some(RequestKind::Write(asked)) => write(node, asked).await.map(ResponseKind::Write),
-            None => Err(Failure::invalid("a request to a replica must ask something")),
+            None => Err(Failure::invalid("a replica request must contain an operation")),
         }
     };
     let answer = traces::served("replica", request.traceparent, done, |answer| {
@@ -119,7 +119,7 @@ async fn read(node: &Arc<Node>, request: &ReadRequest) -> Result<ReadResponse, F
     if !request.fallback && !node.serving()?.is_primary(&key) {
         // This node may already have handed the record over to its new primaries.
         let message = format!(
-            "this node is no primary of the key with hash {} any more",
+            "this node is no longer a primary of the key with hash {}",
             key.hash()
         );
         return Err(Failure::new(Reason::StaleRing, message));

@@ -81,10 +81,10 @@ pub(crate) async fn coordinate_forwarded(
             return put_if::coordinate_forwarded(node, ClientWrite::Update(update), deadline, permit).await;
         }
         Some(RequestKind::PutIf(_) | RequestKind::UpdateIf(_)) => {
-            let failure = Failure::invalid("a conditional write must say what to write");
+            let failure = Failure::invalid("a conditional request must contain a write");
             return Err(failure.not_applied().into());
         }
-        None => return Err(Failure::invalid("a coordinate request must hold a write").into()),
+        None => return Err(Failure::invalid("a coordinate request must contain a write").into()),
     };
     let _key_permit = admit_key(node, &write)?;
     let command = validate(node, &in_use, &write, deadline).await;
@@ -93,7 +93,7 @@ pub(crate) async fn coordinate_forwarded(
     if !candidates.takes_forwarded(in_use.me()) {
         // The forwarding node uses another ring, or cannot reach a node that this node reaches.
         let hash = command.key.hash();
-        let message = format!("others are to coordinate writes of the key with hash {hash}");
+        let message = format!("this node is not a coordinator for writes of the key with hash {hash}");
         return Err(Failure::new(Reason::StaleRing, message).not_applied().into());
     }
     let written = coordinate(node, &in_use, command, None, deadline).await?;
@@ -278,8 +278,8 @@ pub(super) async fn forward(
         Err(error) if error.answered => Err(relay(&error.status)),
         Err(error) if error.sent => {
             let message = format!(
-                "{target} was to coordinate the write of the key with hash {hash} and did not answer ({}); some replicas \
-                 may hold it: repeat it with the same op id",
+                "coordinator {target} did not respond to the write of the key with hash {hash} ({}); some \
+                 replicas may have stored the write: retry with the same op id",
                 error.status.message()
             );
             let outcome = v1::WriteOutcome {

@@ -63,8 +63,8 @@ pub(crate) fn warning(node: &Node) -> Option<String> {
     let (oldest_ms, newest_ms) = (*moments.first()?, *moments.last()?);
     lie_apart(oldest_ms, newest_ms, node.config.background.reap_grace_ms).then(|| {
         format!(
-            "keys that were deleted between {} and {} may be back: the copies of this cluster lie further apart than \
-             background.reapGraceMs",
+            "keys deleted between {} and {} may have reappeared: the volume snapshots of this cluster are \
+             further apart than background.reapGraceMs",
             kept::moment(oldest_ms),
             kept::moment(newest_ms)
         )

@@ -44,7 +44,7 @@ pub(crate) fn as_of_in(store: &dyn Store) -> Result<u64, StoreError> {
         return Ok(0);
     };
     let opened = format::open(RECORD_FORMAT, AS_OF, &value, || {
-        "reading the moment of the data".to_owned()
+        "reading the store's snapshot timestamp".to_owned()
     });
     Ok(Reader::new(opened?.payload).varint().unwrap_or_default())
 }
@@ -52,7 +52,7 @@ pub(crate) fn as_of_in(store: &dyn Store) -> Result<u64, StoreError> {
 /// Formats Unix milliseconds as an RFC 3339 timestamp for messages. 0 means unknown.
 pub(crate) fn moment(ms: u64) -> String {
     if ms == 0 {
-        return "not known".to_owned();
+        return "unknown".to_owned();
     }
     let seconds = i64::try_from(ms / 1000).unwrap_or_default();
     prost_types::Timestamp { seconds, nanos: 0 }.to_string()

@@ -142,8 +142,8 @@ impl Requester {
             None => (false, &[][..]),
         };
         if !tls && revision.loaded.policy.step == TlsStep::Require {
-            let message = "this cluster takes no requests in plaintext; use https:// with the cluster's ca.crt (dynamoctl: \
-                           --credentials FOLDER)";
+            let message = "this cluster does not accept plaintext requests; use https:// with the cluster's ca.crt \
+                 (dynamoctl: --credentials FOLDER)";
             return Err(Failure::new(Reason::TlsRequired, message));
         }
         if let Some(authorization) = &self.authorization {
@@ -154,15 +154,15 @@ impl Requester {
             let (caller, until_s) = revision
                 .tokens
                 .check(authorization.as_bytes(), now_s())
-                .map_err(|why| Failure::new(Reason::InvalidToken, format!("the token is refused: {why}")))?;
+                .map_err(|why| Failure::new(Reason::InvalidToken, format!("invalid token: {why}")))?;
             return Ok((Principal::Caller(caller), until_s));
         }
         let Some(shown) = chain.first() else {
             return Ok((Principal::Nobody, u64::MAX));
         };
         let stale = || {
-            let message = "the certificate of this connection has expired, or its signer is trusted no more; connect \
-                           again with a new one";
+            let message = "this connection's certificate has expired or its CA is no longer trusted; reconnect with \
+                 a new certificate";
             Failure::new(Reason::NoIdentity, message)
         };
         let signer = revision.loaded.signer(chain, now()).ok_or_else(stale)?;
@@ -247,7 +247,7 @@ impl Security {
             Principal::Peer => Ok(()),
             Principal::Nobody if guarded => Err(Failure::new(
                 Reason::TlsRequired,
-                "this port is for nodes of this cluster, which speak TLS to each other",
+                "this port is for nodes of this cluster and requires TLS",
             )),
             Principal::Nobody if plaintext => Ok(()),
             _ => Err(Failure::new(

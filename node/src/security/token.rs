@@ -111,7 +111,7 @@ impl Tokens {
     /// # Errors
     /// The reason for the rejection. It reveals nothing about the claims unless the signature is valid.
     pub(super) fn check(&self, authorization: &[u8], now_s: u64) -> Result<(Caller, u64), String> {
-        let malformed = || "it is no token of a service account".to_owned();
+        let malformed = || "not a service account token".to_owned();
         let text = str::from_utf8(authorization).map_err(|_| malformed())?;
         let token = text
             .split_once(' ')
@@ -123,7 +123,7 @@ impl Tokens {
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| malformed())?;
         let signs = |key: &SigningKey| key.is(&header) && key.verify(signed.as_bytes(), &signature);
         if header.crit.is_some() || !self.keys.iter().any(signs) {
-            return Err("no key that this cluster trusts has signed it".to_owned());
+            return Err("not signed by a key that this cluster trusts".to_owned());
         }
         let claims: Claims = json(claims).ok_or_else(malformed)?;
         let until_s = claims.exp.saturating_add(LEEWAY_S);
@@ -131,10 +131,10 @@ impl Tokens {
             return Err("it has expired".to_owned());
         }
         if claims.nbf > now_s.saturating_add(LEEWAY_S) {
-            return Err("it is not valid yet; is a clock wrong?".to_owned());
+            return Err("it is not valid yet; check for clock skew".to_owned());
         }
         if claims.iss != self.issuer {
-            return Err("another issuer has made it".to_owned());
+            return Err("its issuer is not trusted".to_owned());
         }
         if !claims.aud.has(&self.audience) {
             return Err(format!("it is not for audience {}", self.audience));

@@ -33,8 +33,8 @@ pub struct CheckedValue {
 pub enum FormatError {
     /// The store has data but no marker: it belongs to another application, or the directory is wrong.
     #[error(
-        "it holds data but no format marker, so it is not the store of a Dynamo node; give --data-dir the right \
-         directory, or an empty one"
+        "it has data but no format marker, so it is not the store of a Dynamo node; set --data-dir to the \
+         right directory, or to an empty one"
     )]
     Foreign,
     /// The store was written by a later release.

@@ -61,7 +61,7 @@ pub enum HintError {
     #[error("{0}")]
     Declined(WriteError),
     /// Any other write error.
-    #[error("keeping a hint: {0}")]
+    #[error("storing a hint: {0}")]
     Write(WriteError),
 }
 
@@ -81,7 +81,7 @@ pub enum HintStartError {
     #[error("counting the hints on disk: {0}")]
     Count(#[from] StoreError),
     /// The writer thread could not be spawned.
-    #[error("starting the writer of hints: {0}")]
+    #[error("starting the hint writer: {0}")]
     Thread(#[from] std::io::Error),
 }
 

@@ -40,16 +40,16 @@ pub enum KeyError {
     #[error("a bucket's name has {0} bytes, at most {BUCKET_BYTES_MAX} can be stored")]
     BucketTooLong(usize),
     /// The input ends inside the hash or the bucket name.
-    #[error("{0} bytes are not a data key: they end inside the hash or the bucket's name")]
+    #[error("data key of {0} bytes is truncated inside the hash or the bucket name")]
     Truncated(usize),
     /// The bucket name is not valid UTF-8.
     #[error("a data key's bucket is not UTF-8")]
     BucketNotText,
     /// A hint key does not start with a valid member id.
-    #[error("a hint's owner is not the id of a member")]
+    #[error("a hint's owner is not a valid member id")]
     OwnerNotAMember,
     /// The stored hash does not match the bucket and key.
-    #[error("a data key's hash is {found}, that of its bucket and key is {expected}")]
+    #[error("a data key has hash {found}, but its bucket and key hash to {expected}")]
     WrongHash {
         /// The stored hash.
         found: KeyHash,

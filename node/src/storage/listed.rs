@@ -88,7 +88,7 @@ impl Index {
         let IndexCoverage::UpTo(last) = self.listed.lock().clone() else {
             return Ok(None);
         };
-        let page = look(store, "reading records for the index of listings", move |store| {
+        let page = look(store, "reading records for the listing index", move |store| {
             store.scan(Space::Data, (Bound::Excluded(&last), Bound::Unbounded), limit)
         })
         .await?;

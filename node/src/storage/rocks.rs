@@ -147,7 +147,7 @@ impl RocksStore {
     }
 
     fn number(&self, space: Space, property: impl CStrLike + Debug) -> Result<u64, StoreError> {
-        let attempted = format!("asking RocksDB for {property:?}");
+        let attempted = format!("reading the RocksDB property {property:?}");
         let value = self.db.property_int_value_cf(self.family(space)?, property);
         value
             .map(Option::unwrap_or_default)
@@ -328,7 +328,7 @@ impl Store for RocksStore {
 /// Returns the free and total space of the file system that contains `path`.
 fn disk(path: &Path) -> Result<Disk, StoreError> {
     let found = rustix::fs::statvfs(path).map_err(|error| StoreError::Io {
-        attempted: format!("asking for the room on the disk of {}", path.display()),
+        attempted: format!("reading the free disk space of {}", path.display()),
         reason: error.to_string(),
     })?;
     Ok(Disk {

@@ -74,7 +74,7 @@ impl Drop for SortedRun {
         if let Err(error) = fs::remove_file(&self.path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a file; the next start does");
+            tracing::warn!(path = %self.path.display(), %error, "failed to delete a sorted run file; the next start will delete it");
         }
     }
 }

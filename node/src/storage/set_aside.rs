@@ -63,7 +63,7 @@ pub enum SetAsideError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A file or directory could not be moved or read.
-    #[error("setting aside the store in {path}: {source}; see to the directory, then start again")]
+    #[error("setting aside the store in {path}: {source}; fix the directory, then restart the node")]
     Move {
         /// The file or directory that could not be moved or read.
         path: PathBuf,
@@ -134,7 +134,7 @@ pub fn open(
     let Some(path) = path else {
         tracing::info!(
             because,
-            "the store was erased, as others hold everything; going on with an empty one"
+            "erased the store because other nodes have all its data; continuing with an empty store"
         );
         return Ok((store, None));
     };
@@ -344,7 +344,7 @@ impl Paths {
             if !exists(&to)? && !exists(&to.with_extension("txt"))? {
                 self.rename(&self.store, &to)?;
                 if let Err(error) = kept::note(&self.data_dir, &name, because) {
-                    tracing::warn!(%error, name, because, "cannot note why the store was set aside");
+                    tracing::warn!(%error, name, because, "failed to record why the store was set aside");
                 }
                 return Ok(to);
             }

@@ -50,7 +50,7 @@ pub enum FoldError {
     #[error(transparent)]
     Writer(#[from] WriteError),
     /// The records cannot be read.
-    #[error("folding the records of partition {0:?}: {1}")]
+    #[error("building the Merkle tree of partition {0:?}: {1}")]
     Read(PartitionId, StoreError),
 }
 

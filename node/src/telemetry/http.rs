@@ -63,7 +63,8 @@ async fn readyz(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> (St
     } else if let Some(in_use) = node.rings.in_use() {
         let seen = node.seen_from_here(&in_use);
         lines.push(if seen.refuses == UnavailablePartitions::default() {
-            "this is about this node; /readyz?verbose says which keys can be read and written".to_owned()
+            "this check covers only this node; /readyz?verbose shows which keys can be read and written"
+                .to_owned()
         } else {
             seen.sentence
         });

@@ -28,7 +28,7 @@ pub(super) fn peers(meter: &Meter) -> PeerReachability {
     };
     meter
         .u64_observable_gauge("dynamo_peer_up")
-        .with_description("1 if this node reaches the peer")
+        .with_description("1 if the peer is reachable from this node")
         .with_callback(observe)
         .build();
     peers
@@ -55,7 +55,8 @@ impl ChangeProgress {
         meter
             .u64_observable_gauge("dynamo_ring_change_idle_seconds")
             .with_description(
-                "Seconds since a member took a step of the change of the ring; absent while there is none",
+                "Seconds since any member completed a step of the ring transition; absent outside a \
+                 transition",
             )
             .with_callback(move |gauge| {
                 if let Some(standing) = *known.lock() {
@@ -112,19 +113,19 @@ pub(super) fn traffic(meter: &Meter, streams: &[(&'static str, Arc<Traffic>); 2]
     };
     counter(
         "dynamo_stream_messages",
-        "Messages with requests of clients, or of nodes to replicas, or with their answers, by who asked, direction and kind",
+        "Messages on multiplexed client and replica streams, by requester, direction and kind",
         Flow::messages,
         false,
     );
     counter(
         "dynamo_stream_message_entries",
-        "Requests and answers in those messages",
+        "Requests and responses in stream messages",
         Flow::entries,
         false,
     );
     counter(
         "dynamo_stream_message_bytes",
-        "Encoded bytes of those messages that this node has sent",
+        "Encoded bytes of the stream messages that this node has sent",
         Flow::bytes,
         true,
     );
@@ -169,7 +170,7 @@ pub(super) fn stores(meter: &Meter, stores: &[(&'static str, Arc<dyn Store>); 2]
     });
     counter(
         "dynamo_store_changes",
-        "Keys put or deleted by those batches",
+        "Keys put or deleted by batches written to a store",
         |of| of.changes,
     );
     counter(

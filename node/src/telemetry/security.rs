@@ -28,12 +28,15 @@ impl SecurityMetrics {
             handshakes: IntCounterVec::new(
                 Opts::new(
                     "dynamo_tls_handshakes_total",
-                    "TLS connections that were begun with this node",
+                    "Incoming TLS handshakes, by port and outcome",
                 ),
                 &["port", "outcome"],
             )?,
             denied: IntCounterVec::new(
-                Opts::new("dynamo_denied_total", "Requests of those who may not make them"),
+                Opts::new(
+                    "dynamo_denied_total",
+                    "Requests that failed authentication or authorization, by reason",
+                ),
                 &["reason"],
             )?,
             to_everyone: IntCounter::new(
@@ -44,11 +47,11 @@ impl SecurityMetrics {
             tls: open("tls")?,
             not_after: IntGauge::new(
                 "dynamo_certificate_not_after_seconds",
-                "When the certificate ends that this node shows to others, in seconds since 1970",
+                "Expiry of this node's certificate, in Unix seconds",
             )?,
             keys_age: IntGauge::new(
                 "dynamo_token_keys_age_seconds",
-                "Time since the keys of tokens were last read from their issuer",
+                "Seconds since the token signing keys were last fetched from the issuer",
             )?,
         };
         metrics.registry.register(Box::new(metrics.handshakes.clone()))?;

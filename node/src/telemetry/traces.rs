@@ -49,7 +49,7 @@ pub fn init_traces(config: &Config) -> Traces {
     let exporter = match SpanExporter::builder().with_tonic().build() {
         Ok(exporter) => exporter,
         Err(error) => {
-            tracing::warn!(%error, "requests are not traced: the collector cannot be used");
+            tracing::warn!(%error, "tracing is disabled: cannot create the OTLP exporter");
             return Traces(None);
         }
     };
@@ -63,7 +63,7 @@ pub fn init_traces(config: &Config) -> Traces {
     }
     let provider = provider.build();
     let _ = TRACER.set(provider.tracer("dynamo-node"));
-    tracing::info!("requests are traced");
+    tracing::info!("tracing is enabled");
     Traces(Some(provider))
 }
 
@@ -102,7 +102,7 @@ impl Traces {
         // `shutdown` blocks on the exporter, whose connection runs on the runtime's worker threads.
         let ended = tokio::task::spawn_blocking(move || provider.shutdown()).await;
         if let Ok(Err(error)) = ended {
-            tracing::warn!(%error, "not all traces were sent");
+            tracing::warn!(%error, "failed to flush traces");
         }
     }
 }

@@ -205,9 +205,9 @@ impl Watches {
         if why.is_none() && topic.told.receiver_count() > 0 {
             return false;
         }
-        topic
-            .told
-            .send_replace(Some(why.unwrap_or_else(|| again("nobody watches this"))));
+        topic.told.send_replace(Some(
+            why.unwrap_or_else(|| again("the key or prefix is no longer watched")),
+        ));
         let mut topics = feed.topics.lock();
         let (like, name) = topics.like(&topic.what);
         like.remove(name);
@@ -224,7 +224,7 @@ impl Watches {
 pub(crate) async fn changes(node: &Node, request: ChangesRequest) -> Result<ChangesResponse, Failure> {
     let stops = node.process.stopping();
     let changes = stops.run_until_cancelled(node.watches.journal.changes(request));
-    changes.await.ok_or_else(|| not_ready("it stops"))
+    changes.await.ok_or_else(|| not_ready("it is shutting down"))
 }
 
 fn again(why: &str) -> Failure {

@@ -184,7 +184,7 @@ impl TopicUpdater {
             () = self.compare_when_due() => {}
             () = self.tell() => {}
             () = clients_closing.cancelled() => {
-                watches.end(&self.feed, &self.topic, Some(not_ready("it stops, or leaves the ring")));
+                watches.end(&self.feed, &self.topic, Some(not_ready("it is shutting down or leaving the ring")));
             }
         }
     }

@@ -219,7 +219,9 @@ impl Watcher {
                 Some(NextEvent::Ready) => Event::Ready(v1::Ready {}),
                 Some(NextEvent::TooSlow) => {
                     self.node.memory.metrics.on_watch_limit(WatchLimit::Lag);
-                    return Err(again("this watch was read too slowly to learn of every delete"));
+                    return Err(again(
+                        "the client read this watch too slowly and would miss a delete",
+                    ));
                 }
                 Some(NextEvent::Nothing) | None => break NextBuffer::UpToDate,
             };
@@ -271,7 +273,7 @@ impl Watcher {
                 _ => failure,
             })?;
         if self.ends_at.is_some_and(|at| at <= Instant::now()) {
-            return Err(again("this watch has reached the age of a connection"));
+            return Err(again("this watch has reached the maximum connection age"));
         }
         let hearing = feed.hearing(&self.node, &topic.what)?;
         // Align the timers of all watchers, so that the events of one connection are sent together.

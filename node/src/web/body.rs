@@ -91,7 +91,7 @@ pub(super) async fn read(
         };
         let Some(part) = part
             .transpose()
-            .map_err(|_| Failure::invalid("the body broke off"))?
+            .map_err(|_| Failure::invalid("the request body is truncated"))?
         else {
             return Ok((value.into(), held));
         };

@@ -180,9 +180,11 @@ impl<'a> Call<'a> {
                 .ok()
                 .filter(|limit| (1..=PAGE_KEYS_MAX).contains(limit))
         })?;
-        let after = self
-            .parsed
-            .parsed("after", "the Dynamo-After of an answer", parse::from_token)?;
+        let after = self.parsed.parsed(
+            "after",
+            "the Dynamo-After header of a response",
+            parse::from_token,
+        )?;
         let request = v1::ListKeysRequest {
             bucket: self.parsed.bucket.clone(),
             prefix: self.parsed.one("prefix")?.unwrap_or_default(),
@@ -246,7 +248,8 @@ impl<'a> Call<'a> {
         )?;
         let conflict = conflict.ok_or_else(|| {
             Failure::invalid(
-                "PUT /v1/BUCKET/KEY stores a value, and PUT /v1/BUCKET?conflict=RULE makes a bucket",
+                "use PUT /v1/BUCKET/KEY to store a value, or PUT /v1/BUCKET?conflict=RULE to create a \
+                 bucket",
             )
         })?;
         let request = v1::EnsureBucketRequest {
@@ -283,7 +286,7 @@ impl<'a> Call<'a> {
         };
         if *method == Method::POST && (!value.is_empty() || add.len() + remove.len() == 0) {
             return Err(Failure::invalid(
-                "a POST has ?add=, ?remove= or ?touch=, and no body; PUT stores a value",
+                "a POST requires ?add=, ?remove= or ?touch=, and no body; use PUT to store a value",
             ));
         }
         let number = match (add.as_slice(), remove.as_slice()) {
@@ -292,8 +295,9 @@ impl<'a> Call<'a> {
                 .and_then(|text| text.trim().parse().ok()),
             _ => None,
         };
-        let no_number =
-            || Failure::invalid("a counter takes one ?add= with a whole number, which may be negative");
+        let no_number = || {
+            Failure::invalid("a counter requires exactly one ?add= with an integer, which may be negative")
+        };
         if let Some(name) = self.parsed.one("field")? {
             let operation = Some(match *method {
                 Method::PUT => OfField::Register(value),
@@ -363,7 +367,8 @@ impl<'a> Call<'a> {
             }
             (None, Some(tags), None) => self.write_if_match(key, write, &tags, keeps_ttl).await,
             _ => {
-                let message = "a write takes one of Dynamo-Context, If-Match and If-None-Match: *, and a DELETE not the last";
+                let message = "a write accepts only one of Dynamo-Context, If-Match and If-None-Match: *; a DELETE \
+                     does not accept If-None-Match";
                 Err(Failure::invalid(message).into())
             }
         }

@@ -39,8 +39,8 @@ pub(super) fn check(config: &Config, head: &Parts) -> Result<(), HttpError> {
         let known = config.ui.hosts.iter().chain([&config.advertise_host]);
         if !is_private && !host::is_known(&name, known.map(String::as_str)) {
             let message = format!(
-                "without TLS this node does not answer as {name:?}, a name that a website could have; use its \
-                 address or a name that ends with .svc, or add the name to `ui.hosts` in the configuration"
+                "host {name:?} is rejected without TLS to prevent DNS rebinding; use the node's IP address \
+                 or a name that ends with .svc, or add the name to `ui.hosts` in the configuration"
             );
             return refuse("UNKNOWN_HOST", message);
         }

@@ -37,7 +37,7 @@ impl ParsedRequest {
             .split_once('/')
             .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
         if bucket.is_empty() {
-            let message = "this is the port for clients of a Dynamo node; keys are at /v1/BUCKET/KEY";
+            let message = "this is the client port of a Dynamo node; keys are at /v1/BUCKET/KEY";
             return Err(HttpError::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", message));
         }
         let decode = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();

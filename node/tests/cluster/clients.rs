@@ -145,7 +145,7 @@ async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeat
         ),
         (
             "",
-            "use a bucket of its own: dynamoctl bucket set NAME --conflict counter",
+            "use a separate bucket: dynamoctl bucket set NAME --conflict counter",
         ),
     ] {
         let refused = client.update(bucket, "plain").increment(1).await.unwrap_err();

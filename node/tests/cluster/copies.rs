@@ -128,7 +128,7 @@ async fn a_new_cluster_of_copies_that_lie_far_apart_warns_and_counts_the_deleted
         let (mut warn, mut returned) = (true, 0);
         for index in 0..3 {
             let status = copies.status(index).await;
-            warn &= status.warning.contains("keys that were deleted between 20");
+            warn &= status.warning.contains("keys deleted between 20");
             returned = returned.max(status.data.unwrap().returned_keys);
         }
         warn && returned == 1

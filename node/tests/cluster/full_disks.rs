@@ -104,7 +104,12 @@ async fn a_member_that_was_declared_dead_and_is_back_keeps_its_old_data_for_peop
     };
     let unknown = delete("data").await.unwrap_err();
     assert_eq!(unknown.code(), Code::InvalidArgument);
-    assert!(unknown.message().contains("there are set-aside-1"), "{unknown}");
+    assert!(
+        unknown
+            .message()
+            .contains("the quarantined stores are set-aside-1"),
+        "{unknown}"
+    );
     assert_eq!(delete("set-aside-1").await.unwrap(), aside);
     assert_eq!(cluster.set_aside(3).await, []);
     assert!(!cluster.dir(3).join("set-aside-1").exists());

@@ -346,7 +346,7 @@ async fn m_a_node_of_another_cluster_is_refused() {
             .status(0)
             .await
             .not_ready_reason
-            .contains("waits for a ring")
+            .contains("waiting for a ring")
     })
     .await;
     assert_eq!(

@@ -188,7 +188,7 @@ async fn d70_a_restore_that_is_called_off_leaves_what_clients_wrote_and_nothing_
         }
     }
     let other = begin(&cluster, 0, false).await.unwrap_err();
-    assert!(other.message().contains("holds data already"), "{other}");
+    assert!(other.message().contains("already holds data"), "{other}");
     for (key, expected) in [("new", Some("new")), ("key-7", Some("new")), ("key-8", None)] {
         for index in 0..3 {
             let expected = expected.map(|value| vec![value.to_owned()]);

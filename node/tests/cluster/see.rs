@@ -274,7 +274,7 @@ async fn page_rejects_foreign_hosts_and_origins() {
     }
 
     let overview = ask(&cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
-    let reason = "unassigned: waits for Bootstrap or Join";
+    let reason = "unassigned: waiting for Bootstrap or Join";
     assert_eq!(
         overview,
         json!({"mode": "read", "waits_for": reason, "members": [], "answers": []})

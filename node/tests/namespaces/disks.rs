@@ -288,7 +288,7 @@ fn c17_a_failed_sync_ends_the_process_and_its_life() {
         .await;
         let how = ended[0].to_string();
         assert!(
-            how.starts_with("node-2 ended by itself with exit status: 75"),
+            how.starts_with("node-2 exited unexpectedly with exit status: 75"),
             "{how}"
         );
         let did = writers.stop().await;

@@ -87,7 +87,7 @@ pub async fn reconcile<A: Admin>(
     let old = backup.status.clone().unwrap_or_default();
     let mut status = old.clone();
     let found = match schedule {
-        Err(why) => no("InvalidSchedule", format!("spec.schedule cannot be used: {why}")),
+        Err(why) => no("InvalidSchedule", format!("spec.schedule is invalid: {why}")),
         Ok(schedule) => match Box::pin(pass(&context, &backup, schedule, &mut status, now)).await {
             Ok(found) => found,
             Err(error) if refused(&error) => no("ObjectRefused", error.to_string()),
@@ -114,10 +114,10 @@ pub async fn reconcile<A: Admin>(
 /// Logs a failed reconcile pass and schedules a retry.
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the signature that Controller::run asks for"
+    reason = "Controller::run requires this signature"
 )]
 pub fn on_error<A: Admin>(backup: Arc<DynamoBackup>, error: &kube::Error, _: Arc<Context<A>>) -> Action {
-    tracing::warn!(backup = backup.name_any(), namespace = backup.namespace(), %error, "a pass failed");
+    tracing::warn!(backup = backup.name_any(), namespace = backup.namespace(), %error, "reconcile failed");
     Action::requeue(WHILE_WAITING)
 }
 
@@ -174,11 +174,11 @@ async fn pass<A: Admin>(
             return Ok(match other {
                 Some(_) => no(
                     "Restoring",
-                    format!("{name} gets back a backup itself; then its own begin"),
+                    format!("{name} is being restored from a backup; its own backups start afterwards"),
                 ),
                 None => no(
                     "ClusterNotFound",
-                    format!("there is no DynamoCluster {name:?} here that serves"),
+                    format!("there is no bootstrapped DynamoCluster {name:?} in this namespace"),
                 ),
             });
         }
@@ -228,12 +228,12 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
     if let Some(job) = &status.job {
         let run = runs.iter().find(|run| run.name == *job);
         return match run.and_then(|run| run.waits.as_ref()) {
-            Some(why) => no("Waiting", format!("Job {job} does not run yet: {why}")),
+            Some(why) => no("Waiting", format!("Job {job} is not running yet: {why}")),
             // A one-off backup is not Ready until it finishes, so that users can wait for the condition.
             None if failed.is_some() || backup.spec.schedule.is_none() => {
-                no("Running", format!("Job {job} makes a backup"))
+                no("Running", format!("Job {job} is creating a backup"))
             }
-            None => yes("Running", format!("Job {job} makes a backup")),
+            None => yes("Running", format!("Job {job} is creating a backup")),
         };
     }
     let suspended = backup.spec.suspend && backup.spec.schedule.is_some();
@@ -243,7 +243,7 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
             (None, Some(made)) => format!("The last backup is number {}", made.number),
             (None, None) => "There is no backup yet".into(),
         };
-        let message = format!("spec.suspend is true, so no backup begins by the schedule. {last}");
+        let message = format!("spec.suspend is true, so no scheduled backups start. {last}");
         let truth = if made.is_some_and(|made| made.complete) && failed.is_none() {
             Truth::True
         } else {
@@ -253,9 +253,9 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
     }
     if let Some(failed) = failed {
         let then = match next {
-            Next::Later(due) => format!("It is tried again at {due}"),
-            _ if backup.spec.schedule.is_some() => "It is tried again at the next turn".into(),
-            _ => "It is tried again when the spec changes".into(),
+            Next::Later(due) => format!("It will be retried at {due}"),
+            _ if backup.spec.schedule.is_some() => "It will be retried at the next scheduled run".into(),
+            _ => "It will be retried when the spec changes".into(),
         };
         return no(
             "Failed",
@@ -273,18 +273,16 @@ fn finding(backup: &DynamoBackup, status: &DynamoBackupStatus, runs: &[Run], nex
         Some(made) => no(
             "Incomplete",
             format!(
-                "backup {} has not all that was acknowledged: {}",
+                "backup {} may be missing acknowledged writes: {}",
                 made.number, made.lacks
             ),
         ),
         None => match &status.next {
-            Some(next) => yes("Scheduled", format!("the first backup begins at {}", next.0)),
-            None if backup.spec.schedule.is_some() => {
-                no("InvalidSchedule", "spec.schedule names a time that never comes")
-            }
+            Some(next) => yes("Scheduled", format!("the first backup starts at {}", next.0)),
+            None if backup.spec.schedule.is_some() => no("InvalidSchedule", "spec.schedule matches no date"),
             None => no(
                 "JobDeleted",
-                "somebody deleted the Job. Another one is made when the spec changes",
+                "the Job was deleted. A new Job is created when the spec changes",
             ),
         },
     }
@@ -317,8 +315,8 @@ async fn without_pod(client: &Client, job: &Job) -> String {
     let (namespace, uid) = (job.namespace().unwrap_or_default(), job.uid().unwrap_or_default());
     let events = observe::events_about(client, &namespace, &uid).await;
     match observe::uncreated(events.iter().flatten()) {
-        Some(why) => format!("Kubernetes does not create its pod: {why}"),
-        None => "Kubernetes has not made its pod yet".into(),
+        Some(why) => format!("Kubernetes cannot create its pod: {why}"),
+        None => "Kubernetes has not created its pod yet".into(),
     }
 }
 
@@ -348,7 +346,7 @@ async fn last_words(
     {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(String::new()),
         Err(error) if refused(&error) => {
-            tracing::warn!(pod, namespace, %error, "cannot read what a backup came to");
+            tracing::warn!(pod, namespace, %error, "cannot read the backup result from the pod's log");
             Ok(String::new())
         }
         log => log,
@@ -400,7 +398,7 @@ async fn make(client: &Client, job: &Job, for_: &str) -> Result<Option<String>, 
         ..PostParams::default()
     };
     match api.create(&params, job).await {
-        Ok(_) => tracing::info!(kind = "Job", name, namespace, "made an object"),
+        Ok(_) => tracing::info!(kind = "Job", name, namespace, "created an object"),
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
             let live = api.get_opt(&name).await?;
             let other = live.filter(|live| controller(live) != controller(job));

@@ -123,19 +123,21 @@ pub async fn reconcile<A: Admin>(
     let (brought, found) = match cluster.as_ref().filter(|_| cluster_id.is_some()) {
         None => {
             let message = format!(
-                "there is no DynamoCluster {:?} here that serves",
+                "DynamoCluster {:?} does not exist in this namespace or is not initialized yet",
                 object.spec.cluster
             );
             (false, finding(Truth::False, "ClusterNotFound", message))
         }
         Some(cluster) => match bring(&object, &context, cluster, written && !object.spec.enforce).await? {
             Ok(Decision::Holds | Decision::Set(_)) => {
-                let message = "the policy in the cluster is as the spec asks".to_owned();
+                let message = "the bucket's policy matches the spec".to_owned();
                 (true, finding(Truth::True, "Applied", message))
             }
             Ok(Decision::Differs(fields)) => {
                 let message = format!(
-                    "somebody has set another policy since: {} differ. It holds until this object changes. With spec.enforce: true, the operator takes it back",
+                    "the bucket's policy was changed outside this object; fields that differ: {}. The \
+                     change is kept until this object is updated. Set spec.enforce to true to have the \
+                     operator revert it",
                     fields.join(", ")
                 );
                 (true, finding(Truth::False, "PolicyDiffers", message))
@@ -224,7 +226,11 @@ async fn bring_to<A: Admin>(
     let present = policies.iter().find(|policy| policy.name == name);
     let decision = decide(object, present, written);
     if let Decision::Set(policy) = &decision {
-        tracing::info!(bucket = name, cluster = object.spec.cluster, "setting a policy");
+        tracing::info!(
+            bucket = name,
+            cluster = object.spec.cluster,
+            "setting the bucket policy"
+        );
         admin.set_bucket(node, policy.clone()).await?;
     }
     Ok(decision)
@@ -233,10 +239,10 @@ async fn bring_to<A: Admin>(
 /// Logs a failed pass and requeues the object.
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the signature that Controller::run asks for"
+    reason = "Controller::run requires this signature"
 )]
 pub fn on_error<A: Admin>(object: Arc<DynamoBucket>, error: &kube::Error, _: Arc<Context<A>>) -> Action {
-    tracing::warn!(bucket = object.name_any(), namespace = object.namespace(), %error, "a pass failed");
+    tracing::warn!(bucket = object.name_any(), namespace = object.namespace(), %error, "reconciliation failed");
     Action::requeue(WHILE_WAITING)
 }
 

@@ -59,7 +59,7 @@ impl Pair {
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
             .map_err(|error| format!("the key cannot be read: {error}"))?;
         CertifiedKey::from_der(chain, key, &ring::default_provider())
-            .map_err(|error| format!("the certificate and the key do not fit: {error}"))
+            .map_err(|error| format!("the certificate and the key do not match: {error}"))
     }
 }
 

@@ -109,7 +109,8 @@ impl Wish<'_> {
                 .values()
                 .find_map(|told| told.as_ref().err());
             let message = format!(
-                "the ring has to change, but no member says whether a change is under way{}. Members of a release that cannot change rings need a newer image first",
+                "the ring has to change, but no member has reported whether a transition is in progress{}. \
+                 Members on a release that does not support ring changes need a newer image first",
                 why.map_or_else(String::new, |why| format!(" ({why})"))
             );
             return Some(NextRing::Wait("RingUnknown", message));
@@ -227,7 +228,9 @@ impl Wish<'_> {
         let require = self.cluster.spec.replication.zone_policy == ZonePolicy::Require;
         (require && then < now.min(factor)).then(|| {
             let message = format!(
-                "the members that stay are in {then} zones, but {} are needed to keep the {factor} replicas of every key as far apart as now. Nothing moves. Keep members in more zones, or set spec.replication.zonePolicy to BestEffort",
+                "the remaining members are in {then} zones, but {} are needed to keep the current zone \
+                 spread of each key's {factor} replicas. No data is moved. Keep members in more zones, or \
+                 set spec.replication.zonePolicy to BestEffort",
                 now.min(factor)
             );
             NextRing::Blocked("ScaleDownBlocked", message)
@@ -256,7 +259,9 @@ impl Wish<'_> {
         })?;
         let (member, share, volume) = full;
         let message = format!(
-            "{} of {} members would leave, and {member} would then hold about {} of data. Its volume has {}, and data may fill {} of it. Nothing moves. Keep more members, raise storage.size, or delete data",
+            "{} of {} members would leave, and {member} would then hold about {} of data. Its volume has \
+             {}, of which data may fill {}. No data is moved. Keep more members, raise storage.size, or \
+             delete data",
             ring.members().iter().filter(|m| !stays(m.id.as_str())).count(),
             ring.members().len(),
             bytes(share),
@@ -302,7 +307,7 @@ impl Wish<'_> {
             return None;
         }
         let message = format!(
-            "the ring changes after all its members serve again; waiting for {}",
+            "the ring changes after all of its members are serving again; waiting for {}",
             named(down.iter().map(String::as_str))
         );
         Some(NextRing::Wait("MembersNotValid", shortened(message, 900)))
@@ -322,14 +327,17 @@ pub fn objection(cluster: &ValidatedCluster, preview: &Preview) -> Option<(&'sta
     let begun = cluster.rings.change.is_some();
     if cluster.spec.replication.zone_policy == ZonePolicy::Require && after > before && !begun {
         let message = format!(
-            "the replicas of {after} partitions would not be spread over the zones as evenly as possible, and those of {before} are not now. Nothing moves. Ask for other members or zones, or set spec.replication.zonePolicy to BestEffort"
+            "{after} partitions would have replicas that are unevenly spread across zones, up from \
+             {before}. No data is moved. Choose a different member count or other zones, or set \
+             spec.replication.zonePolicy to BestEffort"
         );
         return Some(("ScaleDownBlocked", message));
     }
     let hash = plan_hash(plan);
     if cluster.spec.rebalance == Rebalance::Manual && cluster.spec.approved_plan.as_ref() != Some(&hash) {
         let message = format!(
-            "{}. spec.rebalance is Manual, so nothing moves until spec.approvedPlan is {hash:?}: kubectl patch dync/{} --type merge -p '{{\"spec\":{{\"approvedPlan\":\"{hash}\"}}}}'",
+            "{}. spec.rebalance is Manual, so no data is moved until spec.approvedPlan is {hash:?}: \
+             kubectl patch dync/{} --type merge -p '{{\"spec\":{{\"approvedPlan\":\"{hash}\"}}}}'",
             summary(plan),
             cluster.name
         );
@@ -351,7 +359,8 @@ pub fn summary(plan: &pb::PlanResponse) -> String {
     let count =
         |of: fn(&pb::MemberChange) -> u32| plan.members.iter().filter(|member| of(member) > 0).count();
     format!(
-        "ring {epoch} has {} members instead of {}; {} replicas of partitions move (at least {} must), about {}",
+        "ring {epoch} has {} members instead of {}; {} partition replicas move (the minimum is {}), about \
+         {}",
         count(|member| member.weight_after),
         count(|member| member.weight_before),
         plan.moves,

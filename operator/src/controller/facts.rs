@@ -300,7 +300,7 @@ impl From<&PersistentVolumeClaim> for ClaimFacts {
             volume,
             // The PersistentVolume controller sets this phase permanently once the volume of a bound PVC is
             // gone.
-            lost: phase("Lost").then(|| Loss::gone("Kubernetes says that its claim is Lost")),
+            lost: phase("Lost").then(|| Loss::gone("its PVC is in phase Lost")),
         }
     }
 }

@@ -59,7 +59,7 @@ impl K8sNodes {
             Ok(list) => Ok(Some(list.items.iter().map(K8sNode::from).collect())),
             Err(kube::Error::Api(status)) if status.is_forbidden() => Ok(None),
             Err(source) => Err(ObserveError {
-                what: "k8s nodes",
+                what: "Kubernetes nodes",
                 source: Box::new(source),
             }),
         }
@@ -82,7 +82,7 @@ impl K8sNodes {
                     Ok(Event::Apply(node)) => self.told().has(node.name_any(), Some(K8sNode::from(&node))),
                     Ok(Event::Delete(node)) => self.told().has(node.name_any(), None),
                     Err(error) => {
-                        tracing::debug!(%error, "cannot watch the k8s nodes; listing them");
+                        tracing::debug!(%error, "failed to watch Kubernetes nodes; falling back to list requests");
                         break;
                     }
                 }

@@ -49,24 +49,28 @@ pub struct Layout {
 pub enum LayoutError {
     /// The layout annotation is malformed.
     #[error(
-        "annotation {annotation} of the DynamoCluster cannot be read ({why}): restore it, or remove it, and the operator rebuilds it from the StatefulSets",
+        "annotation {annotation} of the DynamoCluster is invalid ({why}): restore it, or remove it so that \
+         the operator rebuilds it from the StatefulSets",
         annotation = names::LAYOUT
     )]
     Annotation { why: String },
     /// Zones have to be discovered, but the operator is not allowed to list Kubernetes nodes.
     #[error(
-        "cannot find the zones, because the operator may not list k8s nodes: name the zones in spec.zones, or install the chart with rbac.nodes=true"
+        "cannot discover zones, because the operator is not allowed to list Kubernetes nodes: list the \
+         zones in spec.zones, or install the chart with rbac.nodes=true"
     )]
     Forbidden,
     /// No Kubernetes node is eligible to run a member.
-    #[error("no k8s node can run a member: {why}")]
+    #[error("no Kubernetes node can run a member: {why}")]
     NoNode {
         /// The reason why the nodes are ineligible.
         why: String,
     },
     /// The retained volumes of an earlier cluster with the same name do not match the spec.
     #[error(
-        "there are volumes of an earlier cluster of this name. It had {found}, but the spec asks for {wanted}. Ask for the same to take the volumes over, or delete the claims ({claims}) to start with empty ones"
+        "volumes of an earlier cluster with this name exist. That cluster had {found}, but the spec \
+         requests {wanted}. Match its layout to adopt the volumes, or delete the PVCs ({claims}) to start \
+         with empty volumes"
     )]
     Volumes {
         /// The member count and zones of the volumes.
@@ -144,7 +148,7 @@ fn remembered(cluster: &DynamoCluster) -> Result<Option<Vec<ZoneLayout>>, Layout
     let bad = |why: String| LayoutError::Annotation { why };
     let zones: Vec<ZoneLayout> = serde_json::from_str(text).map_err(|error| bad(error.to_string()))?;
     if zones.is_empty() {
-        return Err(bad("it names no zone".into()));
+        return Err(bad("it lists no zone".into()));
     }
     Ok(Some(zones))
 }
@@ -294,7 +298,8 @@ fn discover(cluster: &DynamoCluster, nodes: &[K8sNode]) -> Result<Vec<String>, L
     let eligible = eligible(cluster, nodes);
     if eligible.is_empty() {
         let why = format!(
-            "all {} are cordoned, have a taint that placement.tolerations does not name, or lack a label of placement.nodeSelector",
+            "all {} are cordoned, have a taint that placement.tolerations does not tolerate, or do not \
+             match placement.nodeSelector",
             nodes.len()
         );
         return Err(LayoutError::NoNode { why });

@@ -130,9 +130,14 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
             let zone = planned.zone.layout.zone.as_str();
             let pod = observed.pods.get(&id);
             let (state, mut message, report) = state(cluster, observed, &id, zone);
-            if let Some(host) = pod.and_then(|pod| unreachable(observed, pod)).filter(|_| state != MemberState::Valid) {
+            if let Some(host) = pod
+                .and_then(|pod| unreachable(observed, pod))
+                .filter(|_| state != MemberState::Valid)
+            {
                 message = format!(
-                    "k8s node {host} does not answer. If it is off for good, delete it, or run kubectl taint nodes {host} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute, and Kubernetes starts the pod elsewhere. {message}"
+                    "Kubernetes node {host} is unreachable. If it is permanently down, delete it or run \
+                     kubectl taint nodes {host} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute \
+                     to reschedule the pod. {message}"
                 );
             }
             MemberView {
@@ -180,14 +185,15 @@ type Found<'a> = (MemberState, String, Option<&'a NodeReport>);
 fn state<'a>(cluster: &ValidatedCluster, observed: &'a Observed, id: &str, zone: &str) -> Found<'a> {
     let Some(pod) = observed.pods.get(id) else {
         let why = match observed.refused.get(id) {
-            Some(why) => format!("Kubernetes does not create its pod: {why}"),
+            Some(why) => format!("Kubernetes cannot create its pod: {why}"),
             None => "it has no pod yet".into(),
         };
         return (MemberState::Absent, why, None);
     };
     if pod.gated {
         let why = format!(
-            "it is out for repair, and claim {} is free. Remove annotation {} from the claim to bring it back",
+            "it is out for repair, and no pod uses PVC {}. Remove annotation {} from the PVC to bring the \
+             member back",
             names::claim(id),
             names::REPAIR
         );
@@ -196,7 +202,7 @@ fn state<'a>(cluster: &ValidatedCluster, observed: &'a Observed, id: &str, zone:
     if let Container::Stopped(why) = &pod.container {
         return (
             MemberState::Pending,
-            format!("its container does not run: {why}"),
+            format!("its container is not running: {why}"),
             None,
         );
     }
@@ -231,7 +237,10 @@ fn said<'a>(
     if report.member_id != id {
         return (
             MemberState::Silent,
-            format!("another member answers at its address: {}", report.member_id),
+            format!(
+                "a different member responded at its address: {}",
+                report.member_id
+            ),
             None,
         );
     }
@@ -273,7 +282,7 @@ fn lacks(cluster: &ValidatedCluster, pod: &PodFacts, report: &NodeReport) -> Opt
         (0, _) if leaves => None,
         (0, "") => (!pod.ready).then(|| "its pod is not ready yet".to_owned()),
         (_, "") => Some(format!(
-            "{suspect} partitions are still to be got back from other members"
+            "{suspect} partitions still have to be recovered from other members"
         )),
         (_, why) => Some(why.to_owned()),
     }

@@ -148,7 +148,7 @@ pub async fn reconcile<A: Admin>(
 /// Logs a failed pass and requeues the cluster with exponential backoff, capped at 30 seconds.
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the signature that Controller::run asks for"
+    reason = "Controller::run requires this signature"
 )]
 pub fn on_error<A: Admin>(
     cluster: Arc<DynamoCluster>,
@@ -165,7 +165,7 @@ pub fn on_error<A: Admin>(
         step = error.step(),
         %error,
         retry_after_s = pause.as_secs(),
-        "a pass failed"
+        "reconciliation failed"
     );
     Action::requeue(pause)
 }
@@ -294,7 +294,7 @@ async fn publish<A: Admin>(context: &Context<A>, source: &DynamoCluster, notes: 
             secondary: None,
         };
         if let Err(error) = context.recorder.publish(&event, &source.object_ref(&())).await {
-            tracing::warn!(%error, "cannot write an event");
+            tracing::warn!(%error, "failed to publish a Kubernetes event");
         }
     }
 }

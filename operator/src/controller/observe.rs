@@ -155,7 +155,7 @@ pub async fn observe<A: Admin>(
     let (sets, pods, claims, k8s_nodes) = tokio::try_join!(
         list::<StatefulSet>(client, &namespace, &labels, "StatefulSets"),
         list::<Pod>(client, &namespace, &labels, "pods"),
-        list::<PersistentVolumeClaim>(client, &namespace, &labels, "volume claims"),
+        list::<PersistentVolumeClaim>(client, &namespace, &labels, "PersistentVolumeClaims"),
         context.k8s_nodes.all(client),
     )?;
     // A StatefulSet that has the operator's labels but no controller was orphaned by a non-cascading
@@ -297,7 +297,7 @@ async fn unprovided(
         .as_ref()?;
     let classless = why.contains("storageclass") && why.contains("not found");
     let for_good = classless || why.contains("no storage class is set");
-    for_good.then(|| format!("claim {name} gets no volume: {why}"))
+    for_good.then(|| format!("cannot provision a volume for PVC {name}: {why}"))
 }
 
 /// Reasons of the events that Cluster Autoscaler and Karpenter emit for pods that they provision Kubernetes
@@ -405,7 +405,7 @@ async fn ask_ring<A: Admin>(
         };
         match admin.ring(ip).await {
             Ok(ring) => return Some(ring),
-            Err(error) => tracing::info!(pod = name, %error, "a node did not tell its ring"),
+            Err(error) => tracing::info!(pod = name, %error, "failed to fetch the ring from a node"),
         }
     }
     None
@@ -457,7 +457,7 @@ pub async fn preview<A: Admin>(
         }
     }
     Err(if why.is_empty() {
-        "no member of the ring answers".into()
+        "no member of the ring is responding".into()
     } else {
         why.join("; ")
     })

@@ -207,7 +207,7 @@ pub fn together(found: impl Iterator<Item = (&'static str, String)>) -> Option<(
         let text = change::named(messages.iter().map(String::as_str));
         shortened(text, room)
     });
-    let text = texts.collect::<Vec<_>>().join(". Besides: ");
+    let text = texts.collect::<Vec<_>>().join(". Also: ");
     Some((kinds.first()?.0, text))
 }
 
@@ -251,7 +251,7 @@ impl Planner<'_> {
         match (self.claims_terminating(), stance) {
             (Some(claims), Stance::Steady) => (step, Stance::Progressing("ClaimsTerminating", claims)),
             (Some(claims), Stance::Progressing(_, message)) => {
-                let message = shortened(format!("{claims}. Now: {message}"), 1000);
+                let message = shortened(format!("{claims}. Current step: {message}"), 1000);
                 (step, Stance::Progressing("ClaimsTerminating", message))
             }
             (_, stance) => (step, stance),
@@ -263,7 +263,7 @@ impl Planner<'_> {
             return (Step::Rest, Stance::Paused);
         }
         if !self.cluster.founded {
-            let message = "the operator writes the cluster's id and zones on the DynamoCluster".to_owned();
+            let message = "recording the cluster's id and zones on the DynamoCluster".to_owned();
             return (Step::Found, Stance::Progressing("Founding", message));
         }
         if self.cluster.stops {
@@ -303,7 +303,7 @@ impl Planner<'_> {
             return Stance::Stopped;
         }
         let message = format!(
-            "the pods are stopping: {}. Their volumes stay",
+            "the pods are stopping: {}. Their volumes are retained",
             change::named(pods.into_iter())
         );
         Stance::Progressing("Stopping", message)
@@ -316,7 +316,9 @@ impl Planner<'_> {
     fn foreign(&self) -> Option<Stance> {
         let foreign = self.in_state(MemberState::Foreign).next()?;
         let message = format!(
-            "{}: {}, but this cluster is {}. The operator changes nothing. To use the data on that volume, set annotation {} to its id on a new DynamoCluster. To start with an empty volume, delete claim {} and pod {}",
+            "{}: {}, but this cluster's id is {}. The operator makes no changes. To use the data on that \
+             volume, create a new DynamoCluster with annotation {} set to the volume's cluster id. To \
+             start with an empty volume, delete PVC {} and pod {}",
             foreign.label(),
             foreign.message,
             self.cluster.cluster_id,
@@ -339,7 +341,9 @@ impl Planner<'_> {
             return None;
         }
         let message = format!(
-            "the ring lists members of zones that this DynamoCluster does not know ({}). The operator changes nothing. Restore annotation {} as it was, or remove it: the operator then rebuilds it from the StatefulSets",
+            "the ring lists members in zones that are not part of this DynamoCluster ({}). The operator \
+             makes no changes. Restore the previous value of annotation {}, or remove it so that the \
+             operator rebuilds it from the StatefulSets",
             unknown.join(", "),
             names::LAYOUT
         );
@@ -363,7 +367,11 @@ impl Planner<'_> {
             .filter(|member| member.wanted)
             .find_map(|member| Some((member, member.pod?.ip?)));
         let Some((first, node)) = first else {
-            let message = "every member has joined this cluster, but none has a ring: the one that had it lost its volume. Delete the claim and the pod of one member, and the operator creates the ring again".into();
+            let message =
+                "all members have joined this cluster, but none has a ring: the member that created the \
+                 ring lost its volume. Delete the PVC and the pod of one member, and the operator \
+                 recreates the ring"
+                    .into();
             return (Step::Rest, Stance::Stalled("RingLost", message));
         };
         let spec = &self.cluster.spec;
@@ -385,7 +393,7 @@ impl Planner<'_> {
                 ..pb::BootstrapRequest::default()
             },
         };
-        let message = format!("{} creates the first ring", first.label());
+        let message = format!("{} is creating the first ring", first.label());
         (
             Step::Bootstrap(order),
             Stance::Progressing("Bootstrapping", message),
@@ -409,7 +417,11 @@ impl Planner<'_> {
             return restart;
         }
         if self.in_state(MemberState::Unassigned).count() == self.members.len() {
-            let message = "the cluster had a ring, but every volume is empty now. The operator changes nothing, because a new ring would hide the loss. Restore the volumes. Or delete the DynamoCluster and its claims, and create it again with empty volumes".into();
+            let message =
+                "the cluster had a ring, but all volumes are now empty. The operator makes no changes, \
+                 because a new ring would hide the data loss. Restore the volumes, or delete the \
+                 DynamoCluster and its PVCs and recreate it with empty volumes"
+                    .into();
             return (Step::Rest, Stance::Stalled("VolumesLost", message));
         }
         (Step::Rest, self.waiting())
@@ -443,7 +455,7 @@ impl Planner<'_> {
             .take(NAMED_MAX)
             .collect();
         let message = format!(
-            "members that are joining the cluster, {} in all: {}",
+            "members joining the cluster ({} in total): {}",
             orders.len(),
             named.join(", ")
         );
@@ -492,12 +504,13 @@ impl Planner<'_> {
         match node.map(|node| node.labels.get(names::TOPOLOGY_ZONE).map_or("", String::as_str)) {
             Some(zone) if zone == member.zone => Ok(()),
             Some(zone) => Err(format!(
-                "{} runs on k8s node {name}, but the label {} of that k8s node is {zone:?} now: restore the label, or delete the pod",
+                "{} runs on Kubernetes node {name}, whose label {} is now {zone:?}: restore the label, or \
+                 delete the pod",
                 member.label(),
                 names::TOPOLOGY_ZONE
             )),
             None => Err(format!(
-                "{} runs on k8s node {name:?}, and the operator cannot read the zone of that k8s node",
+                "{} runs on Kubernetes node {name:?}, whose zone label the operator cannot read",
                 member.label()
             )),
         }
@@ -567,6 +580,11 @@ impl Planner<'_> {
                 .all(|(key, value)| node.labels.get(key) == Some(value))
         };
         let empty = pending && unscheduled && !member.zone.is_empty() && !nodes.iter().any(fits);
-        empty.then(|| format!("no k8s node of zone {} can run a member now", member.zone))
+        empty.then(|| {
+            format!(
+                "no Kubernetes node in zone {} can currently run a member",
+                member.zone
+            )
+        })
     }
 }

@@ -61,7 +61,7 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
         | ValidateError::Retained(_) => ("ForeignVolume", true),
     };
     let truth = |holds: bool| if holds { Truth::True } else { Truth::False };
-    let unseen = "the operator has not looked at the members";
+    let unseen = "the operator has not checked the members' health";
     let findings = [
         Finding::new(conditions::READY, Truth::False, reason, message.clone()),
         Finding::new(conditions::RECONCILING, truth(!stalled), reason, message.clone()),
@@ -255,7 +255,7 @@ fn told(done: &Done, status: &DynamoClusterStatus) -> Note {
             (
                 "Founded",
                 format!(
-                    "the cluster has its id and its zones; members in each zone: {}",
+                    "assigned the cluster's id and zones; members per zone: {}",
                     zones.join(", ")
                 ),
             )
@@ -270,23 +270,27 @@ fn told(done: &Done, status: &DynamoClusterStatus) -> Note {
         ),
         Done::Restarted(_, why) => ("RollingRestart", why.clone()),
         Done::Resized(_, why) => ("Resized", why.clone()),
-        Done::Grown(claim, size) => ("StorageExpanding", format!("claim {claim} now requests {size}")),
+        Done::Grown(claim, size) => ("StorageExpanding", format!("PVC {claim} now requests {size}")),
         Done::Committed(member, epoch, what) => (
             "RingChangeStarted",
-            format!("{member} began the change to ring {epoch}: {what}"),
+            format!("{member} started the transition to ring {epoch}: {what}"),
         ),
         Done::LossAccepted(member, what) => {
             return Note {
                 type_: EventType::Warning,
                 reason: "LossAccepted",
                 message: format!(
-                    "{member} had all members go on with what their copies together have, because storage.whenSeveralLost is Continue. Before that: {what}"
+                    "accepted possible data loss through {member}, because storage.whenSeveralLost is \
+                     Continue. All members continue with the data of the remaining replicas. Previous \
+                     status: {what}"
                 ),
             };
         }
         Done::Scaled(set, _, 0) => (
             "PodsStopped",
-            format!("StatefulSet {set} has no pods now, because spec.stopped is true. Their volumes stay"),
+            format!(
+                "scaled StatefulSet {set} to 0 pods, because spec.stopped is true. The volumes are retained"
+            ),
         ),
         Done::Scaled(set, before, now) if now < before => (
             "PodsRemoved",
@@ -303,7 +307,8 @@ fn told(done: &Done, status: &DynamoClusterStatus) -> Note {
         Done::ZoneRemoved(set) => (
             "ZoneRemoved",
             format!(
-                "StatefulSet {set} is deleted, because its members have left the ring. Their volumes stay"
+                "deleted StatefulSet {set}, because its members have left the ring. Their volumes are \
+                 retained"
             ),
         ),
     };
@@ -404,7 +409,8 @@ fn upgrade(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Note>
         type_: EventType::Normal,
         reason: "UpgradeAvailable",
         message: format!(
-            "the operator brings the image {image}. To upgrade the cluster, set spec.image to it"
+            "the operator's default node image is {image}. To upgrade the cluster, set spec.image to that \
+             image"
         ),
     })
 }
@@ -433,7 +439,7 @@ fn shared_hosts(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<
         .map(|(host, members)| format!("{} on {host}", members.join(", ")))
         .collect();
     let message = format!(
-        "several members run on one k8s node and would fail together: {}",
+        "several members run on the same Kubernetes node and would fail together: {}",
         text.join("; ")
     );
     Some(Note {

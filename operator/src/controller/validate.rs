@@ -106,19 +106,22 @@ pub enum ValidateError {
     Layout(#[from] LayoutError),
     /// The cluster id annotation is not a UUID.
     #[error(
-        "annotation {annotation} is {0:?} but must be a UUID: restore the id that the volume claims have in the same annotation",
+        "annotation {annotation} is {0:?} but must be a UUID: restore the id from the same annotation on \
+         the cluster's PVCs",
         annotation = names::CLUSTER_ID
     )]
     ClusterId(String),
     /// The retained volumes belong to several earlier clusters.
     #[error(
-        "there are volumes of several earlier clusters of this name ({0}): set annotation {annotation} to the id of the one to take over, or delete the claims",
+        "volumes of several earlier clusters with this name exist ({0}): set annotation {annotation} to \
+         the id of the cluster to adopt, or delete the PVCs",
         annotation = names::CLUSTER_ID
     )]
     SeveralIds(String),
     /// `spec.restore` is set, but retained volumes hold data that does not come from the backup.
     #[error(
-        "spec.restore is for a new cluster, but there are volumes of an earlier one of this name ({0}): delete these claims to restore the backup, or remove spec.restore to go on with what is on them"
+        "spec.restore requires a new cluster, but volumes of an earlier cluster with this name exist \
+         ({0}): delete these PVCs to restore the backup, or remove spec.restore to keep their data"
     )]
     Retained(String),
 }
@@ -326,7 +329,7 @@ fn faults(spec: &DynamoClusterSpec) -> Vec<String> {
     let names: std::collections::BTreeSet<&str> = zones.iter().map(|zone| zone.name.as_str()).collect();
     rule(
         names.len() == zones.len(),
-        "zones must have distinct names: each name stands in the list once".into(),
+        "zones must have distinct names".into(),
     );
     rule(
         zones.len() <= usize::try_from(spec.members).unwrap_or(0),

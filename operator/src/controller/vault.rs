@@ -177,7 +177,7 @@ impl TokenKeys {
         let tokens = match ask(client, now_s).await {
             Ok(tokens) => Some(tokens),
             Err(error) => {
-                tracing::warn!(%error, "the API server does not say which keys it signs tokens with");
+                tracing::warn!(%error, "failed to fetch the API server's token signing keys");
                 None
             }
         };

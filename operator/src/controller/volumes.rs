@@ -67,7 +67,7 @@ pub(super) async fn find_lost(
             continue;
         };
         claim.lost = match api.get_opt(&volume).await {
-            Ok(None) => Some(Loss::gone(format!("its volume {volume} is gone"))),
+            Ok(None) => Some(Loss::gone(format!("its volume {volume} no longer exists"))),
             Ok(Some(found)) => on_lost_k8s_node(&volume, &found, k8s_nodes).map(|why| Loss {
                 why,
                 may_return: true,
@@ -75,7 +75,7 @@ pub(super) async fn find_lost(
             Err(kube::Error::Api(status)) if status.is_forbidden() => None,
             Err(source) => {
                 return Err(ObserveError {
-                    what: "the volumes of pods that find no k8s node",
+                    what: "the PersistentVolumes of unschedulable pods",
                     source: Box::new(source),
                 });
             }
@@ -98,7 +98,7 @@ fn on_lost_k8s_node(name: &str, volume: &PersistentVolume, nodes: Option<&[K8sNo
     };
     (!hosts.is_empty() && !hosts.iter().any(exists)).then(|| {
         format!(
-            "its volume {name} can be used only on k8s node {}, which does not exist any more",
+            "its volume {name} can be used only on Kubernetes node {}, which no longer exists",
             hosts
                 .iter()
                 .map(|(_, host)| host.as_str())

@@ -2,7 +2,7 @@
 //! backup into a new cluster.
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -23,7 +23,8 @@ use super::schemas;
     status = "DynamoBackupStatus",
     shortname = "dynbak",
     category = "dynamo",
-    doc = "Backups of a DynamoCluster, once or by a schedule. If you delete this object, its Jobs go, and the backups stay.",
+    doc = "One-off or scheduled backups of a DynamoCluster. Deleting this object deletes its Jobs but keeps \
+         the backups.",
     printcolumn(
         name = "Cluster",
         type_ = "string",
@@ -33,31 +34,32 @@ use super::schemas;
     printcolumn(
         name = "Last Complete",
         type_ = "date",
-        description = "How long ago the last complete backup ended.",
+        description = "Time since the last complete backup finished.",
         json_path = ".status.lastComplete"
     ),
     printcolumn(
         name = "Status",
         type_ = "string",
-        description = "How the last backup ended, or what is going on, in one word.",
+        description = "Result of the last backup, or the current activity (the reason of the Ready condition).",
         json_path = r#".status.conditions[?(@.type=="Ready")].reason"#
     ),
     printcolumn(
         name = "Next",
         type_ = "string",
-        description = "When the next backup begins by the schedule.",
+        description = "Start time of the next scheduled backup.",
         json_path = ".status.next"
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(
         name = "Message",
         type_ = "string",
-        description = "The same as in Status, in a sentence.",
+        description = "Message of the Ready condition.",
         json_path = r#".status.conditions[?(@.type=="Ready")].message"#,
         priority = "1"
     ),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')").message(
-        "metadata.name must be 1 to 40 characters of a-z, 0-9 and '-', starting with a letter and not ending with '-': the names of Jobs begin with it"
+        "metadata.name must be 1 to 40 characters of a-z, 0-9 and '-', starting with a letter and not \
+         ending with '-': it is the prefix of Job names"
     )
 )]
 #[serde(rename_all = "camelCase")]
@@ -188,7 +190,8 @@ pub struct Restore {
     /// and has no effect afterwards.
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
-        validation = Rule::new("self.matches('^(s3|gs|az|claim)://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9._~=+@-]+)*/(latest|[0-9]+(-[0-9a-f]+)?)$')").message("restore.from must be the place of the backups and a number or latest, such as s3://acme/demo/latest or claim://backups/demo/42")
+        validation = Rule::new("self.matches('^(s3|gs|az|claim)://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9._~=+@-]+)*/(latest|[0-9]+(-[0-9a-f]+)?)$')").message("restore.from must be a backup destination followed by a number or latest, such as \
+             s3://acme/demo/latest or claim://backups/demo/42")
     )]
     pub from: String,
     /// Name of a Secret in this namespace, 1 to 253 characters, whose keys become environment variables, as

@@ -1,7 +1,7 @@
 //! The `DynamoBucket` kind, which declares a bucket policy.
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -20,23 +20,24 @@ use serde::{Deserialize, Serialize};
     status = "DynamoBucketStatus",
     shortname = "dynb",
     category = "dynamo",
-    doc = "The policy of a bucket of a DynamoCluster. The operator sets it when this object changes. If you delete this object, keys and policy stay.",
+    doc = "The policy of a bucket in a DynamoCluster. The operator applies it when this object changes. \
+         Deleting this object keeps the bucket's keys and policy.",
     printcolumn(
         name = "Cluster",
         type_ = "string",
-        description = "The DynamoCluster that has the bucket.",
+        description = "The DynamoCluster that contains the bucket.",
         json_path = ".spec.cluster"
     ),
     printcolumn(
         name = "Ready",
         type_ = "string",
-        description = "Whether the policy holds.",
+        description = "Whether the policy is in effect.",
         json_path = r#".status.conditions[?(@.type=="Ready")].status"#
     ),
     printcolumn(
         name = "Status",
         type_ = "string",
-        description = "Why the policy holds or not, in one word.",
+        description = "Reason of the Ready condition.",
         json_path = r#".status.conditions[?(@.type=="Ready")].reason"#
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),

@@ -9,10 +9,10 @@ use super::{DynamoCluster, backup::DynamoBackup, bucket::DynamoBucket};
 #[derive(Debug, thiserror::Error)]
 pub enum DefinitionError {
     /// JSON serialization failed.
-    #[error("cannot turn the CustomResourceDefinition into JSON: {0}")]
+    #[error("cannot serialize the CustomResourceDefinition as JSON: {0}")]
     Json(#[from] serde_json::Error),
     /// YAML serialization failed.
-    #[error("cannot turn the CustomResourceDefinition into YAML: {0}")]
+    #[error("cannot serialize the CustomResourceDefinition as YAML: {0}")]
     Yaml(#[from] serde_yaml::Error),
 }
 

@@ -5,11 +5,11 @@
 //! `kubectl explain` prints.
 #![allow(
     clippy::struct_field_names,
-    reason = "they are named as the node's own settings"
+    reason = "the fields are named after the node's settings"
 )]
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use std::collections::BTreeMap;
@@ -72,52 +72,53 @@ mod ui;
     printcolumn(
         name = "Members",
         type_ = "integer",
-        description = "Number of members that the spec asks for.",
+        description = "Desired number of members.",
         json_path = ".spec.members"
     ),
     printcolumn(
         name = "Status",
         type_ = "string",
-        description = "Why the cluster is ready or not, in one word.",
+        description = "Reason of the Ready condition.",
         json_path = r#".status.conditions[?(@.type=="Ready")].reason"#
     ),
     printcolumn(
         name = "Epoch",
         type_ = "integer",
-        description = "Epoch of the ring. It grows with every change of the ring.",
+        description = "Ring epoch, which increases with every ring change.",
         json_path = ".status.ring.epoch"
     ),
     printcolumn(
         name = "Progress",
         type_ = "string",
-        description = "How far a change of the ring has come. Empty if there is none.",
+        description = "Progress of the current ring transition. Empty if there is none.",
         json_path = ".status.transition.progress"
     ),
     printcolumn(
         name = "Version",
         type_ = "string",
-        description = "Release of the nodes.",
+        description = "Version that the nodes run.",
         json_path = ".status.version"
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(
         name = "Factor",
         type_ = "integer",
-        description = "N: number of replicas of every key.",
+        description = "Replication factor (N): number of replicas of each key.",
         json_path = ".spec.replication.factor",
         priority = "1"
     ),
     printcolumn(
         name = "Partitions",
         type_ = "integer",
-        description = "Q: number of partitions of the ring.",
+        description = "Number of ring partitions (Q).",
         json_path = ".spec.ring.partitions",
         priority = "1"
     ),
     printcolumn(
         name = "Quorum",
         type_ = "string",
-        description = "Whether every partition has enough members that serve, so that all keys can be read and written.",
+        description = "Whether every partition has a quorum of serving members, so that all keys can be read and \
+             written.",
         json_path = r#".status.conditions[?(@.type=="QuorumAvailable")].status"#,
         priority = "1"
     ),
@@ -131,32 +132,36 @@ mod ui;
     printcolumn(
         name = "Message",
         type_ = "string",
-        description = "Why the cluster is ready or not, in a sentence.",
+        description = "Message of the Ready condition.",
         json_path = r#".status.conditions[?(@.type=="Ready")].message"#,
         priority = "1"
     ),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')").message(
-        "metadata.name must be 1 to 40 characters of a-z, 0-9 and '-', starting with a letter and not ending with '-': the names of Services and pods begin with it"
+        "metadata.name must be 1 to 40 characters of a-z, 0-9 and '-', starting with a letter and not \
+         ending with '-': it is the prefix of Service and pod names"
     ),
     // status.volumeSize is the size that all volumes have already reached. A size increase can be reverted
     // until all volumes have been expanded.
     validation = Rule::new("quantity(string(self.spec.storage.size)).compareTo(quantity(string(oldSelf.spec.storage.size))) >= 0 || !has(self.status) || !has(self.status.volumeSize) || quantity(string(self.spec.storage.size)).compareTo(quantity(string(self.status.volumeSize))) >= 0").message(
-        "storage.size cannot be less than status.volumeSize, which the volumes have already: a volume can only grow"
+        "storage.size cannot be less than status.volumeSize, the current size of the volumes: a volume can \
+         only grow"
     ).field_path(".spec.storage.size")
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("self.members >= self.replication.factor").message(
-        "members must be at least replication.factor, because each replica of a key is on another member: raise members or lower replication.factor"
+        "members must be at least replication.factor, because each replica of a key is on a different \
+         member: raise members or lower replication.factor"
     ).field_path(".members"),
     validation = Rule::new("self.ring.partitions >= self.members").message(
         "ring.partitions must be at least members, because every member owns at least one partition: raise ring.partitions"
     ).field_path(".ring.partitions"),
     validation = Rule::new("!has(self.zones) || size(self.zones) <= self.members").message(
-        "zones must not outnumber members, because every zone has at least one: raise members or name fewer zones"
+        "zones must not outnumber members, because every zone needs at least one member: raise members or \
+         list fewer zones"
     ).field_path(".zones"),
     validation = Rule::new("has(self.zones) || !has(oldSelf.zones)").message(
-        "zones cannot be left out once they are named: change the list instead, and the data move to the zones in it"
+        "zones cannot be removed once set: edit the list instead, and the data moves to the listed zones"
     ).field_path(".zones"),
 )]
 pub struct DynamoClusterSpec {
@@ -315,10 +320,12 @@ pub struct Zone {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.readQuorum) || self.readQuorum <= self.factor").message(
-        "replication.readQuorum must be 1 to replication.factor: there are no more replicas that could answer"
+        "replication.readQuorum must be 1 to replication.factor: a quorum cannot exceed the number of \
+         replicas"
     ).field_path(".readQuorum"),
     validation = Rule::new("!has(self.writeQuorum) || self.writeQuorum <= self.factor").message(
-        "replication.writeQuorum must be 1 to replication.factor: there are no more replicas that could accept a write"
+        "replication.writeQuorum must be 1 to replication.factor: a quorum cannot exceed the number of \
+         replicas"
     ).field_path(".writeQuorum"),
 )]
 pub struct Replication {
@@ -379,7 +386,8 @@ pub struct Ring {
     #[schemars(range(min = 8, max = 16384))]
     #[x_kube(
         validation = Rule::new("self in [8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384]").message("ring.partitions must be a power of two: 8, 16, 32, ... 16384"),
-        validation = Rule::new("self == oldSelf || self == oldSelf * 2").message("ring.partitions can be doubled, once at a time, and not be lowered: set it to twice what it is now")
+        validation = Rule::new("self == oldSelf || self == oldSelf * 2").message("ring.partitions can be doubled, one step per update, but cannot be lowered: set it to twice \
+             its current value")
     )]
     pub partitions: i32,
 }

@@ -1,7 +1,7 @@
 //! Pod and Service settings of a `DynamoCluster`: scheduling, resources and user additions.
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use std::collections::BTreeMap;
@@ -107,7 +107,7 @@ pub enum HostAntiAffinity {
         "a toleration with operator Exists takes no value: leave value out"
     ).field_path(".value"),
     validation = Rule::new("!has(self.tolerationSeconds) || (has(self.effect) && self.effect == 'NoExecute')").message(
-        "tolerationSeconds needs effect NoExecute: only that one evicts"
+        "tolerationSeconds needs effect NoExecute: no other effect evicts pods"
     ).field_path(".tolerationSeconds"),
 )]
 pub struct Toleration {

@@ -53,7 +53,9 @@ fn map(values: &Value) -> Schema {
         "additionalProperties": values,
         "x-kubernetes-validations": [{
             "rule": format!("self.all(key, key.matches('{KEY}'))"),
-            "message": "a key must be a name of 1 to 63 characters of A-Z, a-z, 0-9, '-', '_' and '.', which begins and ends with a letter or digit; before it a domain and '/' may stand, as in example.net/team",
+            "message": "a key must be a name of 1 to 63 characters of A-Z, a-z, 0-9, '-', '_' and '.', which \
+                 begins and ends with a letter or digit; it may be prefixed with a domain and '/', as in \
+                 example.net/team",
         }],
     })
 }
@@ -92,7 +94,7 @@ pub(super) fn member_ids(_: &mut SchemaGenerator) -> Schema {
         "type": "array",
         "maxItems": 200,
         "x-kubernetes-list-type": "atomic",
-        "items": {"type": "string", "description": "Id of a member, which is the name of its pod."},
+        "items": {"type": "string", "description": "Member ID, which is the name of the member's pod."},
     })
 }
 
@@ -119,7 +121,7 @@ pub(super) fn buckets(_: &mut SchemaGenerator) -> Schema {
         "x-kubernetes-list-type": "atomic",
         "items": {
             "type": "string",
-            "description": "A bucket, all whose names begin alike, such as team-*, or * for all.",
+            "description": "A bucket name, a prefix pattern such as team-*, or * for all buckets.",
             "maxLength": 64,
             "pattern": "^([a-z0-9-]{1,63}|[a-z0-9-]{0,63}[*])$",
         },
@@ -132,6 +134,6 @@ pub(super) fn sentences(_: &mut SchemaGenerator) -> Schema {
         "type": "array",
         "maxItems": 16,
         "x-kubernetes-list-type": "atomic",
-        "items": {"type": "string", "description": "A warning, in a sentence."},
+        "items": {"type": "string", "description": "A human-readable warning."},
     })
 }

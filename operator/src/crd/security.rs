@@ -1,7 +1,7 @@
 //! Security settings of a `DynamoCluster`: TLS, certificates and authorization.
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use kube::KubeSchema;
@@ -15,7 +15,8 @@ use super::{defaults, schemas};
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("!has(self.publicCertificate) || !has(self.ca.secretName)").message(
-        "publicCertificate and ca.secretName cannot both be set: each says what clients see"
+        "publicCertificate and ca.secretName cannot both be set: each determines the certificate presented \
+         to clients"
     ).field_path(".publicCertificate"),
 )]
 pub struct Security {
@@ -118,7 +119,7 @@ pub struct Ca {
     #[serde(default = "defaults::generation")]
     #[schemars(range(min = 1, max = 1_000_000))]
     #[x_kube(
-        validation = Rule::new("self >= oldSelf").message("ca.generation can only be raised: each number stands for another CA")
+        validation = Rule::new("self >= oldSelf").message("ca.generation can only be raised: each generation is a different CA")
     )]
     pub generation: i32,
     /// Overlap period of a CA rotation: the time that clients have to trust a new CA before it starts

@@ -1,7 +1,7 @@
 //! Settings of the web UI that every node serves.
 #![allow(
     unreachable_pub,
-    reason = "the derive makes a public twin of each type inside a function"
+    reason = "the derive generates a public copy of each type inside a function"
 )]
 
 use kube::KubeSchema;

@@ -239,7 +239,7 @@ async fn objects_of_others_are_not_taken() {
     );
     let text = message(&status, "Stalled");
     assert!(
-        text.contains("Service demo-client") && text.contains("not this DynamoCluster's"),
+        text.contains("Service demo-client") && text.contains("does not belong to this DynamoCluster"),
         "{text}"
     );
     assert_eq!(truth(&status, "QuorumAvailable"), "True", "all else goes on");

@@ -343,7 +343,7 @@ async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() 
     // No provisioner created these PVCs, so the API server refuses to resize them.
     let status = world.status("demo").await;
     let text = message(&status, "Stalled");
-    assert!(text.contains("claim data-demo-a-0"), "{text}");
+    assert!(text.contains("PVC data-demo-a-0"), "{text}");
     assert_eq!(
         (ready_reason(&status), truth(&status, "Stalled")),
         ("VolumeNotChanged", "True")

@@ -188,11 +188,11 @@ async fn k29_changes_are_refused_or_taken() {
     let refused: Vec<(&str, Value, &[&str])> = vec![
         ("demo", json!({"members": 2}), &["members must be at least replication.factor"]),
         ("demo", json!({"replication": {"factor": 2}}), &["spec.replication.factor", "is immutable", "another cluster"]),
-        ("demo", json!({"ring": {"partitions": 1024}}), &["spec.ring.partitions", "can be doubled, once at a time"]),
-        ("demo", json!({"ring": {"partitions": 128}}), &["spec.ring.partitions", "not be lowered"]),
+        ("demo", json!({"ring": {"partitions": 1024}}), &["spec.ring.partitions", "can be doubled, one step per update"]),
+        ("demo", json!({"ring": {"partitions": 128}}), &["spec.ring.partitions", "cannot be lowered"]),
         ("demo", json!({"ring": null}), &[]),
         ("demo", json!({"storage": {"size": "512Mi"}}), &["spec.storage.size", "a volume can only grow"]),
-        ("demo", json!({"zones": null}), &["spec.zones", "cannot be left out once they are named"]),
+        ("demo", json!({"zones": null}), &["spec.zones", "cannot be removed once set"]),
     ];
     for (name, change, parts) in refused {
         match world.change(name, change.clone()).await {
@@ -441,7 +441,7 @@ async fn kubectl_shows_what_users_look_for() {
         server::shared().await,
         &["explain", "dync.spec.replication.factor"],
     );
-    assert!(text.contains("how many members keep each key"), "{text}");
+    assert!(text.contains("Replication factor (N)"), "{text}");
     let wait = [
         "-n",
         &world.namespace,

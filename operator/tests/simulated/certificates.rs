@@ -640,7 +640,7 @@ fn a_certificate_of_the_users_is_taken_if_it_fits_its_key() {
     assert!(trusted.contains(&authority.certificate));
     let (shown, rejected, trusted) = give(&other.certificate, &good.key);
     assert_eq!(shown, good.certificate, "the old one stays");
-    assert!(rejected.unwrap().contains("do not fit"));
+    assert!(rejected.unwrap().contains("do not match"));
     assert!(trusted.contains(&authority.certificate));
 }
 

@@ -123,7 +123,7 @@ impl<P: Protocol, C: AsyncRead + AsyncWrite + Unpin> Link<P, C> {
             ready!(self.look.as_mut().poll(context));
             let quiet = self.since.elapsed();
             if self.asked && quiet >= self.silence_max {
-                let message = format!("no answer for {} ms", quiet.as_millis());
+                let message = format!("no response for {} ms", quiet.as_millis());
                 return Poll::Ready(Err(Status::unavailable(message)));
             }
             if !self.asked && quiet >= UNUSED && self.leaving.retire() {
@@ -215,7 +215,7 @@ impl<I: Message + Default, O> Decoder for Frames<I, O> {
         let bytes = u32::from_be_bytes(*length) as usize;
         if bytes > self.message_bytes_max {
             let message = format!(
-                "a message of {bytes} bytes, more than the {} that are allowed",
+                "a message of {bytes} bytes exceeds the limit of {} bytes",
                 self.message_bytes_max
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));

@@ -96,7 +96,7 @@ pub async fn connect_judged<S: AsyncRead + AsyncWrite + Unpin>(
         && let Ok(verdict) = timeout(patience, stream.fill_buf()).await
         && verdict?.is_empty()
     {
-        let why = "the node has ended the connection before it said anything";
+        let why = "the node closed the connection without sending any data";
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
     }
     Ok(stream)
@@ -106,13 +106,13 @@ pub async fn connect_judged<S: AsyncRead + AsyncWrite + Unpin>(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The node rejected the client's certificate.
-    #[error("the node refuses this client's certificate: {0}")]
+    #[error("the node rejected this client's certificate: {0}")]
     OfClient(&'static str),
     /// The client rejected the node's certificate.
-    #[error("the node's certificate is refused: {0}")]
+    #[error("cannot verify the node's certificate: {0}")]
     OfNode(String),
     /// The node's response is not TLS.
-    #[error("the node does not speak TLS")]
+    #[error("the node does not use TLS")]
     Plaintext,
 }
 
@@ -154,14 +154,16 @@ fn of_alert(alert: AlertDescription) -> Option<&'static str> {
         AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
         // `DecryptError` occurs if the untrusted CA has the same name as a trusted CA.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "another authority has signed it than those that the cluster trusts"
+            "it is signed by a CA that the cluster does not trust"
         }
         AlertDescription::CertificateRevoked => "it was revoked",
-        AlertDescription::CertificateRequired => "there is none, and it needs one",
+        AlertDescription::CertificateRequired => "a certificate is required, but none was sent",
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateUnknown
-        | AlertDescription::AccessDenied => "no authority that the cluster trusts has signed it for a client",
+        | AlertDescription::AccessDenied => {
+            "it is not a client certificate from a CA that the cluster trusts"
+        }
         _ => return None,
     })
 }
@@ -169,13 +171,13 @@ fn of_alert(alert: AlertDescription) -> Option<&'static str> {
 fn of_server(why: &CertificateError) -> String {
     match why {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "it has expired, by this machine's clock".to_owned()
+            "it has expired according to this machine's clock".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "it is not valid yet, by this machine's clock".to_owned()
+            "it is not valid yet according to this machine's clock".to_owned()
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "another authority has signed it than those in ca.crt".to_owned()
+            "it is signed by a CA that is not in ca.crt".to_owned()
         }
         why => why.to_string(),
     }

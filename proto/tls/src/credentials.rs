@@ -67,7 +67,7 @@ impl Credentials {
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Unusable::new(
                 TOKEN,
-                "a token has no spaces and no special characters",
+                "a token must not contain spaces or special characters",
             ));
         }
         let endpoints = text(&files, ENDPOINT)?;
@@ -153,14 +153,11 @@ mod tests {
     #[test]
     fn what_is_wrong_with_a_folder_is_said_without_its_secrets() {
         let refused = |files: &[(&str, &str)]| folder(files).unwrap_err().to_string();
-        assert_eq!(
-            refused(&[(CA, "secret")]),
-            "ca.crt: it holds no certificate in PEM"
-        );
-        assert_eq!(refused(&[(KEY, "secret")]), "tls.crt: it is missing");
+        assert_eq!(refused(&[(CA, "secret")]), "ca.crt: no PEM certificate found");
+        assert_eq!(refused(&[(KEY, "secret")]), "tls.crt: the file is missing");
         assert_eq!(
             refused(&[(CA, "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0t")]),
-            "ca.crt: it is still in base64; `base64 -d` decodes it"
+            "ca.crt: the file is base64-encoded; decode it with `base64 -d`"
         );
         let locked = [
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nc2VjcmV0\n-----END ENCRYPTED PRIVATE KEY-----\n",
@@ -169,7 +166,7 @@ mod tests {
         for key in locked {
             let certificate = rcgen::generate_simple_self_signed(vec!["test".to_owned()]).unwrap();
             let why = refused(&[(CERTIFICATE, &certificate.cert.pem()), (KEY, key)]);
-            assert!(why.starts_with("tls.key: it has a password"), "{why}");
+            assert!(why.starts_with("tls.key: the key is encrypted"), "{why}");
         }
         for token in ["sec ret", "secret\nsecret", "s\u{e9}cret"] {
             let why = refused(&[(TOKEN, token)]);

@@ -44,7 +44,7 @@ pub fn read(folder: &Path, wanted: impl Fn(&str) -> bool) -> Result<Files, Unusa
     }
     Err(Unusable::new(
         folder.display().to_string(),
-        "it changes all the time",
+        "the directory kept changing while it was read",
     ))
 }
 
@@ -79,7 +79,7 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut content)?;
     if content.len() as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!("the file exceeds {BYTES_MAX} bytes")));
     }
     Ok(content)
 }
@@ -89,10 +89,9 @@ pub(crate) fn certificates(files: &Files, name: &str) -> Result<Vec<CertificateD
     let text = pem(file(files, name)?);
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match read {
-        Ok(certificates) if certificates.is_empty() => Err(Unusable::new(
-            name,
-            not_pem(&text, "it holds no certificate in PEM"),
-        )),
+        Ok(certificates) if certificates.is_empty() => {
+            Err(Unusable::new(name, not_pem(&text, "no PEM certificate found")))
+        }
         Ok(certificates) => Ok(certificates),
         Err(error) => Err(Unusable::new(name, error)),
     }
@@ -104,10 +103,10 @@ pub(crate) fn key(files: &Files, name: &str) -> Result<PrivateKeyDer<'static>, U
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
         // Encrypted PKCS #8, and OpenSSL's legacy format (RFC 1421).
         if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
-            let why = format!("it has a password; `openssl pkey -in {name} -out FILE` writes it without one");
+            let why = format!("the key is encrypted; decrypt it with `openssl pkey -in {name} -out FILE`");
             return Unusable::new(name, why);
         }
-        Unusable::new(name, not_pem(&text, "it holds no private key in PEM"))
+        Unusable::new(name, not_pem(&text, "no PEM private key found"))
     })
 }
 
@@ -121,14 +120,14 @@ fn pem(content: &[u8]) -> Cow<'_, str> {
 fn not_pem<'a>(text: &str, otherwise: &'a str) -> &'a str {
     let is_encoded = text.trim_start().starts_with("LS0tLS1CRUdJTi");
     if is_encoded {
-        "it is still in base64; `base64 -d` decodes it"
+        "the file is base64-encoded; decode it with `base64 -d`"
     } else {
         otherwise
     }
 }
 
 pub(crate) fn text<'a>(name: &str, content: &'a [u8]) -> Result<Cow<'a, str>, Unusable> {
-    decoded(content).ok_or_else(|| Unusable::new(name, "it is not text"))
+    decoded(content).ok_or_else(|| Unusable::new(name, "not a text file"))
 }
 
 /// Decodes UTF-8 or UTF-16 (which Windows PowerShell 5.1 writes), with or without a byte order mark.
@@ -152,7 +151,7 @@ pub(crate) fn file<'a>(files: &'a Files, name: &str) -> Result<&'a [u8], Unusabl
     let content = files.get(name);
     content
         .map(Vec::as_slice)
-        .ok_or_else(|| Unusable::new(name, "it is missing"))
+        .ok_or_else(|| Unusable::new(name, "the file is missing"))
 }
 
 #[cfg(test)]
@@ -181,7 +180,7 @@ mod tests {
         assert_eq!(super::text("token", b"").unwrap(), "");
         for damaged in [&b"a\0b"[..], b"\xff\xfe\0\xd8", b"a\xff"] {
             let refused = super::text("token", damaged).unwrap_err();
-            assert_eq!(refused.to_string(), "token: it is not text", "{damaged:?}");
+            assert_eq!(refused.to_string(), "token: not a text file", "{damaged:?}");
         }
     }
 
@@ -221,7 +220,10 @@ mod tests {
         assert_eq!(read(&plain, |name| name != "other").unwrap().len(), 1);
         fs::write(plain.join("other"), vec![0; BYTES_MAX as usize + 1]).unwrap();
         let refused = read(&plain, |_| true).unwrap_err();
-        assert!(refused.to_string().starts_with("other: it has more"), "{refused}");
+        assert!(
+            refused.to_string().starts_with("other: the file exceeds"),
+            "{refused}"
+        );
         assert!(read(&plain.join("nowhere"), |_| true).is_err());
     }
 }

@@ -137,7 +137,7 @@ fn check(
     now: UnixTime,
 ) -> Result<(), Unusable> {
     let refused = |error| {
-        let why = format!("other nodes would refuse it by {PEERS_CA}: {error}");
+        let why = format!("peers would reject it when verifying against {PEERS_CA}: {error}");
         Unusable::new(CERTIFICATE, why)
     };
     let name = ServerName::try_from(PEER_NAME).map_err(|error| Unusable::new(CERTIFICATE, error))?;

@@ -135,7 +135,7 @@ pub fn policy(files: &Files) -> Result<Policy, Unusable> {
     let mut policy: Policy = policy.map_err(|error| Unusable::new(POLICY, error))?;
     if let Some(name) = files.get(STEP) {
         let name = files::text(STEP, name)?;
-        let unknown = || Unusable::new(STEP, format!("there is no step {:?}", name.trim()));
+        let unknown = || Unusable::new(STEP, format!("unknown TLS step {:?}", name.trim()));
         policy.step = TlsStep::named(name.trim()).ok_or_else(unknown)?;
     }
     Ok(policy)

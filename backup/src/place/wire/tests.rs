@@ -174,7 +174,7 @@ async fn refusals_come_at_once_each_with_its_own_advice() {
             "retention",
         ),
         ("200 OK", html, page, Kind::Other, "AWS_ENDPOINT"),
-        ("403 Forbidden", html, page, Kind::Other, "a web server answers"),
+        ("403 Forbidden", html, page, Kind::Other, "from a web server"),
     ] {
         let address = saying(response(status, headers, body)).await;
         let error = list(format!("http://{address}")).await;

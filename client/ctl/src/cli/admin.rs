@@ -16,7 +16,7 @@ use crate::values;
 #[command(after_help = "\
 Examples:
   dynamoctl hints
-  dynamoctl hints --all                     # asks every member itself
+  dynamoctl hints --all                     # queries every member directly
   dynamoctl hints --all --output json | jq '[.nodes[].hints[].hints] | add'")]
 pub(crate) struct Hints {
     /// Query every member known to the node, each at its own admin address
@@ -70,13 +70,13 @@ pub(crate) struct Repair {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl accept-loss --yes               # for all partitions of the node that is asked
+  dynamoctl accept-loss --yes               # all partitions
   dynamoctl accept-loss 17 18 --yes
 
-A member that lost data answers no reads for a partition until the others have given the data back. Use this command if
-they cannot, because they are gone for good or have lost the data as well. It acts for the whole cluster, whichever member
-you ask: each member first takes what all others have that answer. What none of them has is lost, also acknowledged writes.
-`dynamoctl status` counts the partitions that wait in its column SUSPECT.")]
+A member that lost data rejects reads for a partition until it has recovered the data from the other replicas. Use this
+command if it cannot, because they are permanently gone or have lost the data too. The command applies to the whole cluster,
+whichever member receives it: each member first pulls the data of all members that respond. Data that none of them has is
+lost, including acknowledged writes. The SUSPECT column of `dynamoctl status` counts the partitions that await recovery.")]
 pub(crate) struct AcceptLoss {
     /// Partition numbers [default: all]
     #[arg(value_name = "PARTITION")]
@@ -90,14 +90,13 @@ pub(crate) struct AcceptLoss {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl salvage set-aside-1             # reads and counts the records, merges nothing
+  dynamoctl salvage set-aside-1             # dry run: reads and counts the records
   dynamoctl salvage set-aside-1 --yes
 
-A node sets its store aside if the store is damaged, or older than what the node once acknowledged. The node then gets its
-data back from the other replicas. Data that only the old store held come back by this command alone. Keys that were
-deleted since then come back as well, if their tombstones are gone.
-
-You can run the command again. You can also copy the store into the data directory of another member, and run it there.")]
+A node quarantines its store if the store is corrupt, or older than writes that the node has acknowledged. The node then
+recovers its data from the other replicas. This command is the only way to recover data that exists only in the quarantined
+store. Keys deleted since then reappear too, if their tombstones have been garbage collected.
+The command is safe to repeat. You can also copy the store into another member's data directory and run the command there.")]
 pub(crate) struct Salvage {
     /// Directory of the store in the node's data directory, such as set-aside-1
     #[arg(value_name = "STORE")]
@@ -115,10 +114,10 @@ pub(crate) struct Salvage {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl finish-upgrade                  # could it be finished? changes nothing
+  dynamoctl finish-upgrade                  # dry run: checks whether the upgrade can be finalized
   dynamoctl finish-upgrade --yes
 
-The command is refused while a member runs an older release or does not answer.")]
+The command fails while any member runs an older release or does not respond.")]
 pub(crate) struct FinishUpgrade {
     /// Finalize the upgrade; no node can be downgraded afterwards
     #[arg(long)]
@@ -186,10 +185,10 @@ pub(crate) enum BucketAction {
     #[command(after_help = "\
 Examples:
   dynamoctl bucket list
-  dynamoctl bucket list --no-count          # only the policies: reads no record
+  dynamoctl bucket list --no-count          # policies only; does not scan records
   dynamoctl bucket list --output json | jq -r '.buckets[].name'
 
-To count the keys, the nodes read every record once. That takes about a second for each million records.")]
+To count the keys, the nodes scan every record once. That takes about one second per million records.")]
     List {
         /// List only buckets that have an explicit policy, without counting keys
         #[arg(long)]
@@ -208,7 +207,7 @@ To count the keys, the nodes read every record once. That takes about a second f
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl bucket drop old                 # shows how much the bucket holds, and asks
+  dynamoctl bucket drop old                 # shows the bucket's size and asks for confirmation
   dynamoctl bucket drop old --yes")]
 pub(crate) struct BucketDrop {
     /// Name of the bucket

@@ -13,7 +13,7 @@ use dynamo_core::{ring::WEIGHT_MAX, types::MemberId};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl change plan --add cart-c-1                  # what would the change move?
+  dynamoctl change plan --add cart-c-1                  # previews the data movement
   dynamoctl change commit --add cart-c-1 --wait
   dynamoctl change status --watch")]
 pub(crate) struct Change {
@@ -32,10 +32,10 @@ pub(crate) enum ChangeAction {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl change plan --add n4 --add n5:zone-b:2      # the new members must have joined before
+  dynamoctl change plan --add n4 --add n5:zone-b:2      # the new members must have joined already
   dynamoctl change plan --remove n2
-  dynamoctl change plan --replace n2=n4                 # only the data of n2 move
-  dynamoctl change plan --replace n2=n4 --dead n2       # the same, if n2 is gone for good
+  dynamoctl change plan --replace n2=n4                 # moves only the data of n2
+  dynamoctl change plan --replace n2=n4 --dead n2       # the same, if n2 is permanently lost
   dynamoctl change plan --weight n1=2 --weight n2=2
   dynamoctl change plan --double-partitions
   dynamoctl change plan --members n1,n3,n4 --output json | jq .bytes")]
@@ -76,7 +76,7 @@ pub(crate) struct ChangeCommit {
 #[command(after_help = "\
 Examples:
   dynamoctl change status
-  dynamoctl change status --watch                       # ends when no change is under way
+  dynamoctl change status --watch                       # exits when no change is in progress
   dynamoctl change status --output json | jq -r .step")]
 pub(crate) struct ChangeStatus {
     /// Show progress, and wait until no change is in progress

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl set-aside                       # which there are, since when, how large, and why
+  dynamoctl set-aside                       # lists each store with its size, time and reason
   dynamoctl set-aside --all
   dynamoctl set-aside delete set-aside-1")]
 pub(crate) struct SetAside {
@@ -34,7 +34,7 @@ pub(crate) enum SetAsideAction {
 #[command(after_help = "\
 Examples:
   dynamoctl set-aside delete set-aside-1
-  dynamoctl set-aside delete --yes          # all that the node has
+  dynamoctl set-aside delete --yes          # all quarantined stores on the node
   dynamoctl set-aside delete --yes --admin cart-b-0.cart-nodes:7702")]
 pub(crate) struct SetAsideDelete {
     /// Name of the store, such as set-aside-1 [default: all quarantined stores on the node]

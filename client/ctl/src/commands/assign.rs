@@ -21,7 +21,7 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
                 options.member_id
             ),
         )
-        .hint("repeat --member for every member, including the node that is asked"));
+        .hint("repeat --member for every member, including the node at --admin"));
     }
     let ClusterIdArg(cluster_id) = options.cluster_id.unwrap_or_else(|| ClusterIdArg(rand::random()));
     let members = options.member.iter().map(|member| Member {
@@ -49,9 +49,13 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
         "created": reply.created,
     });
     output.print(&json, |_| {
-        let what = if reply.created { "created" } else { "was there already" };
+        let what = if reply.created {
+            "created"
+        } else {
+            "was there already"
+        };
         format!(
-            "cluster {id}: the ring of epoch {} {what}\nnext: tell each other node, at its admin port, to join: \
+            "cluster {id}: the ring of epoch {} {what}\nnext: for each other node, at its admin port, run: \
              dynamoctl --admin HOST:7702 join --cluster-id {id} --member-id ID --zone ZONE --seed HOST:7701",
             reply.ring_epoch,
         )

@@ -69,11 +69,12 @@ fn failed(attempted: impl Into<String>, error: &Error) -> Failure {
     }
     match error.kind {
         Kind::Refused => failure.hint(
-            "the credentials in the environment are wrong, have expired, or may not do this; this machine's clock must be right \
-             within 15 minutes",
+            "the credentials in the environment are wrong, expired, or lack permission; also check that \
+             this machine's clock is accurate to within 15 minutes",
         ),
-        Kind::Full => failure.hint("make room, or delete old backups: dynamoctl backup delete"),
-        Kind::Busy => failure.hint("the place did not answer for too long, or refused too many requests"),
+        Kind::Full => failure.hint("free up space, or delete old backups: dynamoctl backup delete"),
+        Kind::Busy => failure
+            .hint("the backup destination was unavailable for too long, or throttled too many requests"),
         _ => failure,
     }
 }
@@ -91,7 +92,7 @@ async fn shelf(
         create,
     };
     // The error already includes the address.
-    let attempted = "cannot open the place";
+    let attempted = "cannot open the backup destination";
     let is_new = create && !address.contains("://") && !FilePath::new(address).exists();
     let place = Place::open(address, access).map_err(|error| failed(attempted, &error))?;
     if is_new && let Ok(full) = std::path::absolute(address) {
@@ -138,7 +139,7 @@ impl Reading {
             let failure = failed(format!("cannot open the backup {address}"), error);
             match error.kind {
                 Kind::Damaged => failure.hint(format!(
-                    "name another one by its number: dynamoctl backup list {}",
+                    "choose another backup by its number: dynamoctl backup list {}",
                     shelf.place.shown()
                 )),
                 _ => failure,
@@ -150,7 +151,8 @@ impl Reading {
             Ok(opened) => Some(opened),
             Err(error) if matches!(error.kind, Kind::Full | Kind::Refused | Kind::Other) => {
                 output.note(&format!(
-                    "{error}; nothing can be noted there, so delete no backup before this has ended"
+                    "{error}; cannot write a lease there, so do not delete any backup until this command \
+                     has finished"
                 ));
                 None
             }
@@ -238,8 +240,8 @@ async fn list(options: &BackupList, output: Output) -> Result<ExitCode, Failure>
             let (began, records) = (time(backup.began_ms), backup.records());
             let _ = write!(
                 text,
-                "\nnot finished: {id}, begun {began}, with {records} records so far. If nobody works on it, go on \
-                 with: dynamoctl backup create {} --resume {id}",
+                "\nnot finished: {id}, begun {began}, with {records} records so far. If it is no longer \
+                 running, resume it with: dynamoctl backup create {} --resume {id}",
                 options.place
             );
         }
@@ -318,7 +320,7 @@ fn lacking(backup: &Contents) -> String {
         .map(|(member, why)| format!("{member}: {why}"))
         .collect();
     format!(
-        "what only {} had acknowledged ({})",
+        "writes that only {} had acknowledged ({})",
         members.join(" and "),
         reasons.join("; ")
     )
@@ -357,7 +359,8 @@ async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Fail
     }
     output.print(&json, |_| String::new())?;
     Err(Failure::new(attempted, told_of(&damages)).hint(format!(
-        "all else of it can be restored. A new backup writes these records anew: dynamoctl backup create {place}"
+        "the rest of the backup can be restored. A new backup rewrites these records: dynamoctl backup \
+         create {place}"
     )))
 }
 
@@ -398,7 +401,7 @@ async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Fail
     if !options.yes {
         output.note(&format!("backup {} in {place} would be deleted", name.number));
         if !can_ask() {
-            let cause = "the command must ask whether to proceed, but this is no terminal";
+            let cause = "confirmation is required, but there is no terminal to prompt on";
             return Err(Failure::new(attempted, cause).hint("pass --yes to delete it"));
         }
         if !proceed().await? {
@@ -419,12 +422,13 @@ async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Fail
 
 fn freed(deleted: &Deleted) -> String {
     if deleted.busy {
-        return "; its files stay until the next deletion, because somebody writes or reads a backup there"
+        return "; its files are kept until the next deletion, because a backup is being written or read there"
             .to_owned();
     }
     if let Some(number) = deleted.unreadable {
         return format!(
-            "; its files stay as long as backup {number} does, which is damaged, so that nobody knows which files it needs"
+            "; its files are kept as long as backup {number} exists, which is damaged, so the files that \
+             it needs are unknown"
         );
     }
     format!(", which freed {}", values::size(deleted.bytes))

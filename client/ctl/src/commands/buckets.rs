@@ -78,7 +78,8 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
                 }
                 let names = reply.unreached.join(", ");
                 format!(
-                    "{table}\nnot reached: {names}; these members use the old policy until they hear of the new one"
+                    "{table}\nnot reached: {names}; these members use the old policy until they receive \
+                     the new one"
                 )
             })
         }

@@ -132,7 +132,7 @@ async fn commit(global: &Global, options: &ChangeCommit, output: Output) -> Resu
     if asks && !can_ask() {
         return Err(Failure::new(
             COMMIT,
-            "the command must ask whether to proceed, but this is no terminal",
+            "confirmation is required, but there is no terminal to prompt on",
         )
         .hint(
             "run `dynamoctl change plan`, then pass the --epoch and --hash that it prints, or pass --yes",
@@ -256,7 +256,7 @@ async fn status(global: &Global, options: &ChangeStatus, output: Output) -> Resu
     output.print(&json, |_| {
         let lines = without_room
             .iter()
-            .map(|(member, why)| format!("\n{member} has no room: {why}"));
+            .map(|(member, why)| format!("\n{member} is out of disk space: {why}"));
         shown::transition_text(&last) + &lines.collect::<String>()
     })?;
     Ok(ExitCode::SUCCESS)

@@ -160,7 +160,7 @@ pub(crate) async fn preference_list(
 ) -> Result<(), Failure> {
     let key = options.key.bytes()?;
     let admin = Admin::first(global).await?;
-    let attempted = format!("cannot find who holds {:?}", values::show(&key));
+    let attempted = format!("cannot get the preference list of {:?}", values::show(&key));
     let request = PreferenceListRequest {
         bucket: global.bucket.clone(),
         key,

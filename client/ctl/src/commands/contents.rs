@@ -19,7 +19,7 @@ use crate::{
     values,
 };
 
-const COUNT: &str = "cannot count what the buckets hold";
+const COUNT: &str = "cannot count the keys in the buckets";
 const PROGRESS: &str = "counting {wide_bar} {pos} of {len} partitions {elapsed}";
 
 /// Key counts and sizes per bucket, for the partitions that could be counted.

@@ -75,7 +75,7 @@ pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
 pub(super) async fn reach(global: &Global, address: &str) -> Result<Admin, Failure> {
     if address.is_empty() {
         return Err(Failure::new(
-            "cannot ask the member",
+            "cannot query the member",
             "its admin address is not known yet",
         ));
     }

@@ -110,7 +110,7 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
         let why = Failure::client("the cluster cannot store all records now", error);
         let patience = values::show_ttl(u64::try_from(patience.as_millis()).unwrap_or(u64::MAX));
         let text = format!(
-            "{}; going on more slowly, and giving up if nothing is stored for {patience}",
+            "{}; retrying at a lower rate, and giving up if nothing is stored for {patience}",
             why.line()
         );
         bar.suspend(|| output.note(&text));
@@ -310,8 +310,8 @@ fn summary(import: &Import, tally: Tally, took: Duration, output: Output) -> Res
             why.line()
         );
         return Err(Failure::new(attempted, cause).hint(
-            "when `dynamoctl status` says that every key can be read and written, import the same file again: records that are \
-             stored already are not stored twice",
+            "once `dynamoctl status` reports that every key can be read and written, import the same file \
+             again: records that are already stored are not duplicated",
         ));
     }
     let cause = format!(

@@ -136,7 +136,7 @@ pub(super) async fn remove(
         shown.join("\n")
     ));
     if !can_ask() {
-        let cause = "the command must ask whether to proceed, but this is no terminal";
+        let cause = "confirmation is required, but there is no terminal to prompt on";
         return Err(Failure::new("cannot delete the keys", cause).hint("pass --yes to delete them"));
     }
     if !proceed().await? {
@@ -204,8 +204,8 @@ impl Kept {
 }
 
 fn kept_failed(error: &io::Error) -> Failure {
-    Failure::io("cannot keep the names of the keys in a file", error)
-        .hint("set TMPDIR to a folder with free space, or pass --yes, which needs no file")
+    Failure::io("cannot write the key list to a temporary file", error)
+        .hint("set TMPDIR to a directory with free space, or pass --yes, which needs no file")
 }
 
 /// A key to delete. Without a context, the delete removes the key's values at the time it runs.
@@ -234,7 +234,7 @@ async fn go(
     let pace = Pace::new(DELETES, PATIENCE);
     let waits = |error: &Error, _| {
         let why = Failure::client("the cluster cannot delete all keys now", error);
-        bar.suspend(|| output.note(&format!("{}; going on more slowly", why.line())));
+        bar.suspend(|| output.note(&format!("{}; retrying at a lower rate", why.line())));
     };
     let deletes = keys.map_ok(|key| {
         let key: ToGo = key.into();

@@ -192,7 +192,7 @@ fn raw_typed(key: &[u8], typed: &Typed) -> Result<(), Failure> {
             format!("cannot print one value of {:?}", values::show(key)),
             format!("it is a {}", type_name(typed)),
         )
-        .hint("`dynamoctl get` without --raw shows it, and --output json gives it to programs")),
+        .hint("run `dynamoctl get` without --raw to show it, or with --output json for scripts")),
     }
 }
 

@@ -39,8 +39,9 @@ pub(crate) async fn salvage(global: &Global, options: &Salvage, output: Output) 
     bar.finish_and_clear();
     if done.percent < 100 {
         let cause = format!("the node stopped after {} records", done.records);
-        return Err(Failure::new(attempted, cause)
-            .hint("run the command again: records that were merged already do no harm"));
+        return Err(
+            Failure::new(attempted, cause).hint("run the command again: merging a record twice is harmless")
+        );
     }
     let left = if options.yes {
         done.records - done.merged
@@ -62,7 +63,7 @@ pub(crate) async fn salvage(global: &Global, options: &Salvage, output: Output) 
 fn text(options: &Salvage, done: &SalvageProgress, left: u64) -> String {
     let unreadable = match (done.damaged, done.gaps) {
         (0, 0) => String::new(),
-        (damaged, gaps) => format!("; {damaged} records are damaged, and {gaps} places could not be read"),
+        (damaged, gaps) => format!("; {damaged} records are damaged, and {gaps} ranges could not be read"),
     };
     let records = done.records;
     let store = &options.store;

@@ -23,7 +23,7 @@ use crate::{
     values,
 };
 
-const DELETE: &str = "cannot delete what was set aside";
+const DELETE: &str = "cannot delete quarantined stores";
 
 pub(crate) async fn set_aside(
     global: &Global,
@@ -34,9 +34,9 @@ pub(crate) async fn set_aside(
         None => list(global, options.all, output).await,
         Some(SetAsideAction::Delete(_)) if options.all => Err(Failure::new(
             DELETE,
-            "--all shows the stores of every member, but they are deleted on one at a time",
+            "--all lists the stores of every member, but deletion applies to one member at a time",
         )
-        .hint("name the member by --admin")),
+        .hint("select the member with --admin")),
         Some(SetAsideAction::Delete(options)) => delete(global, options, output).await,
     }
 }
@@ -52,12 +52,15 @@ async fn list(global: &Global, all: bool, output: Output) -> Result<ExitCode, Fa
 
 async fn stores(admin: &Admin) -> Result<Vec<SetAsideStore>, Failure> {
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
-    let attempted = "cannot list what was set aside";
+    let attempted = "cannot list quarantined stores";
     let status: StatusResponse = admin.call(attempted, StatusRequest {}, send).await?;
     let data = status.data.ok_or_else(|| {
         Failure::new(
             attempted,
-            format!("the node runs release {}, which does not say", status.release),
+            format!(
+                "the node runs release {}, which does not report them",
+                status.release
+            ),
         )
         .hint("upgrade the node")
     })?;
@@ -75,12 +78,12 @@ async fn delete(global: &Global, options: &SetAsideDelete, output: Output) -> Re
         if !there.is_empty() {
             let lines: Vec<_> = there.iter().map(line).collect();
             output.note(&format!(
-                "this deletes for good, on the node at {}:\n{}",
+                "this permanently deletes, on the node at {}:\n{}",
                 admin.address,
                 lines.join("\n")
             ));
             if !can_ask() {
-                let cause = "the command must ask whether to proceed, but this is no terminal";
+                let cause = "confirmation is required, but there is no terminal to prompt on";
                 return Err(Failure::new(DELETE, cause).hint("pass --yes to delete it"));
             }
             if !proceed().await? {
@@ -98,7 +101,7 @@ async fn delete(global: &Global, options: &SetAsideDelete, output: Output) -> Re
         "admin_address": admin.address, "deleted": deleted.iter().map(store_json).collect::<Vec<_>>(),
     });
     output.print(&json, |_| match deleted.as_slice() {
-        [] => "this node has set nothing aside".to_owned(),
+        [] => "this node has no quarantined stores".to_owned(),
         deleted => {
             let bytes = deleted.iter().map(|store| store.bytes).sum();
             let names: Vec<_> = deleted.iter().map(|store| store.name.as_str()).collect();
@@ -199,7 +202,7 @@ mod tests {
             assert!(shown.contains(part), "{part}: {shown}");
         }
         assert_eq!(shown.matches("not known").count(), 2, "{shown}");
-        let silent = Failure::new("cannot ask the member", "it does not answer");
+        let silent = Failure::new("cannot query the member", "it does not answer");
         let shown = text(&[answer(Ok(Vec::new())), answer(Err(silent))], output);
         assert!(shown.starts_with("nothing is set aside\nnode-1: "), "{shown}");
     }

@@ -67,7 +67,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     }
     output.print(&json, |output| {
         let mut lines = vec![available_text(worst)];
-        lines.extend((!command.is_empty()).then(|| format!("to go on: {command}")));
+        lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
         lines.push(status_text(&answers, output));
         lines.extend(older_copies(&answers));
         lines.extend(unattended.iter().map(|warning| format!("warning: {warning}")));
@@ -125,9 +125,12 @@ fn available_text(known: Option<&Availability>) -> String {
     // A node of an older release only knows which members it can reach itself.
     let (partitions, failed) = (known.partitions, known.failed.join(", "));
     match known.unreadable.max(known.unwritable) {
-        0 => "this node reaches enough members to read and write every key; whether they have all data, its release does not say"
+        0 => "this node reaches enough members to read and write every key; its release does not report \
+             whether they have all data"
             .to_owned(),
-        count => format!("the keys of {count} of {partitions} partitions cannot be read or written now: {failed}"),
+        count => {
+            format!("the keys of {count} of {partitions} partitions cannot be read or written now: {failed}")
+        }
     }
 }
 

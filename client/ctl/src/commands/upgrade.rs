@@ -35,7 +35,7 @@ pub(crate) async fn finish(global: &Global, options: &FinishUpgrade, output: Out
         }
         let mut text = format!("the upgrade to release {release} is finished");
         if !reply.unreached.is_empty() {
-            text.push_str("\nnot reached, but will hear of it by gossip: ");
+            text.push_str("\nnot reached, but will be updated by gossip: ");
             text.push_str(&reply.unreached.join(", "));
         }
         text

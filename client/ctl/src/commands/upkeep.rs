@@ -63,7 +63,7 @@ fn hints_text(answers: &[Answer<HintsResponse>], output: Output) -> String {
         );
         let _ = write!(
             notes,
-            "\n{}: hints take {room}, {} declined because there was no room",
+            "\n{}: hints use {room}, {} declined for lack of space",
             answer.name(),
             hints.declined
         );
@@ -235,13 +235,14 @@ fn accepted_text(reply: &AcceptLossResponse) -> String {
                 "partitions no longer wait"
             };
             format!(
-                "{count} {waits} for lost data. The members bring together what all their copies have; then the \
-                 keys can be read again.\nWhat no copy has is lost. `dynamoctl status` shows when all keys can be read."
+                "{count} {waits} for lost data. The members now merge their remaining copies; then the \
+                 keys can be read again.\nData that is in no copy is lost. `dynamoctl status` shows when \
+                 all keys can be read."
             )
         }
     };
     for member in &reply.unreached {
-        let _ = write!(text, "\nnot told: {}: {}", member.member_id, member.error);
+        let _ = write!(text, "\nnot reached: {}: {}", member.member_id, member.error);
     }
     text
 }
@@ -271,7 +272,7 @@ async fn primaries(global: &Global, options: &Repair, admin: &Admin) -> Result<(
         hex: options.hex,
     };
     let key = key.bytes()?;
-    let attempted = format!("cannot find who holds {:?}", values::show(&key));
+    let attempted = format!("cannot get the preference list of {:?}", values::show(&key));
     let request = PreferenceListRequest {
         bucket: global.bucket.clone(),
         key,

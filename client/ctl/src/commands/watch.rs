@@ -78,7 +78,7 @@ async fn follow<T: Send + 'static>(
                 let now = trouble(watch.heard());
                 // Report only a state that persists for two consecutive checks.
                 if last.as_ref() == Some(&now) && now != told {
-                    output.note(now.as_deref().unwrap_or("all replicas are heard again"));
+                    output.note(now.as_deref().unwrap_or("connected to all replicas again"));
                     told.clone_from(&now);
                 }
                 last = Some(now);
@@ -89,9 +89,9 @@ async fn follow<T: Send + 'static>(
 
 fn trouble(heard: Heard) -> Option<String> {
     match (heard.followed, heard.replicas) {
-        (0, _) => Some("no replica is heard; still trying".to_owned()),
+        (0, _) => Some("not connected to any replica; retrying".to_owned()),
         (followed, replicas) if followed < replicas => Some(format!(
-            "{followed} of {replicas} replicas are heard: a change may be shown late"
+            "connected to {followed} of {replicas} replicas: changes may be delayed"
         )),
         _ => None,
     }

@@ -98,7 +98,7 @@ impl<R: Read> Iterator for CsvReader<R> {
                 continue;
             }
             let record = if repeats {
-                Err("names the columns again; remove this line".to_owned())
+                Err("repeats the header; remove this line".to_owned())
             } else {
                 table.record(row)
             };
@@ -185,7 +185,8 @@ fn above<R: Read>(source: &mut Source<R>, header: usize, style: Style) -> Result
             Ok(Some(row)) if filled(&row) < 2 => from += row.length,
             _ => {
                 let line = source.line() + rows_above(source, from);
-                let why = "is not a title, but stands above the line that names the columns; remove it, or put it below that line";
+                let why =
+                    "is above the header row, but is not a title; remove it, or move it below the header";
                 return Err((line, why.to_owned()));
             }
         }

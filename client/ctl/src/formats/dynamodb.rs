@@ -35,11 +35,11 @@ pub(super) fn cells(item: &Members<'_>) -> Result<Vec<(String, Cell)>, String> {
 
 fn attribute(value: &str, depth: usize) -> Result<Cell, String> {
     if depth > DEPTH_MAX {
-        return Err("has too many lists and maps in each other".to_owned());
+        return Err("has too deeply nested lists and maps".to_owned());
     }
     let members = Members::of(value)?;
     let [(name, inner)] = members.0.as_slice() else {
-        return Err("does not say its type, as in {\"S\":\"text\"}".to_owned());
+        return Err("has no type tag, as in {\"S\":\"text\"}".to_owned());
     };
     Ok(match name.as_str() {
         "S" | "BOOL" | "SS" | "BS" => Cell::Json((*inner).to_owned()),
@@ -82,6 +82,6 @@ fn number(text: &str) -> Result<String, String> {
     if sound {
         Ok(number)
     } else {
-        Err(format!("is no number: {number:?}"))
+        Err(format!("is not a number: {number:?}"))
     }
 }

@@ -182,7 +182,7 @@ fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, Str
         .given("value")
         .ok_or("the value is missing; export the keys of Redis with their values")?;
     if members.given("db").is_some_and(|db| db != "0") {
-        remarks.add("keys are of another database of Redis than 0; those of the same name are siblings now");
+        remarks.add("keys come from a Redis database other than 0; keys with the same name are now siblings");
     }
     let key = text(members.get("key").unwrap_or_default())?;
     let ends = time::ends_in(ttl, values::now_ms())?;
@@ -210,9 +210,7 @@ fn consul(
 /// <https://github.com/etcd-io/etcd/blob/main/api/mvccpb/kv.proto>
 fn etcd(members: &Members<'_>, remarks: &Remarks) -> Result<Record, String> {
     if members.get("lease").is_some_and(|lease| lease != "0") {
-        remarks.add(
-            "keys had a lease in etcd, whose end the file does not say: they stay until they are deleted",
-        );
+        remarks.add("keys had a lease in etcd, but the file has no expiry time for them: they do not expire");
     }
     record(
         base64("key", members.get("key"))?,
@@ -255,7 +253,10 @@ fn document(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, 
         .get("_attachments")
         .is_some_and(|all| all.contains("\"stub\":true"))
     {
-        remarks.add("documents have attachments, which the file only names; export with ?attachments=true to have them");
+        remarks.add(
+            "documents have attachments whose content is not in the file; export with ?attachments=true to \
+             include it",
+        );
     }
     let id = members.get("_id").unwrap_or_default();
     // <https://www.mongodb.com/docs/manual/reference/mongodb-extended-json/>

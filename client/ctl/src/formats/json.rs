@@ -107,7 +107,7 @@ impl<R: Read> JsonReader<R> {
         {
             self.reading
                 .remarks
-                .add("answers say that there are more records, which are not in this file");
+                .add("responses indicate that there are more records, which are not in this file");
         }
         self.source.take(length);
         self.in_answer = false;

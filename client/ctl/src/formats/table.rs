@@ -77,7 +77,7 @@ impl Chosen {
             && before.iter().any(|part| contains(part, separator))
         {
             return Err(format!(
-                "a part of the key contains {:?}, which stands between the parts; pass another --key-separator",
+                "a part of the key contains the separator {:?}; pass another --key-separator",
                 self.separator
             ));
         }

@@ -45,7 +45,8 @@ pub(super) fn ends(text: &str) -> Result<Option<u64>, String> {
     match at {
         Ok(at) => Ok(Some(u64::try_from(at.as_millisecond()).unwrap_or(1).max(1))),
         Err(_) => Err(format!(
-            "{text:?} is no time; write 1800000000 (seconds since 1970), 1800000000000 (milliseconds) or 2027-01-15T08:00:00Z"
+            "{text:?} is not a time; use 1800000000 (seconds since 1970), 1800000000000 (milliseconds) or \
+             2027-01-15T08:00:00Z"
         )),
     }
 }

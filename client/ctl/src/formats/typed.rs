@@ -112,7 +112,7 @@ pub(crate) fn of_plain(value: &bytes::Bytes, data_type: DataType) -> Result<Type
     let text = std::str::from_utf8(value).unwrap_or_default().trim();
     let DataType::Leaf(leaf_type) = data_type else {
         let mut object = Members::of(text).map_err(|_| {
-            "the bucket holds maps, and the value is no JSON object, as in {\"visits\":3}".to_owned()
+            "the bucket holds maps, but the value is not a JSON object, as in {\"visits\":3}".to_owned()
         })?;
         // Sort the fields, to match the values that the cluster returns.
         object.0.sort_unstable();
@@ -142,7 +142,7 @@ pub(crate) fn of_plain(value: &bytes::Bytes, data_type: DataType) -> Result<Type
             let is_list = text.starts_with('[') && serde_json::from_str::<IgnoredAny>(text).is_ok();
             if !is_list {
                 return Err(
-                    "the bucket holds sets, and the value is no JSON array, as in [\"new\",\"red\"]"
+                    "the bucket holds sets, but the value is not a JSON array, as in [\"new\",\"red\"]"
                         .to_owned(),
                 );
             }

@@ -67,7 +67,7 @@ impl Tunnel for Forward {
                     error if is_forbidden(&error) => io::Error::new(
                         io::ErrorKind::PermissionDenied,
                         format!(
-                            "{}; you need the rights get and create on pods/portforward",
+                            "{}; you need the permissions get and create on pods/portforward",
                             why(&error)
                         ),
                     ),

@@ -110,16 +110,16 @@ impl Identities {
                 Ok(mut files) => {
                     files.insert("ca.crt".to_owned(), self.ca.clone().into_bytes());
                     return Credentials::of(files).map_err(|error| {
-                        Failure::new("cannot use what Kubernetes has given", error.to_string())
+                        Failure::new("cannot use the credentials from Kubernetes", error.to_string())
                     });
                 }
                 Err(failure) => refusals.push(failure.line()),
             }
         }
-        let attempted = format!("cannot prove to {}/{} who you are", self.namespace, self.name);
+        let attempted = format!("cannot authenticate to {}/{}", self.namespace, self.name);
         Err(Failure::new(attempted, refusals.join("; ")).hint(format!(
-            "you need the right create on serviceaccounts/token of an account that has a grant, or get on the Secret \
-             {}-operator",
+            "you need the permission create on serviceaccounts/token for an account that has a grant, or \
+             get on the Secret {}-operator",
             self.name
         )))
     }

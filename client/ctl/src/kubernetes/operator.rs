@@ -26,7 +26,8 @@ pub(super) async fn missing(server: &Server, namespace: &str) -> Option<String> 
         ),
     };
     Some(format!(
-        "{why}: what `kubectl get dync` shows may be old, and nobody replaces lost volumes or renews certificates"
+        "{why}: `kubectl get dync` may show stale status, lost volumes are not replaced, and certificates \
+         are not renewed"
     ))
 }
 

@@ -12,8 +12,8 @@ use tonic::transport::Uri;
 use crate::failure::{Failure, innermost};
 
 /// Hint that lists the RBAC permissions needed for `--cluster`.
-const NEEDED: &str = "to reach a cluster you need these rights in its namespace: get dynamoclusters and configmaps, \
-                      list pods, get and create pods/portforward";
+const NEEDED: &str = "to reach a cluster you need these permissions in its namespace: get dynamoclusters and configmaps, \
+     list pods, get and create pods/portforward";
 
 /// An API server client, with its address and default namespace from the kubeconfig.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ impl Server {
     pub(super) async fn connect(context: Option<&str>, limit: Duration) -> Result<Self, Failure> {
         let failed = |cause: String| {
             Failure::new("cannot use the kubeconfig", cause)
-                .hint("name another file with KUBECONFIG=FILE, or another context with --kube-context")
+                .hint("select another file with KUBECONFIG=FILE, or another context with --kube-context")
         };
         let mut config = match read() {
             Ok(read) => of(read, context).await.map_err(failed)?,
@@ -72,7 +72,7 @@ impl Server {
             )
         };
         match tokio::time::timeout(self.limit, call).await {
-            Err(_) => Err(silent(&format!("nothing came within {:?}", self.limit))),
+            Err(_) => Err(silent(&format!("timed out after {:?}", self.limit))),
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error @ (Error::Service(_) | Error::HyperError(_)))) => Err(silent(&innermost(&error))),
             Ok(Err(error)) => {
@@ -91,7 +91,7 @@ impl Server {
 pub(super) fn why(error: &Error) -> String {
     match error {
         Error::Api(status) if status.code == 401 => {
-            "the API server does not know you; log in again".to_owned()
+            "the API server rejected your credentials; log in again".to_owned()
         }
         Error::Api(status) => status.message.clone(),
         error => innermost(error),

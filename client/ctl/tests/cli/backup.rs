@@ -216,7 +216,7 @@ async fn single_buckets_come_back_into_a_running_cluster_without_overwriting_any
 
     let refused = ctl(&ring, &["backup", "restore", &backup]).await;
     assert!(
-        refused.code == 1 && refused.stderr.contains("holds data already"),
+        refused.code == 1 && refused.stderr.contains("already holds data"),
         "{refused}"
     );
     assert_eq!(values(&client, "user-1").await, ["old"], "it goes on answering");

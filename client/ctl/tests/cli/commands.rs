@@ -492,7 +492,7 @@ async fn k31_a_status_begins_with_what_is_true_for_keys() {
             1,
             &[
                 "no key can be read now: a and b have lost data",
-                "to go on: dynamoctl accept-loss --yes",
+                "next: dynamoctl accept-loss --yes",
             ],
         ),
         (
@@ -504,8 +504,8 @@ async fn k31_a_status_begins_with_what_is_true_for_keys() {
             older_and_well,
             0,
             &[
-                "this node reaches enough members to read and write every key; whether they have all data, its release does \
-                 not say",
+                "this node reaches enough members to read and write every key; its release does not report \
+                 whether they have all data",
             ],
         ),
     ];

@@ -408,7 +408,7 @@ async fn an_import_outlasts_an_outage_and_gives_up_when_nothing_moves() {
     cluster.nodes[0].script(outage().chain(overload));
     let ran = load(&cluster, "ndjson", &text, &hasty).await.good();
     assert!(ran.text().starts_with("stored 500 records of 500 keys"), "{ran}");
-    assert!(ran.stderr.contains("going on more slowly"), "{ran}");
+    assert!(ran.stderr.contains("retrying at a lower rate"), "{ran}");
     assert_eq!(exported(&cluster, &[]).await.lines().count(), 500);
 
     let cluster = Cluster::start(1).await;

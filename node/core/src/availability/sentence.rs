@@ -114,24 +114,29 @@ impl<'a> Findings<'a> {
         let remaining_ms = self.remaining_ms.filter(|_| ends_by_itself);
         let mut causes = self.causes(why);
         if refused && self.refusals.iter().any(|refusal| refusal.needs.quorum.is_none()) {
-            causes.push("a bucket's numbers of replicas do not fit the ring".to_owned());
+            causes.push("a bucket's replication settings do not fit the ring".to_owned());
         }
         let (what, causes) = (self.what(), causes.join(", "));
         let because = if causes.is_empty() { "" } else { ": " };
         let then = if self.stuck > 0 {
             match self.lost_ms {
                 Some((from, until)) => format!(
-                    "; a write that was acknowledged between {} and {} may be lost, so a person has to decide",
+                    "; writes acknowledged between {} and {} may be lost, so an administrator must decide \
+                     whether to accept the loss",
                     moment(from),
                     moment(until)
                 ),
-                None => "; acknowledged writes may be lost, so a person has to decide".to_owned(),
+                None => {
+                    "; acknowledged writes may be lost, so an administrator must decide whether to accept \
+                     the loss"
+                        .to_owned()
+                }
             }
         } else if let Some(full) = why.get(&CopyProblem::Full) {
             let them = if full.len() > 1 { "them" } else { "it" };
-            format!("; give {them} more room, or delete keys")
+            format!("; expand {them} or delete keys")
         } else if let Some(remaining_ms) = remaining_ms {
-            format!("; this takes {} more", span(remaining_ms))
+            format!("; {} remaining", span(remaining_ms))
         } else {
             String::new()
         };
@@ -229,14 +234,19 @@ impl<'a> Findings<'a> {
                 ["has", "gets", "does not answer", "waits"]
             };
             match trouble {
-                CopyProblem::Stuck => format!("{who} {have} lost data that no other member can give back"),
+                CopyProblem::Stuck => {
+                    format!("{who} {have} lost data that cannot be recovered from other members")
+                }
                 CopyProblem::Silent => format!("{who} {answer}"),
                 CopyProblem::Restores => "a backup is being restored".to_owned(),
                 CopyProblem::Recovers => {
-                    format!("{who} {have} lost data and {get} them back from other members")
+                    format!("{who} {have} lost data and {get} it back from other members")
                 }
                 CopyProblem::Starts => {
-                    format!("{who} {have} just started and {wait} for another member's word")
+                    format!(
+                        "{who} {have} just started and {wait} for a peer to confirm that local data is not \
+                         stale"
+                    )
                 }
                 CopyProblem::Full if many => format!("the disks of {who} are full"),
                 CopyProblem::Full => format!("the disk of {who} is full"),

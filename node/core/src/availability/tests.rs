@@ -145,8 +145,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(2, Some(recovers.clone()))],
             (0, 0, 16),
-            "every key can be read and written now, with fewer copies than usual: m2 has lost data and gets them back from \
-             other members; this takes about 12 minutes more",
+            "every key can be read and written now, with fewer copies than usual: m2 has lost data and \
+             gets it back from other members; about 12 minutes remaining",
         ),
         (
             "one of an older release lost its disk, which does not say how long it takes",
@@ -154,8 +154,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(2, Some(lost(16)))],
             (0, 0, 16),
-            "every key can be read and written now, with fewer copies than usual: m2 has lost data and gets them back from \
-             other members",
+            "every key can be read and written now, with fewer copies than usual: m2 has lost data and \
+             gets it back from other members",
         ),
         (
             "one lost its disk, and another one does not answer",
@@ -163,8 +163,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, None), (2, Some(recovers.clone()))],
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 does not answer, m2 has lost data and gets them back from \
-             other members",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 does \
+             not answer, m2 has lost data and gets it back from other members",
         ),
         (
             "two lost their disks and wait for each other",
@@ -176,8 +176,9 @@ fn each_situation_is_told_as_it_is() {
                 (2, Some(stuck(900))),
             ],
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
-             a write that was acknowledged between 300 ms and 900 ms may be lost, so a person has to decide",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 \
+             have lost data that cannot be recovered from other members; writes acknowledged between 300 \
+             ms and 900 ms may be lost, so an administrator must decide whether to accept the loss",
         ),
         (
             "the same, and nobody knows since when",
@@ -185,8 +186,9 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, Some(stuck(800))), (2, Some(stuck(900)))],
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
-             acknowledged writes may be lost, so a person has to decide",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 \
+             have lost data that cannot be recovered from other members; acknowledged writes may be lost, \
+             so an administrator must decide whether to accept the loss",
         ),
         (
             "the same, and each has an older state of its data",
@@ -194,8 +196,9 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, Some(older(700))), (2, Some(older(600)))],
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 have lost data that no other member can give back; \
-             a write that was acknowledged between 600 ms and 900 ms may be lost, so a person has to decide",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m1 and m2 \
+             have lost data that cannot be recovered from other members; writes acknowledged between 600 \
+             ms and 900 ms may be lost, so an administrator must decide whether to accept the loss",
         ),
         (
             "all disks are full",
@@ -203,8 +206,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(0, Some(full())), (1, Some(full())), (2, Some(full()))],
             (0, 16, 16),
-            "no key can be written now, every key can be read: the disks of all 3 members are full; give them more room, or \
-             delete keys",
+            "no key can be written now, every key can be read: the disks of all 3 members are full; expand \
+             them or delete keys",
         ),
         (
             "one disk is full",
@@ -212,8 +215,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(1, Some(full()))],
             (0, 0, 16),
-            "every key can be read and written now, with fewer copies than usual: the disk of m1 is full; give it more room, \
-             or delete keys",
+            "every key can be read and written now, with fewer copies than usual: the disk of m1 is full; \
+             expand it or delete keys",
         ),
         (
             "one lost disk, and a bucket that reads from all three",
@@ -221,8 +224,8 @@ fn each_situation_is_told_as_it_is() {
             and(needs(&["strict"], 3, 3, 2)),
             vec![(2, Some(recovers))],
             (16, 0, 16),
-            "no key of the bucket strict (R=3, W=2) can be read now, all other keys can be read and written: m2 has lost \
-             data and gets them back from other members; this takes about 12 minutes more",
+            "no key of the bucket strict (R=3, W=2) can be read now, all other keys can be read and \
+             written: m2 has lost data and gets it back from other members; about 12 minutes remaining",
         ),
         (
             "one is silent, and buckets that write to all three",
@@ -247,7 +250,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             vec![(0, Some(starts.clone())), (1, Some(starts.clone()))],
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): m0 and m1 have just started and wait for another member's word",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): m0 and m1 \
+             have just started and wait for a peer to confirm that local data is not stale",
         ),
         (
             "all have just started",
@@ -255,7 +259,8 @@ fn each_situation_is_told_as_it_is() {
             usual(),
             (0..3).map(|index| (index, Some(starts.clone()))).collect(),
             (16, 16, 16),
-            "no key can be read or written now: all 3 members have just started and wait for another member's word",
+            "no key can be read or written now: all 3 members have just started and wait for a peer to \
+             confirm that local data is not stale",
         ),
         (
             "the disk of the only node is full",
@@ -263,7 +268,8 @@ fn each_situation_is_told_as_it_is() {
             vec![needs(&[], 1, 1, 1)],
             vec![(0, Some(full()))],
             (0, 16, 16),
-            "no key can be written now, every key can be read: the disk of m0 is full; give it more room, or delete keys",
+            "no key can be written now, every key can be read: the disk of m0 is full; expand it or delete \
+             keys",
         ),
         (
             "one of many does not reach the others",
@@ -283,8 +289,8 @@ fn each_situation_is_told_as_it_is() {
             }),
             vec![],
             (16, 16, 0),
-            "no key of the bucket wide can be read or written now, all other keys can be read and written: a bucket's numbers \
-             of replicas do not fit the ring",
+            "no key of the bucket wide can be read or written now, all other keys can be read and written: \
+             a bucket's replication settings do not fit the ring",
         ),
     ];
     for (what, (members, factor), needs, except, expected, sentence) in situations {

@@ -88,7 +88,7 @@ pub enum WriteState {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteFailure {
     /// Too few replicas remain to meet the quorum.
-    #[error("the write needs {field} = {needed}, only {possible} replicas can meet it")]
+    #[error("the write needs {field} = {needed}, but the available replicas can reach only {possible}")]
     QuorumNotMet {
         /// `w`, `pw`, `dw` or `zones`.
         field: &'static str,
@@ -99,7 +99,7 @@ pub enum WriteFailure {
         failed: Vec<FailedReplica>,
     },
     /// The deadline passed before the quorum was met.
-    #[error("the write needs {field} = {needed}, {got} replicas had met it at the deadline")]
+    #[error("the write needs {field} = {needed}, but had reached only {got} at the deadline")]
     TimedOut {
         /// `w`, `pw`, `dw` or `zones`.
         field: &'static str,

@@ -91,7 +91,7 @@ pub enum OperationError {
     #[error("a field's name has {0} bytes, it must have 1..={max}", max = FIELD_BYTES_MAX)]
     FieldName(usize),
     /// An element is too long.
-    #[error("an element has {0} bytes, {max} at most are accepted", max = ELEMENT_BYTES_MAX)]
+    #[error("an element has {0} bytes and the limit is {max}", max = ELEMENT_BYTES_MAX)]
     Element(usize),
     /// The operation has no elements or fields, or too many.
     #[error("the operation has {0} elements or fields, it must have 1..={max}", max = OPERATION_PARTS_MAX)]

@@ -53,11 +53,12 @@ pub enum TypedRefused {
     #[error("a removal needs a context; get the key, and pass the context that the get returns")]
     ContextMissing,
     /// The sum would not fit into 64 bits.
-    #[error("the counter would leave the range of 64 bits; use several counters")]
+    #[error("the counter would overflow a signed 64-bit integer; use several counters")]
     Overflow,
     /// The value would exceed the size limit.
     #[error(
-        "the value would have {bytes} bytes, it may have at most {bytes_max}; remove something or use more keys"
+        "the value would have {bytes} bytes and the limit is {bytes_max}; remove data from it or use more \
+         keys"
     )]
     TooLong {
         /// The size that the value would have.

@@ -175,7 +175,7 @@ fn read_displaced(reader: &mut Reader) -> Result<Displaced, DecodeError> {
     let mut displaced = Displaced::default();
     for _ in 0..read_count(reader, MEMBERS_MAX * DISPLACED_MAX)? {
         if !displaced.push(read_entry(reader, false)?) {
-            return Err(DecodeError::Invalid("order or number of lives before"));
+            return Err(DecodeError::Invalid("order or number of earlier incarnations"));
         }
     }
     Ok(displaced)

@@ -53,7 +53,7 @@ pub enum EntryError {
         bytes_max: usize,
     },
     /// A numeric field is too large.
-    #[error("the {field} of member {member} is {value}, which no node reaches")]
+    #[error("the {field} of member {member} is {value}, which is out of range")]
     TooLarge {
         member: MemberId,
         field: &'static str,

@@ -62,7 +62,7 @@ pub enum PolicyEntryError {
     #[error("policy {name:?} has {bytes} bytes, at most {POLICY_BYTES_MAX} are allowed")]
     TooLong { name: String, bytes: usize },
     /// The maximum number of policies is reached.
-    #[error("policy {0:?} was not kept: at most {POLICIES_MAX} are")]
+    #[error("policy {0:?} was not stored: the limit of {POLICIES_MAX} policies is reached")]
     Full(String),
 }
 

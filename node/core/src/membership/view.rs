@@ -82,13 +82,13 @@ pub struct Changes {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaRefusal {
     /// The entire delta belongs to another cluster.
-    #[error("gossip of cluster {0} refused: this node belongs to another")]
+    #[error("rejected gossip from cluster {0}: this node belongs to a different cluster")]
     ForeignCluster(ClusterId),
     /// The encoded ring is corrupt or invalid.
     #[error("a ring received by gossip was refused: {0}")]
     RingDamaged(DecodeError),
     /// The ring belongs to another cluster.
-    #[error("a ring of cluster {0} refused: this node belongs to another")]
+    #[error("rejected a ring of cluster {0}: this node belongs to a different cluster")]
     RingForeign(ClusterId),
     /// A member entry exceeds a limit.
     #[error("an entry received by gossip was refused: {0}")]
@@ -97,7 +97,9 @@ pub enum DeltaRefusal {
     #[error("the entry of member {0} was refused: {MEMBERS_MAX} members are known already")]
     Full(MemberId),
     /// The member list of a ring in the log is empty, too long or unsorted.
-    #[error("ring {0} of the log received by gossip was refused: its members are not as a ring has them")]
+    #[error(
+        "rejected ring {0} of the gossiped membership log: its member list is empty, too long or unsorted"
+    )]
     Log(u64),
     /// A policy exceeds a limit.
     #[error("a policy received by gossip was refused: {0}")]

@@ -214,28 +214,28 @@ pub enum Opinion {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
 pub enum ReapRefusal {
     /// The member uses a different ring epoch.
-    #[error("the replica uses another ring epoch; the round begins anew when they agree")]
+    #[error("the replica uses a different ring epoch; the round is retried when the epochs match")]
     OtherEpoch,
     /// A ring transition is in progress.
-    #[error("a ring change is under way; nothing is removed until it ends")]
+    #[error("a ring change is in progress; garbage collection resumes when it ends")]
     Transition,
     /// The member's store is suspect, so it may have lost writes to the key.
-    #[error("the replica's store is suspect; nothing is removed until it is whole")]
+    #[error("the replica's store is suspect; garbage collection resumes when it has recovered")]
     Suspect,
     /// The replica has a different state.
-    #[error("the replica holds another state; anti-entropy has to make them equal first")]
+    #[error("the replica has a different state; anti-entropy must repair it first")]
     Differs,
     /// A write or merge arrived for the record within the grace period.
-    #[error("the record was written to within the grace; it is asked again later")]
+    #[error("the record was written within the grace period; a later round will retry")]
     NotQuiet,
     /// The member has a hint or a stray copy for the partition.
-    #[error("the member holds data for the partition that its owners may lack; it has to be delivered first")]
+    #[error("the member has hints or stray copies for the partition, which must be delivered first")]
     NotClear,
     /// The mark is missing or belongs to another round.
-    #[error("the mark of this round is gone; a later round begins anew")]
+    #[error("the mark of this round is gone; a later round will retry")]
     NotMarked,
     /// The member sent no response, or an invalid one.
-    #[error("no answer; nothing is removed without one")]
+    #[error("no response; garbage collection needs a response from every member")]
     Silent,
 }
 

@@ -83,7 +83,9 @@ pub enum RingError {
     Partitions(u32),
     /// The partition count differs from that of the previous ring. It cannot change together with the
     /// members.
-    #[error("a ring of {previous} partitions cannot become one of {partitions} while tokens are claimed")]
+    #[error(
+        "the number of partitions cannot change from {previous} to {partitions} while tokens are reassigned"
+    )]
     PartitionsChanged {
         /// The partition count of the previous ring.
         previous: u32,
@@ -113,7 +115,7 @@ pub enum RingError {
     #[error("member {0} is listed twice")]
     Duplicate(MemberId),
     /// The members are not sorted by ID.
-    #[error("member {0} is not in the order of the ids")]
+    #[error("member {0} is out of order: members must be sorted by id")]
     Unordered(MemberId),
     /// A weight is out of range.
     #[error("member {member} cannot have weight {weight}: use 1 to {WEIGHT_MAX}")]

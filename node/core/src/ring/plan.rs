@@ -52,10 +52,10 @@ pub struct ShareChange {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The members do not form a valid ring.
-    #[error("these members make no ring: {0}")]
+    #[error("these members do not form a valid ring: {0}")]
     Ring(#[from] RingError),
     /// The requested partition count is neither the current count nor twice that.
-    #[error("a ring of {now} partitions can be changed to one of {} and to no other number, not to {asked}", now * 2)]
+    #[error("the number of partitions can only be doubled, from {now} to {}, not changed to {asked}", now * 2)]
     Partitions {
         /// The partition count of the base ring.
         now: u32,
@@ -77,7 +77,7 @@ pub enum PlanError {
         old: MemberId,
     },
     /// A replacement must have the same zone and weight as the member that it replaces.
-    #[error("{new} cannot take the tokens of {old}: both must be in one zone and have one weight")]
+    #[error("{new} cannot take the tokens of {old}: both must have the same zone and weight")]
     Unequal {
         /// The replacement member.
         new: MemberId,

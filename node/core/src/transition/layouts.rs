@@ -39,7 +39,7 @@ pub enum Fenced {
     #[error("the sender is not a member of this cluster's ring")]
     NotAMember,
     /// The sender uses a retired ring.
-    #[error("the sender goes by a ring that was retired")]
+    #[error("the sender uses a retired ring")]
     Retired,
 }
 

@@ -142,7 +142,8 @@ pub struct LocalProgress {
 pub enum ProposeRefused {
     /// A ring was proposed or retired after the plan was made.
     #[error(
-        "the newest ring has epoch {newest}, but the plan was made for {expected}; look at it again, then commit it anew"
+        "the newest ring has epoch {newest}, but the plan was made for {expected}; review the new plan and \
+         commit again"
     )]
     Stale {
         /// The epoch that the plan was based on.
@@ -153,23 +154,24 @@ pub enum ProposeRefused {
     /// This member already reads from a proposed ring, so the base ring of a new proposal may have been
     /// retired.
     #[error(
-        "this member has begun to read from ring {0}; ask again when it has retired the one before, or ask another member"
+        "this member has begun to read from ring {0}; retry when the previous ring is retired, or use \
+         another member"
     )]
     Reading(u64),
     /// This member started empty or lost its transition state, and not all members have responded to it yet.
     #[error(
-        "this member remembers no earlier ring and has not heard from all members since it began; ask again in a moment, ask \
-         another one, or declare dead who is gone for good"
+        "this member has no ring history and has not reached all members since it started; retry shortly, \
+         use another member, or declare permanently lost members dead"
     )]
     Forgetful,
     /// Too many superseded rings still receive writes.
     #[error(
-        "{SUPERSEDED_MAX} superseded rings are still written to, until all members know of the newest; ask again then, or declare dead \
-         who is gone for good"
+        "{SUPERSEDED_MAX} superseded rings still receive writes; retry when all members know the newest \
+         ring, or declare permanently lost members dead"
     )]
     TooMany,
     /// Only a member of the current rings may propose the next ring.
-    #[error("this node is no member of the ring; ask one that is")]
+    #[error("this node is not a member of the ring; send the request to a member")]
     NoMember,
 }
 

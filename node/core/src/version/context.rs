@@ -47,7 +47,7 @@ pub enum ContextError {
     ForeignKey,
     /// The context is longer than [`CONTEXT_BYTES_MAX`].
     #[error(
-        "the context has {0} bytes, {max} at most are accepted; get the key anew for a shorter one",
+        "the context has {0} bytes and the limit is {max}; get the key again for a shorter context",
         max = CONTEXT_BYTES_MAX
     )]
     TooLong(usize),

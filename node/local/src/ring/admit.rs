@@ -58,9 +58,9 @@ impl LocalRing {
         let mut strangers = Vec::new();
         for (index, node) in self.nodes.iter().enumerate() {
             let reason = match admin::peers(self.at(node)).await {
-                Ok(peers) if peers.len() < self.nodes.len() => "it does not know all others".to_owned(),
+                Ok(peers) if peers.len() < self.nodes.len() => "it has not discovered all peers".to_owned(),
                 Ok(peers) => match peers.into_iter().find(|peer| !peer.reachable) {
-                    Some(peer) => format!("it does not reach {}: {}", peer.member_id, peer.last_error),
+                    Some(peer) => format!("it cannot reach {}: {}", peer.member_id, peer.last_error),
                     None => continue,
                 },
                 Err(failure) => failure,
@@ -82,7 +82,7 @@ impl LocalRing {
             factor,
             ..BootstrapRequest::default()
         };
-        (self.settings.progress)("minting the ring");
+        (self.settings.progress)("bootstrapping the ring");
         let answer = admin::bootstrap(self.at(&self.nodes[0]), request).await;
         answer.map_err(|reason| self.refused(0, "Bootstrap", reason))
     }

@@ -49,7 +49,7 @@ pub(crate) fn start(
         || !request.ranges.is_sorted()
     {
         return Err(Status::invalid_argument(
-            "the lists do not fit together, or are too long",
+            "the fingerprint or range lists are inconsistent or too long",
         ));
     }
     let (answers_in, answers) = mpsc::channel(AHEAD);

@@ -96,7 +96,7 @@ pub(crate) async fn hand_hints(
     let in_use = node.serving()?;
     if node.trust.is_doubtful() {
         // The hints of a rolled-back volume may hold records that have since been garbage-collected.
-        return Err(Status::unavailable("no peer has compared its disk yet"));
+        return Err(Status::unavailable("no peer has confirmed the node's store yet"));
     }
     let target =
         MemberId::new(&request.member_id).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -167,7 +167,7 @@ async fn hand(
     key: DataKey,
     state: KeyState,
 ) -> Result<(), Status> {
-    let failed = || Status::unavailable(format!("{target} does not take a hint"));
+    let failed = || Status::unavailable(format!("failed to deliver a hint to {target}"));
     if target == in_use.me() {
         return node
             .records
@@ -196,16 +196,20 @@ pub(crate) async fn gather(node: &Arc<Node>, request: GatherRequest) -> Result<G
     let ring = in_use.placement().ring();
     if request.partition >= ring.partitions() || !in_use.holds(partition) {
         return Err(Status::failed_precondition(format!(
-            "it is no primary of partition {}",
+            "the node is not a primary of partition {}",
             partition.0
         )));
     }
     let all = ring.range(partition);
     if !all.contains(hashes.start()) || !all.contains(hashes.end()) {
-        return Err(Status::invalid_argument("these hashes are not of that partition"));
+        return Err(Status::invalid_argument(
+            "the hash range is outside the partition",
+        ));
     }
     if node.is_suspect(partition) || node.trust.is_doubtful() {
-        return Err(Status::failed_precondition("it does not trust its own store"));
+        return Err(Status::failed_precondition(
+            "the node's store is suspect or unconfirmed",
+        ));
     }
     let moment = moment(node, &in_use);
     let dead = in_use.layouts().dead();
@@ -221,7 +225,7 @@ pub(crate) async fn gather(node: &Arc<Node>, request: GatherRequest) -> Result<G
         }
     }
     if !node.records.sync().await {
-        return Err(Status::internal("its disk does not take writes"));
+        return Err(Status::internal("the node failed to sync its disk"));
     }
     let sums = sums(node, partition, hashes).await?;
     is_still(node, &moment)?;
@@ -242,18 +246,18 @@ async fn catch_up_from(
             tokio::time::sleep(PAUSE).await;
         }
         if !node.peers.reachable(member) {
-            return Err("it does not answer");
+            return Err("it is unreachable");
         }
         let report = exchange::run(node, Task::Backup, partition, member, Mode::PullOnly).await;
         match report {
             Some(report) if report.complete => return Ok(()),
             Some(report) if report.finished || report.peer_suspect => {
-                return Err("it does not trust its own store");
+                return Err("its store is suspect");
             }
             _ => {}
         }
     }
-    Err("it could not be compared in time")
+    Err("anti-entropy with it timed out")
 }
 
 /// Returns the hashes of the Merkle tree leaves that cover a hash range.
@@ -268,7 +272,7 @@ async fn sums(node: &Node, partition: PartitionId, hashes: RangeInclusive<u64>) 
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
     sums.map_err(|error| broken(&error))?
-        .ok_or_else(|| Status::unavailable("its hash tree is being made"))
+        .ok_or_else(|| Status::unavailable("the node's Merkle tree is still being built"))
 }
 
 /// Returns the leaf hashes, including records that are marked for garbage collection. The trees exclude those
@@ -332,9 +336,7 @@ fn is_still(node: &Node, before: &Moment) -> Result<(), Status> {
     if is_same(&moment(node, &in_use), before) {
         return Ok(());
     }
-    Err(Status::aborted(
-        "the node has begun another life, or the ring has changed",
-    ))
+    Err(Status::aborted("the node's incarnation or the ring has changed"))
 }
 
 /// Compares two moments. Ignores the base ring if `before` has none, because older `dynamoctl` releases do

@@ -50,7 +50,7 @@ impl Notes {
     /// of restored data on cancellation.
     pub(crate) fn of(store: &dyn Store) -> Self {
         let note = read(store).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read which backup was restored here");
+            tracing::warn!(%error, "failed to read the restore metadata");
             None
         });
         Self {
@@ -145,7 +145,7 @@ impl Note {
 }
 
 fn read(store: &dyn Store) -> Result<Option<Note>, Status> {
-    let attempted = || "reading which backup was restored".to_owned();
+    let attempted = || "reading the restore metadata".to_owned();
     let Some(value) = store.get(Space::Meta, KEY).map_err(|error| broken(&error))? else {
         return Ok(None);
     };

@@ -50,7 +50,8 @@ pub(crate) async fn begin(
             if stage == Stage::CalledOff && request.joins && restore.id != request.restore_id => {}
         Some(Some(_)) if stage == Stage::CalledOff => {
             return Err(Status::failed_precondition(
-                "its restore was cancelled, and not all members have been told: run `dynamoctl backup cancel-restore` again",
+                "a restore was cancelled, but not on all members: run `dynamoctl backup cancel-restore` \
+                 again",
             ));
         }
         Some(Some(restore)) if restore.id == request.restore_id => {
@@ -82,10 +83,10 @@ pub(crate) async fn begin(
         }
         // A peer must first confirm whether an earlier incarnation of this member accepted writes.
         if node.trust.counts(false) {
-            return Err(Status::unavailable("no peer has compared its disk yet"));
+            return Err(Status::unavailable("no peer has confirmed the node's store yet"));
         }
     } else if has_lost {
-        return Err(Status::failed_precondition("it gets back data that it has lost"));
+        return Err(Status::failed_precondition("the node is recovering lost data"));
     } else {
         let any = look(&node.records.store, "looking for records", |store| {
             records::any(store, &HashRange::all(&(0..=u64::MAX)))
@@ -94,7 +95,7 @@ pub(crate) async fn begin(
             if began_with(node).await? == Some(request.restore_id) {
                 return Ok(over);
             }
-            return Err(Status::failed_precondition("it holds data already"));
+            return Err(Status::failed_precondition("the node already holds data"));
         }
     }
     if !request.dry_run {
@@ -121,7 +122,7 @@ pub(crate) async fn begin(
         }
         tracing::warn!(
             restore = request.restore_id,
-            "a backup is restored; no reads are answered before it is whole"
+            "restore started; reads are rejected until it completes"
         );
     }
     Ok(RestoreResponse::default())
@@ -180,7 +181,7 @@ pub(crate) async fn take_in(
     let mut response = TakeInResponse::default();
     let (mut taken, mut lives) = (Vec::with_capacity(request.records.len()), BTreeSet::new());
     for StoredRecord { position, state } in request.records {
-        let wrong = |why: String| Status::invalid_argument(format!("a record cannot be taken in: {why}"));
+        let wrong = |why: String| Status::invalid_argument(format!("invalid backup record: {why}"));
         let key = DataKey::parse(position.clone()).map_err(|error| wrong(error.to_string()))?;
         let decoded = KeyState::decode(state.clone()).map_err(|error| wrong(error.to_string()))?;
         if !in_use.is_primary(&key) {
@@ -205,7 +206,7 @@ pub(crate) async fn take_in(
             .map_err(|error| Status::unavailable(error.to_string()))?;
     }
     if !node.records.sync().await {
-        return Err(Status::internal("its disk does not take writes"));
+        return Err(Status::internal("the node failed to sync its disk"));
     }
     Ok(response)
 }
@@ -290,10 +291,7 @@ async fn end_early(node: &Arc<Node>, notes: &Notes, everywhere: bool) -> Result<
         }
         goes_on(node, true, lost).await?;
         notes.change(node, |note| *note = Note::default()).await?;
-        tracing::warn!(
-            restore = restore.id,
-            "a restore was cancelled; reads are answered again"
-        );
+        tracing::warn!(restore = restore.id, "restore cancelled; serving reads again");
     }
     Ok(CallOffResponse {
         restore_id: restore.id,
@@ -341,7 +339,9 @@ fn is_part(node: &Node, restore: u64) -> Result<(), Status> {
     if known.is_some_and(|known| known.id == restore) {
         return Ok(());
     }
-    Err(Status::failed_precondition("it is not part of this restore"))
+    Err(Status::failed_precondition(
+        "the node is not part of this restore",
+    ))
 }
 
 async fn keep(node: &Arc<Node>) -> Result<(), Status> {

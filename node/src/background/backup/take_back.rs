@@ -89,7 +89,7 @@ pub(super) async fn all(node: &Arc<Node>, lives: &BTreeSet<u64>) -> Result<u64, 
         }
     }
     if !node.records.sync().await {
-        return Err(Status::internal("its disk does not take writes"));
+        return Err(Status::internal("the node failed to sync its disk"));
     }
     Ok(changed)
 }

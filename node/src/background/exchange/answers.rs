@@ -46,7 +46,9 @@ pub(crate) fn tree_hashes(node: &Node, request: &TreeHashesRequest) -> Result<Tr
         });
     };
     let hashes = tree.hashes_of(request.level, &request.nodes).ok_or_else(|| {
-        Failure::invalid("the tree has no such level or nodes; do both sides use one ring?")
+        Failure::invalid(
+            "the Merkle tree has no such level or nodes; the two nodes may be using different rings",
+        )
     })?;
     Ok(TreeHashesResponse {
         hashes,
@@ -152,7 +154,7 @@ async fn look_up(node: &Arc<Node>, place: &DataKey, asked: FetchKey) -> Result<F
         return Ok(FetchResult::Gone(true));
     };
     let known = asked.known.map(KeyState::decode).transpose();
-    let known = known.map_err(|error| Failure::invalid(format!("a key state cannot be read: {error}")))?;
+    let known = known.map_err(|error| Failure::invalid(format!("failed to decode a key state: {error}")))?;
     let encoded = state.encode();
     let is_same = || asked.known_hash == record_hash(place.as_bytes(), &encoded);
     Ok(match known {
@@ -187,7 +189,7 @@ pub(crate) async fn store(node: &Arc<Node>, request: StoreRequest) -> Result<Sto
     for StoredState { position, state } in request.states {
         let key = place(position)?;
         let state = KeyState::decode(state)
-            .map_err(|error| Failure::invalid(format!("a key state cannot be read: {error}")))?;
+            .map_err(|error| Failure::invalid(format!("failed to decode a key state: {error}")))?;
         merges.push(async move {
             let merged = node.records.writer.merge(key, state, true).await;
             merged.map_err(Failure::from)
@@ -199,7 +201,7 @@ pub(crate) async fn store(node: &Arc<Node>, request: StoreRequest) -> Result<Sto
 
 fn place(position: Bytes) -> Result<DataKey, Failure> {
     DataKey::parse(position)
-        .map_err(|error| Failure::invalid(format!("a key's place cannot be read: {error}")))
+        .map_err(|error| Failure::invalid(format!("failed to parse a storage key: {error}")))
 }
 
 fn at_most(what: &str, count: usize, most: usize) -> Result<(), Failure> {

@@ -70,10 +70,10 @@ pub(super) async fn count(node: &Arc<Node>, lacked: &[Position], newer_ms: u64) 
             Some(count) if count <= NAMED_MAX => tracing::warn!(
                 key_hash = %key.hash(),
                 bucket = key.bucket(),
-                "a deleted key may have come back: only an older copy of the data has it"
+                "a deleted key may have reappeared: only an older copy of the data has it"
             ),
             Some(count) if count == NAMED_MAX + 1 => {
-                tracing::warn!("more deleted keys may have come back; the status counts them");
+                tracing::warn!("more deleted keys may have reappeared; see the node status for the count");
             }
             _ => {}
         }

@@ -72,7 +72,7 @@ pub(crate) async fn serve(node: &Arc<Node>, request: ReapRequest) -> Result<Reap
         Some(reap_request::Step::Prepare(keys)) => (ReapStep::Prepare, keys.keys),
         Some(reap_request::Step::Commit(keys)) => (ReapStep::Commit, keys.keys),
         Some(reap_request::Step::Clear(_)) => return clear(node, round, partition).await,
-        None => return Err(Failure::invalid("a question of a round is missing")),
+        None => return Err(Failure::invalid("the garbage collection request has no step")),
     };
     if keys.len() > ROUND_KEYS_MAX {
         return Err(Failure::invalid(format!(
@@ -96,7 +96,7 @@ async fn clear(node: &Arc<Node>, round: Round, partition: PartitionId) -> Result
             Err(refusal) => refusal_to_proto(refusal),
         },
         Err(error) => {
-            tracing::warn!(partition = partition.0, %error, "cannot tell whether there are hints or strays");
+            tracing::warn!(partition = partition.0, %error, "failed to check for hints and stray records");
             ReapOpinion::Unspecified
         }
     };

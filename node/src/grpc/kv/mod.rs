@@ -81,7 +81,8 @@ impl Interceptor for TargetCheck {
         ) && !uuid::Uuid::try_parse_ascii(meant.as_bytes()).is_ok_and(|meant| meant.into_bytes() == mine.0)
         {
             let message = format!(
-                "this node belongs to cluster {mine}, not to {meant:?}; if that one is gone, restart its client"
+                "this node belongs to cluster {mine}, not to {meant:?}; if that cluster no longer exists, \
+                 restart the client"
             );
             return Err(Failure::new(Reason::ForeignCluster, message).into());
         }
@@ -347,7 +348,7 @@ impl KvService {
         deadline: Deadline,
     ) -> Result<ConditionalReply, Status> {
         let write =
-            write.ok_or_else(|| Failure::invalid("the request must say what to write").not_applied())?;
+            write.ok_or_else(|| Failure::invalid("the request must contain a write").not_applied())?;
         let (bucket, _) = write.bucket().map_err(Failure::not_applied)?;
         // A failed condition returns the current value, so the caller also needs read access.
         for right in [Right::Write, Right::Read] {

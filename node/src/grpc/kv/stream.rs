@@ -95,7 +95,7 @@ async fn serve_request(
             let written = written(node, ClientWrite::Update(update), deadline).await?;
             Ok(ResponseKind::Update(written.into_update()))
         }
-        None => Err(Failure::invalid("a request on a stream must ask something").into()),
+        None => Err(Failure::invalid("a request on a stream must contain an operation").into()),
     }
 }
 

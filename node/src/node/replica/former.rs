@@ -84,7 +84,7 @@ impl Node {
         let former = &self.upkeep.checks.former;
         let policies = former.policies.get_or_init(|| {
             let kept = read(&*self.records.store, self.no_longer_written_ms()).unwrap_or_else(|why| {
-                tracing::warn!(why, "cannot read by which policies buckets were written before");
+                tracing::warn!(why, "failed to read the former bucket policies");
                 FormerPolicies::default()
             });
             former.any.store(!kept.is_empty(), Relaxed);
@@ -136,7 +136,7 @@ impl Node {
         let mut batch = Batch::new();
         batch.put(Space::Meta, PLACE, format::seal(RECORD_FORMAT, PLACE, policies));
         if let Err(error) = self.records.writer.meta(batch, true).await {
-            tracing::warn!(%error, "cannot keep by which policies buckets were written before");
+            tracing::warn!(%error, "failed to persist the former bucket policies");
         }
     }
 

@@ -132,7 +132,7 @@ fn a_token_for_somebody_else_is_refused_and_so_is_one_that_lacks_something() {
     );
     assert_eq!(
         refused("iss", Some(json!("https://other"))),
-        "another issuer has made it"
+        "its issuer is not trusted"
     );
     for subject in ["cart", "system:node:n1", "system:serviceaccount:cart"] {
         refused("sub", Some(json!(subject)));

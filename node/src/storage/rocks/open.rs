@@ -47,8 +47,8 @@ pub enum OpenError {
     },
     /// The directory has table or log files but no `CURRENT` file, which points to the manifest.
     #[error(
-        "opening the store in {path}: it holds {file} but no CURRENT file, so parts of the store are missing; restore \
-         the directory, or empty it to start with nothing and let the other replicas fill it"
+        "opening the store in {path}: it holds {file} but no CURRENT file, so parts of the store are \
+         missing; restore the directory, or empty it and let the node recover from the other replicas"
     )]
     Incomplete {
         /// The store's directory.
@@ -66,8 +66,8 @@ pub enum OpenError {
     },
     /// The store's files are corrupt.
     #[error(
-        "opening the store in {path}: its files are damaged ({reason}); restore the directory, or empty it to start \
-         with nothing and let the other replicas fill it"
+        "opening the store in {path}: its files are damaged ({reason}); restore the directory, or empty it \
+         and let the node recover from the other replicas"
     )]
     Damaged {
         /// The store's directory.

@@ -5,7 +5,7 @@ use rocksdb::{FlushOptions, LiveFile, properties};
 use super::{RocksStore, options::family_name, store_error};
 use crate::storage::{Space, Store as _, StoreError};
 
-const ATTEMPTED: &str = "freeing the room of deleted values";
+const ATTEMPTED: &str = "reclaiming the disk space of deleted values";
 
 impl RocksStore {
     /// Flushes the memtables, which frees the write-ahead logs, then compacts every key space range by range.
@@ -59,7 +59,7 @@ impl RocksStore {
         Err(StoreError::Io {
             attempted: ATTEMPTED.to_owned(),
             reason: format!(
-                "that needs {needed} bytes itself, and the disk has {free} left; give it more room"
+                "compaction needs {needed} free bytes, and the disk has {free} left; expand the volume"
             ),
         })
     }

@@ -59,7 +59,7 @@ impl RunFiles {
             return Ok(None);
         };
         fs::create_dir_all(&self.directory).map_err(|error| StoreError::Io {
-            attempted: format!("making {}", self.directory.display()),
+            attempted: format!("creating {}", self.directory.display()),
             reason: error.to_string(),
         })?;
         let number = self.next.fetch_add(1, Relaxed);
@@ -107,6 +107,6 @@ impl RocksStore {
         options.set_move_files(true);
         self.db
             .ingest_external_file_cf_opts(self.family(space)?, &options, files)
-            .map_err(|error| store_error("taking in a sorted run".to_owned(), &error))
+            .map_err(|error| store_error("ingesting a sorted run".to_owned(), &error))
     }
 }

@@ -107,7 +107,7 @@ pub fn delete(data_dir: &Path, name: &str, why: Option<&str>) -> io::Result<()> 
     let before = note_of(data_dir, name).map(|(_, reason)| reason);
     let before = before.filter(|reason| !reason.is_empty());
     let before = before.as_deref().unwrap_or("an unknown reason");
-    let reason = format!("deleted, as {why}; it had been set aside for: {before}");
+    let reason = format!("deleted because {why}; originally set aside for: {before}");
     let noted = note(data_dir, name, &reason);
     erase_it()?;
     if noted.is_err() {
@@ -193,9 +193,9 @@ pub fn gives_way(kept: &[KeptStore], disk: Disk, free_bytes_min: u64) -> Option<
     if disk.free_bytes < free_bytes_min.saturating_mul(2) && there.any(|kept| kept.bytes > 0) {
         Some((oldest, "the disk was about to be full"))
     } else if count > STORES_MAX {
-        Some((oldest, "there were newer ones"))
+        Some((oldest, "newer set-aside stores exceeded the limit"))
     } else if count > 1 && bytes > disk.total_bytes / DISK_PARTS {
-        Some((oldest, "such stores took more than a quarter of the disk"))
+        Some((oldest, "set-aside stores used more than a quarter of the disk"))
     } else {
         None
     }

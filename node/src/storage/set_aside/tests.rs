@@ -294,7 +294,7 @@ fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
     assert!(
         deleted
             .reason
-            .starts_with("deleted, as the disk was about to be full"),
+            .starts_with("deleted because the disk was about to be full"),
         "{deleted:?}"
     );
     request(path, "again", Disposal::SetAside).unwrap();

@@ -9,7 +9,8 @@ use crate::storage::StoreError;
 pub enum WriteError {
     /// The write queue is full. Nothing was written.
     #[error(
-        "{QUEUE_OPERATIONS_MAX} writes or {} MiB wait for the disk already; try again later, or another node",
+        "the write queue is full ({QUEUE_OPERATIONS_MAX} writes or {} MiB); try again later, or on another \
+         node",
         QUEUE_BYTES_MAX >> 20
     )]
     Overloaded,
@@ -20,8 +21,8 @@ pub enum WriteError {
     KeyBusy,
     /// The disk is nearly full. Nothing was written. Writes resume automatically once space is available.
     #[error(
-        "the disk has {free_bytes} bytes left and writes need {free_bytes_min}; give it more room, delete data, or \
-         add nodes"
+        "the disk has {free_bytes} bytes left and writes need {free_bytes_min}; expand the volume, delete \
+         data, or add nodes"
     )]
     DiskFull {
         /// The current free space.
@@ -30,7 +31,7 @@ pub enum WriteError {
         free_bytes_min: u64,
     },
     /// The store's size limit, which only the hint store has, is reached. Nothing was written.
-    #[error("the hints on this node take all the room that they may; another node has to keep this one")]
+    #[error("this node's hint storage limit is reached; another node must store the hint")]
     BudgetSpent,
     /// The update was rejected for this record. Nothing was written.
     #[error(transparent)]
@@ -42,7 +43,7 @@ pub enum WriteError {
     #[error("reading before writing: {0}")]
     Read(StoreError),
     /// The store has failed, now or earlier. The write may or may not be on disk. The node must be restarted.
-    #[error("the store has failed and the node must be started again: {0}")]
+    #[error("the store has failed and the node must be restarted: {0}")]
     Storage(StoreError),
     /// The writer was stopped. Nothing was written.
     #[error("the node is stopping")]

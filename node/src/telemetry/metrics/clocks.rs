@@ -61,8 +61,8 @@ impl Clocks {
         if wrong && !heard.wrong {
             tracing::warn!(
                 ahead_ms,
-                "this node's clock differs from those of most others: values expire at the wrong time, and where the last write \
-                 wins, an earlier one may; see whether a time server keeps the clock of this machine"
+                "this node's clock differs from most peers: values expire at the wrong time, and an older \
+                 write may win under last-write-wins; check NTP on this machine"
             );
         }
         heard.wrong = wrong;

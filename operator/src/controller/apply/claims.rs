@@ -98,7 +98,7 @@ async fn patch(
     mut change: Value,
 ) -> Result<(), ApplyError> {
     change["metadata"]["uid"] = json!(claim.uid);
-    tracing::info!(claim = name, %change, "changing a claim");
+    tracing::info!(claim = name, %change, "patching a PersistentVolumeClaim");
     let params = patch_params();
     let api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &cluster.namespace);
     let patched = api.patch(name, &params, &Patch::Merge(&change)).await;

@@ -21,7 +21,7 @@ pub enum ApplyError {
         owner: Option<String>,
     },
     /// The user's `podTemplate` is invalid.
-    #[error("{0}. The pods stay as they are")]
+    #[error("{0}. The pods are left unchanged")]
     Template(String),
     /// An object could not be serialized for comparison.
     #[error("cannot write an object as JSON: {0}")]
@@ -40,19 +40,17 @@ pub enum ApplyError {
     #[error("cannot restart pod {pod}: {source}")]
     Restart { pod: String, source: Box<kube::Error> },
     /// The pod was not restarted, because Kubernetes would reject its replacement.
-    #[error(
-        "pod {pod} keeps running as it is, because Kubernetes would not create the one that the spec asks for: {why}"
-    )]
+    #[error("pod {pod} keeps running unchanged, because Kubernetes would reject its replacement: {why}")]
     Successor {
         pod: String,
         /// The rejection message.
         why: String,
     },
     /// The PVC could not be expanded, or its metadata could not be updated.
-    #[error("cannot change claim {claim}: {source}")]
+    #[error("cannot update PVC {claim}: {source}")]
     Claim { claim: String, source: Box<kube::Error> },
     /// No node accepted the ring proposal. The next pass retries with a new plan.
-    #[error("cannot propose the ring that the spec asks for: {0}")]
+    #[error("cannot propose the ring that the spec requires: {0}")]
     Commit(String),
     /// An object that must be recreated or removed could not be deleted, or was modified concurrently.
     #[error("cannot delete {kind} {name}: {source}")]
@@ -62,14 +60,10 @@ pub enum ApplyError {
         source: Box<kube::Error>,
     },
     /// A PVC exists that was missing when the step was planned.
-    #[error(
-        "claim {0} appeared after the operator had decided to replace its pod: the operator decides again"
-    )]
+    #[error("PVC {0} appeared after the operator had decided to replace its pod; the operator will re-plan")]
     ClaimAppeared(String),
     /// A PVC was deleted after the step was planned.
-    #[error(
-        "claim {0} was deleted after the operator had decided to stop the pods: the operator decides again"
-    )]
+    #[error("PVC {0} was deleted after the operator had decided to stop the pods; the operator will re-plan")]
     ClaimDeleted(String),
     #[error("cannot write the status: {0}")]
     Status(Box<kube::Error>),
@@ -82,7 +76,8 @@ pub(in crate::controller) fn taken(owner: Option<&str>, for_: &str) -> String {
             format!("an object of this name belongs to {owner}. Give this {for_} another name")
         }
         None => format!(
-            "an object of this name exists and is not this {for_}'s; delete it if nobody needs it, or give the {for_} another name"
+            "an object of this name exists and does not belong to this {for_}; delete it if it is unused, \
+             or give the {for_} another name"
         ),
     }
 }

@@ -42,7 +42,11 @@ pub(super) async fn restart(
     let result = match evicted {
         Ok(_) => return Ok(true),
         Err(kube::Error::Api(status)) if status.code == 429 => {
-            tracing::info!(pod = pod.name, why = status.message, "a restart waits");
+            tracing::info!(
+                pod = pod.name,
+                why = status.message,
+                "eviction is blocked; the restart is postponed"
+            );
             return Ok(false);
         }
         // The RBAC roles of the first release allow deleting pods but not evicting them, so fall back to

@@ -65,7 +65,8 @@ pub(super) async fn write_all(
         let name = names::network_policy(&cluster.name);
         let gone = remove_own::<NetworkPolicy>(client, cluster, &name).await;
         let message = format!(
-            "NetworkPolicy {name} is deleted: nodes let nobody else in at port 7701. Who reaches the other ports is for your own policies to say"
+            "deleted NetworkPolicy {name}: port 7701 now accepts only authenticated nodes. Use your own \
+             policies to restrict access to the other ports"
         );
         let done = outcome
             .note(gone)

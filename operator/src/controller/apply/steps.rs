@@ -42,7 +42,7 @@ pub(super) async fn commit<A: Admin>(
                     epoch = answer.epoch,
                     proposed = answer.proposed,
                     why,
-                    "a ring"
+                    "proposed a ring"
                 );
                 return Ok(Done::Committed(member.clone(), answer.epoch, why.to_owned()));
             }
@@ -52,7 +52,7 @@ pub(super) async fn commit<A: Admin>(
     let refused = named(refused.iter().map(String::as_str));
     Err(ApplyError::Commit(shortened(
         if refused.is_empty() {
-            "no member of the ring answers".into()
+            "no member of the ring responds".into()
         } else {
             refused
         },
@@ -67,17 +67,17 @@ pub(super) async fn accept_loss<A: Admin>(
     nodes: &[(String, IpAddr)],
     why: &str,
 ) -> Result<Done, ApplyError> {
-    let mut refused = ApplyError::Commit("no member of the ring answers".into());
+    let mut refused = ApplyError::Commit("no member of the ring responds".into());
     for (member, ip) in nodes.iter().take(COMMIT_TRIES) {
         match admin.accept_loss(*ip).await {
             Ok(answer) => {
                 let (partitions, unreached) = (answer.accepted.len(), answer.unreached.len());
-                tracing::warn!(member, partitions, unreached, why, "a loss is accepted");
+                tracing::warn!(member, partitions, unreached, why, "accepted possible data loss");
                 return Ok(Done::LossAccepted(member.clone(), why.to_owned()));
             }
             Err(source) => {
                 refused = ApplyError::Node {
-                    what: "accept the loss at",
+                    what: "accept data loss on",
                     member: member.clone(),
                     source,
                 };

@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn k42_what_the_operator_needs_of_a_job_is_refused() {
         for (spec, part) in [
-            (json!({"restartPolicy": "Always"}), "tries again"),
+            (json!({"restartPolicy": "Always"}), "retries failed Jobs"),
             (json!({"serviceAccountName": "x"}), "Annotate"),
             (
                 json!({"containers": [{"name": "dynamoctl", "args": ["x"]}]}),

@@ -47,7 +47,7 @@ const PENDING: &str = "pending";
 /// Annotation value of a finished restore.
 pub const DONE: &str = "done";
 /// The remedy for a restore that cannot finish.
-const WITHOUT: &str = "To let clients in without it, remove spec.restore";
+const WITHOUT: &str = "To admit clients without the restore, remove spec.restore";
 /// Job annotation with the value of `spec.restore.from` that the Job was created for.
 const FROM: &str = "dynamo.rs/restore-from";
 /// Condition reason: `spec.restore` was added to an existing cluster.
@@ -158,7 +158,8 @@ pub async fn advance<A: Admin>(
         (None, Some(State::Pending)) => without(context, source).await,
         (None, _) => return,
         (Some(_), None) => {
-            let message = "spec.restore has no effect: it is for new clusters, and this one was there before. To bring back a single bucket, use dynamoctl backup restore --only";
+            let message = "spec.restore has no effect: it applies only to new clusters, and this cluster already \
+                 existed. To restore a single bucket, use dynamoctl backup restore --only";
             Ok(Some(finding(Truth::False, NOT_NEW, message.to_owned())))
         }
         (Some(_), Some(State::Done)) => Ok(Some(finding(
@@ -179,7 +180,7 @@ pub async fn advance<A: Admin>(
             };
             let message = match &source.spec.restore {
                 Some(restore) => format!("cannot restore {}: {error}. {WITHOUT}", restore.from),
-                None => format!("cannot give up the restore: {error}"),
+                None => format!("cannot cancel the restore: {error}"),
             };
             finding(Truth::False, reason, message)
         }
@@ -219,7 +220,8 @@ async fn without<A: Admin>(
     }
     if let Some(why) = give_up(context, source).await? {
         let message = format!(
-            "spec.restore was removed. Clients get in once all members have given the backup up: {why}"
+            "spec.restore was removed. Clients are admitted once all members have cancelled the restore: \
+             {why}"
         );
         return waits(CANCELLING, message);
     }
@@ -250,7 +252,7 @@ async fn give_up<A: Admin>(
         !matches!(phase, Some("Succeeded" | "Failed"))
     };
     if let Some(pod) = pods.items.iter().find(runs) {
-        return Ok(Some(format!("pod {} is ending", pod.name_any())));
+        return Ok(Some(format!("pod {} is terminating", pod.name_any())));
     }
     if source.status.as_ref().is_none_or(|status| status.ring.is_none()) {
         // Without a ring, no member can have started the restore.
@@ -262,7 +264,7 @@ async fn give_up<A: Admin>(
         Err(error) => return Ok(Some(error.to_string())),
     };
     let Some(ring) = &observed.ring else {
-        return Ok(Some("no member answers".into()));
+        return Ok(Some("no member responds".into()));
     };
     let admin = context.admin.with(observed.credentials.clone());
     // Two phases, so that all members receive the cancellation before any of them serves reads.
@@ -274,12 +276,13 @@ async fn give_up<A: Admin>(
             let serves = report.is_some_and(|report| report.not_ready_reason.is_empty());
             let (member, admin) = (member.clone(), &admin);
             async move {
-                let address = address.ok_or_else(|| format!("{member} does not run"))?;
+                let address = address.ok_or_else(|| format!("{member} is not running"))?;
                 match admin.call_off_restore(address, everywhere).await {
                     // A member of an earlier release that is serving cannot be in a restore.
                     Err(error) if serves && error.to_string().contains(UNKNOWN_CALL) => Ok(()),
                     Err(error) if error.to_string().contains(UNKNOWN_CALL) => Err(format!(
-                        "{member} runs a release that cannot do that: set spec.image to a newer one, and delete the pod"
+                        "{member} runs a release that cannot cancel a restore: set spec.image to a newer \
+                         release, and delete the pod"
                     )),
                     told => told.map_err(|error| format!("{member}: {error}")),
                 }
@@ -335,10 +338,11 @@ fn put<A>(source: &DynamoCluster, status: &mut DynamoClusterStatus, found: Findi
 
 fn told(restored: Option<&RestoredBackup>) -> String {
     restored.map_or_else(
-        || "the volumes have the backup already. Nothing is restored again".into(),
+        || "the volumes already contain the restored backup. The restore will not be repeated".into(),
         |backup| {
             format!(
-                "the cluster began with backup {} of {}, which has {} records. Nothing is restored again",
+                "the cluster was restored from backup {} of {}, which has {} records. The restore will not \
+                 be repeated",
                 backup.number, backup.from, backup.records
             )
         },
@@ -380,7 +384,7 @@ async fn step<A: Admin>(
     let own = |job: &&Job| controller(*job) == source.metadata.uid.as_deref();
     let cancels = || {
         let message = format!(
-            "the members give up the backup that they had begun with. Then {} is restored",
+            "the members are cancelling the previous restore. {} will be restored afterwards",
             restore.from
         );
         waits(CANCELLING, message)
@@ -397,7 +401,7 @@ async fn step<A: Admin>(
     if reason == Some(CANCELLING) && (other || job.is_none()) {
         if let Some(why) = give_up(context, source).await? {
             let message = format!(
-                "{} is restored once all members have given up another backup: {why}",
+                "{} will be restored once all members have cancelled the previous restore: {why}",
                 restore.from
             );
             return waits(CANCELLING, message);
@@ -409,13 +413,16 @@ async fn step<A: Admin>(
     }
     let Some(job) = job.filter(|_| !other) else {
         if !serves(status) && reason != Some(CANCELLING) {
-            let message = format!("{} is restored as soon as all members serve", restore.from);
+            let message = format!(
+                "{} will be restored as soon as all members are serving",
+                restore.from
+            );
             return waits("WaitingForMembers", message);
         }
         add_account(client, source).await?;
         wanted.annotations_mut().insert(names::DESIRED_HASH.into(), hash);
         make(client, &wanted, "DynamoCluster").await?;
-        return waits("Restoring", format!("Job {name} restores {}", restore.from));
+        return waits("Restoring", format!("Job {name} is restoring {}", restore.from));
     };
     if !own(&&job) {
         let why = taken(owner_of(&job).as_deref(), "DynamoCluster");
@@ -469,12 +476,12 @@ async fn step<A: Admin>(
         delete(&api, &name, job.uid()).await?;
         return waits(
             "Restoring",
-            format!("Job {name} is made anew, to restore {}", restore.from),
+            format!("Job {name} is being recreated to restore {}", restore.from),
         );
     }
     if !said.is_empty() {
         let message = format!(
-            "{} is not restored yet, and is tried again: {}. {WITHOUT}",
+            "the restore of {} failed and is being retried: {}. {WITHOUT}",
             restore.from,
             runs::why(&said, "")
         );
@@ -485,8 +492,8 @@ async fn step<A: Admin>(
         Some(pod) => runs::waits(pod),
     };
     match why {
-        Some(why) => waits("Restoring", format!("Job {name} does not run yet: {why}")),
-        None => waits("Restoring", format!("Job {name} restores {}", restore.from)),
+        Some(why) => waits("Restoring", format!("Job {name} is not running yet: {why}")),
+        None => waits("Restoring", format!("Job {name} is restoring {}", restore.from)),
     }
 }
 

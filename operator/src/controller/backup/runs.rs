@@ -30,10 +30,10 @@ const ATTEMPTS_MAX: u32 = 7;
 /// Delay before the second attempt. It doubles with each further attempt.
 const PAUSE: SignedDuration = SignedDuration::from_mins(1);
 /// The value of `lacks` if the Job's output could not be read.
-const UNREAD: &str = "nobody knows: the operator could not read the log of the Job";
+const UNREAD: &str = "unknown: the operator could not read the log of the Job";
 /// The failure message for an OOM-killed container, which cannot report its own error.
 const OUT_OF_MEMORY: &str =
-    "it needed more memory than it may use. Give the container dynamoctl a higher limit in podTemplate";
+    "the container ran out of memory. Raise the memory limit of the dynamoctl container in podTemplate";
 /// Maximum length of a message in the status.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -377,7 +377,7 @@ mod tests {
             ("", Some("00ff")),
             (r#"{"error":"cannot open s3://acme/demo: 503"}"#, Some("00ff")),
             (
-                r#"{"error":"cannot go on with the backup 00ff: what it had done is there no longer"}"#,
+                r#"{"error":"cannot resume the backup 00ff: its saved progress no longer exists"}"#,
                 None,
             ),
         ] {

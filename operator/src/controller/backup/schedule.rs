@@ -92,7 +92,7 @@ impl Schedule {
 
 impl Field {
     fn parse(what: &str, text: &str, bounds: RangeInclusive<u32>, names: &[&str]) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no {what}");
+        let wrong = || format!("{text:?} is not a valid {what}");
         let (min, max) = (*bounds.start(), *bounds.end());
         let number = |text: &str| {
             let named = names.iter().position(|name| name.eq_ignore_ascii_case(text));
@@ -176,13 +176,13 @@ mod tests {
     fn what_kubernetes_would_refuse_is_refused_with_the_field() {
         for (schedule, part) in [
             ("15 2 * *", "4 fields"),
-            ("60 2 * * *", "\"60\" is no minute"),
-            ("0 2 * * 7", "\"7\" is no day of the week"),
-            ("0 2 0 * *", "no day of the month"),
-            ("0 5-2 * * *", "no hour"),
-            ("0 2 * foo *", "no month"),
-            ("*/0 2 * * *", "no minute"),
-            ("1,,2 2 * * *", "no minute"),
+            ("60 2 * * *", "\"60\" is not a valid minute"),
+            ("0 2 * * 7", "\"7\" is not a valid day of the week"),
+            ("0 2 0 * *", "not a valid day of the month"),
+            ("0 5-2 * * *", "not a valid hour"),
+            ("0 2 * foo *", "not a valid month"),
+            ("*/0 2 * * *", "not a valid minute"),
+            ("1,,2 2 * * *", "not a valid minute"),
         ] {
             let why = Schedule::parse(schedule).unwrap_err();
             assert!(why.contains(part), "{schedule}: {why}");

@@ -31,10 +31,11 @@ pub(super) const NODES: Rules = Rules {
 /// Rules for the pods of Jobs that run `dynamoctl`.
 pub const JOBS: Rules = Rules {
     refused: &[
-        ("restartPolicy", "the operator tries again what fails"),
+        ("restartPolicy", "the operator retries failed Jobs itself"),
         (
             "serviceAccountName",
-            "the pods need the rights of the one that they have. Annotate that one",
+            "the pods need the permissions of the backup ServiceAccount. Annotate that ServiceAccount \
+             instead",
         ),
     ],
     container: pods::CONTAINER,
@@ -65,12 +66,12 @@ const REFUSED: [(&str, &str); 9] = [
         "use placement.nodeSelector, or nodeSelector of a zone",
     ),
     ("restartPolicy", "Kubernetes restarts the containers"),
-    ("schedulingGates", "nobody would open them"),
+    ("schedulingGates", "nothing would remove the gates"),
     ("setHostnameAsFQDN", "Kubernetes names the pods"),
     ("subdomain", "Kubernetes names the pods"),
     (
         "terminationGracePeriodSeconds",
-        "it follows from what a node needs to stop",
+        "the operator derives it from the time that a node needs to shut down",
     ),
     ("tolerations", "use placement.tolerations"),
 ];

@@ -21,7 +21,7 @@ const CLOCKS_DIFFER_S: i64 = 3600;
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
     /// An error from `rcgen`.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot issue a certificate: {0}")]
     Rcgen(#[from] rcgen::Error),
     /// The CA cannot sign.
     #[error("the CA cannot sign: {0}")]
@@ -73,7 +73,7 @@ pub fn certificate(purpose: &Purpose, signer: &Pair, now_s: i64) -> Result<Pair,
     let authority =
         Facts::of(&signer.certificate).ok_or_else(|| IssueError::Ca("it has no certificate".into()))?;
     if authority.not_after_s < now_s + DAY_S {
-        return Err(IssueError::Ca("it ends within a day, or has ended".into()));
+        return Err(IssueError::Ca("it has expired or expires within a day".into()));
     }
     let until_s = authority.not_after_s.min(now_s + LASTS_S);
     let mut params = params(&purpose.common_name, now_s, until_s)?;
@@ -128,7 +128,7 @@ impl AnyKey {
         ];
         let known = pair.checked().map_err(IssueError::Ca)?;
         let signer = known.key.choose_scheme(&schemes.map(|(scheme, _)| scheme));
-        let signer = signer.ok_or_else(|| IssueError::Ca("its kind of key is not known".into()))?;
+        let signer = signer.ok_or_else(|| IssueError::Ca("its key type is not supported".into()))?;
         let algorithm = schemes.into_iter().find(|(scheme, _)| *scheme == signer.scheme());
         let unreadable = || IssueError::Ca("its certificate cannot be read".into());
         let der = first(&pair.certificate).ok_or_else(unreadable)?;

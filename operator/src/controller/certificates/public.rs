@@ -29,7 +29,8 @@ impl Work<'_> {
             .ok_or_else(|| "there is no such Secret".to_owned());
         let given = given.and_then(|stored| self.usable(Signer::read(&stored.files)));
         if let Err(why) = &given {
-            let message = format!("Secret {name} cannot be used: {why}. What was used before stays in use");
+            let message =
+                format!("Secret {name} cannot be used: {why}. The previous configuration stays in use");
             self.renewal.rejected = Some(message);
         }
         match public_certificate {
@@ -41,10 +42,10 @@ impl Work<'_> {
     fn usable(&self, given: Signer) -> Result<Signer, String> {
         given.pair.checked()?;
         match Facts::of(&given.pair.certificate) {
-            Some(facts) if facts.not_after_s <= self.now_s => Err("the certificate has ended".into()),
+            Some(facts) if facts.not_after_s <= self.now_s => Err("the certificate has expired".into()),
             Some(facts) if facts.authority == self.security.public_certificate.is_none() => Ok(given),
-            Some(facts) if facts.authority => Err("the certificate is one of a CA".into()),
-            _ => Err("the certificate is not one of a CA".into()),
+            Some(facts) if facts.authority => Err("the certificate is a CA certificate".into()),
+            _ => Err("the certificate is not a CA certificate".into()),
         }
     }
 

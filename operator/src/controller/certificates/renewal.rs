@@ -297,13 +297,14 @@ impl Work<'_> {
             Some(Turn::Begun) => {
                 authority.generation = generation;
                 let message = format!(
-                    "a new CA takes the place of the one in Secret {name}. Until it signs, everybody is told to trust both"
+                    "started rotating the CA in Secret {name}. Both CAs are trusted until the rotation \
+                     completes"
                 );
                 Some(("CaRollStarted", message))
             }
             Some(Turn::Completed) => Some((
                 "CaRollCompleted",
-                format!("nobody trusts the CA any more that Secret {name} had before"),
+                format!("finished rotating the CA in Secret {name}: the previous CA is no longer trusted"),
             )),
             Some(Turn::Signs) | None => None,
         };
@@ -415,7 +416,7 @@ impl Work<'_> {
         if moves {
             news.push((
                 "TlsStep",
-                format!("the nodes take the step {}: {}", step.name(), meaning(step)),
+                format!("the nodes advance to TLS step {}: {}", step.name(), meaning(step)),
             ));
         } else if renewed {
             news.push((
@@ -542,9 +543,9 @@ pub(super) fn granted(grant: nodes::Grant) -> Grant {
 
 fn meaning(step: TlsStep) -> &'static str {
     match step {
-        TlsStep::Accept => "they take TLS and plaintext, and speak plaintext to each other",
-        TlsStep::Dial => "they take TLS and plaintext, and speak TLS to each other",
-        TlsStep::Guard => "they refuse other nodes without TLS, and take clients with it and without",
+        TlsStep::Accept => "they accept TLS and plaintext, and use plaintext with each other",
+        TlsStep::Dial => "they accept TLS and plaintext, and use TLS with each other",
+        TlsStep::Guard => "they require TLS from other nodes, and accept both TLS and plaintext clients",
         TlsStep::Require => "they refuse plaintext",
     }
 }

@@ -40,7 +40,7 @@ impl Planner<'_> {
         let command = if sentence.contains(&word.command) {
             String::new()
         } else {
-            format!(". Type: {}", word.command)
+            format!(". Run: {}", word.command)
         };
         // The missing writes may be on the disk of an unreachable member. Accepting the loss abandons that
         // disk's data.
@@ -51,7 +51,7 @@ impl Planner<'_> {
             String::new()
         } else {
             let away = named(away.iter().map(String::as_str));
-            format!(". First bring back {away}: what the others lack may be there")
+            format!(". First bring back {away}, which may have the missing data")
         };
         // The nodes do not know the DynamoCluster's namespace and name, so add them to the commands.
         let (namespace, name) = (&self.cluster.namespace, &self.cluster.name);

@@ -87,20 +87,20 @@ impl Planner<'_> {
             .filter_map(|node| node.labels.get(names::TOPOLOGY_ZONE).map(String::as_str))
             .collect();
         let there = match known.len() {
-            0 => format!("No k8s node has the label {}", names::TOPOLOGY_ZONE),
-            1 => format!("There is {}", change::named(known.into_iter())),
+            0 => format!("No Kubernetes node has the label {}", names::TOPOLOGY_ZONE),
+            1 => format!("Available zone: {}", change::named(known.into_iter())),
             _ => format!(
-                "There are {}",
+                "Available zones: {}",
                 change::named(known.into_iter()).replace("; ", ", ")
             ),
         };
         let missing = match missing.len() {
             1 => format!("zone {first}"),
-            _ => format!("the zones {}", missing.join(", ")),
+            _ => format!("zones {}", missing.join(", ")),
         };
         Some((
             "NoSuchZone",
-            format!("No k8s node is in {missing}. {there}. Correct spec.zones"),
+            format!("No Kubernetes node is in {missing}. {there}. Correct spec.zones"),
         ))
     }
 
@@ -114,7 +114,7 @@ impl Planner<'_> {
         };
         let members: Vec<&MemberView> = self.members.iter().filter(futile).collect();
         let message = format!(
-            "{}. Correct the image, or what else the spec says of the pods",
+            "{}. Correct the image or the other pod settings in the spec",
             said_once(&members).trim_end_matches('.')
         );
         (!members.is_empty()).then_some(("PodCannotStart", message))

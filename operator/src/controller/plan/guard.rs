@@ -17,10 +17,12 @@ impl Planner<'_> {
             return Some(rebuild);
         }
         let Some(ring) = self.ring else {
-            return Some("no member says who else has its data".into());
+            return Some(
+                "no member has reported the ring, so the other replicas of its data are unknown".into(),
+            );
         };
         if self.alone() {
-            return Some("replication.factor is 1, so nobody else has its data".into());
+            return Some("replication.factor is 1, so its data has no other replica".into());
         }
         let lacking = ring::partitions_that_need(ring, &member.id, self.copies(), |id| self.is_whole(id));
         let missing = self.members.iter();
@@ -29,7 +31,7 @@ impl Planner<'_> {
         let missing: Vec<String> = missing.map(said).collect();
         (lacking > 0).then(|| {
             format!(
-                "{lacking} of its partitions have too few other copies that are whole; waiting for {}",
+                "{lacking} of its partitions have too few other intact replicas; waiting for {}",
                 named(missing.iter().map(String::as_str))
             )
         })
@@ -49,7 +51,7 @@ impl Planner<'_> {
         let others: Vec<String> = self.members.iter().filter(fills).map(said).collect();
         (!others.is_empty()).then(|| {
             format!(
-                "another member has to be whole first; waiting for {}",
+                "another member must finish recovering first; waiting for {}",
                 named(others.iter().map(String::as_str))
             )
         })
@@ -122,16 +124,20 @@ impl Planner<'_> {
             return None;
         }
         let stop = if self.cluster.spec.stopped {
-            ". spec.stopped waits for that"
+            ". spec.stopped waits until the volumes are replaced"
         } else {
             ""
         };
         let next = match self.left_to_people() {
-            None => "The operator restarts these pods one by one. Each member gets a new volume, and its data back from the others, before the next".to_owned(),
+            None => "The operator restarts these pods one at a time. Each member gets a new volume and \
+                 recovers its data before the next restart"
+                .to_owned(),
             Some(why) => why,
         };
         Some(format!(
-            "somebody has deleted claims whose pods still run: {}. Kubernetes deletes such a volume with all data as soon as its pod ends, so do not delete or drain several of these pods at once. {next}{stop}",
+            "PVCs were deleted while their pods are running: {}. Kubernetes deletes each volume and its \
+             data as soon as the pod terminates, so do not delete or drain several of these pods at once. \
+             {next}{stop}",
             named(claims.iter().map(String::as_str))
         ))
     }
@@ -147,22 +153,25 @@ impl Planner<'_> {
                 "Move"
             };
             return Some(format!(
-                "replication.factor is 1, so no other member has these data. {more} them away, from one pod after the other: kubectl -n {} annotate pod {first} {}=true",
+                "replication.factor is 1, so this data has no other replica. {more} the data off one pod \
+                 at a time: kubectl -n {} annotate pod {first} {}=true",
                 self.cluster.namespace,
                 names::EVACUATE
             ));
         }
         let by_hand = format!(
-            "delete one pod after the other, and wait each time until the cluster has the new member's data again: kubectl -n {} delete pod {first}",
+            "delete the pods one at a time, and wait for each member to recover its data: kubectl -n {} \
+             delete pod {first}",
             self.cluster.namespace
         );
         if self.cluster.spec.paused {
             return Some(format!(
-                "spec.paused is true, so the operator does nothing about it. Set it to false, or {by_hand}"
+                "spec.paused is true, so the operator does not replace the volumes. Set it to false, or \
+                 {by_hand}"
             ));
         }
         let keeps = self.cluster.spec.storage.when_lost == WhenLost::Keep;
-        keeps.then(|| format!("storage.whenLost is Keep, so the operator leaves it to you: {by_hand}"))
+        keeps.then(|| format!("storage.whenLost is Keep, so you must replace the volumes: {by_hand}"))
     }
 }
 

@@ -71,7 +71,8 @@ impl Planner<'_> {
         let (version, label) = (version(next)?, next.label());
         if *lacks == Outdated::Volume {
             let why = format!(
-                "{label} restarts and gets an empty volume, because somebody has deleted its claim {}. Its data come back from the other members. Volumes still to replace: {}",
+                "restarting {label} with an empty volume, because its PVC {} was deleted. It will recover \
+                 its data from the other members. Volumes still to replace: {}",
                 names::claim(&next.id),
                 self.cluster.terminating.len()
             );
@@ -86,7 +87,7 @@ impl Planner<'_> {
             return restart_step(next, &why);
         };
         let mut message =
-            format!("{label} gets the CPU and memory of the spec, without a restart if Kubernetes can");
+            format!("resizing {label} to the CPU and memory of the spec, in place if Kubernetes allows it");
         let wanted = self.cluster.spec.resources.limits.memory.as_ref();
         let limits = wanted.zip(next.pod?.memory_limit.as_ref());
         if limits.is_some_and(|(wanted, actual)| wanted.compare(actual) == Some(Ordering::Greater)) {
@@ -120,7 +121,7 @@ impl Planner<'_> {
             let why = shortened(format!("{label} cannot be repaired now: {why}"), 900);
             return Some(Err(Stance::Progressing("RepairWaits", why)));
         }
-        let why = format!("{label} stops for the repair of its volume");
+        let why = format!("stopping {label} so that its volume can be repaired");
         let step = Step::Restart {
             pod: version(member)?,
             why: why.clone(),
@@ -137,7 +138,11 @@ impl Planner<'_> {
         let ready = gated.filter(|member| !self.repaired(member));
         let pods: Vec<PodVersion> = ready.filter_map(version).collect();
         let first = pods.first()?;
-        let why = format!("{} and {} more may start", first.name, pods.len() - 1);
+        let why = format!(
+            "removing the scheduling gate from {} and {} more",
+            first.name,
+            pods.len() - 1
+        );
         Some((Step::Open(pods), Stance::Progressing("WaitingForPods", why)))
     }
 
@@ -163,7 +168,7 @@ impl Planner<'_> {
                 let another_volume = self.ring.is_some() && self.terminating(member);
                 another_volume || self.outdated(member).is_some()
             })?;
-        restart_step(next, "its container does not run")
+        restart_step(next, "its container is not running")
     }
 
     /// Returns the reason why the next restart is delayed.
@@ -172,7 +177,7 @@ impl Planner<'_> {
             Some(hints) => format!(
                 "the next pod restarts after the other members have delivered {hints} hints, or after {HINTS_PATIENCE_S} s"
             ),
-            None => "the operator waits until it can restart the next pod safely".into(),
+            None => "waiting until the next pod can be restarted safely".into(),
         }
     }
 
@@ -281,7 +286,7 @@ fn has_template(set: &StatefulSetFacts, wanted: &StatefulSet) -> bool {
 
 fn restart_step(member: &MemberView, why: &str) -> Option<(Step, Stance)> {
     let message = format!(
-        "{} restarts with the newest image and configuration: {why}",
+        "restarting {} with the latest image and configuration: {why}",
         member.label()
     );
     let step = Step::Restart {

@@ -146,7 +146,8 @@ impl Planner<'_> {
             pod: Some((pod.uid.clone(), pod.resource_version.clone())),
             lost: false,
             why: format!(
-                "{} is evacuated: its data are on other members. The operator replaces its claim and its pod, and it joins again with an empty volume",
+                "{} is evacuated: its data has moved to other members. The operator replaces its PVC and \
+                 pod, and it rejoins with an empty volume",
                 member.label()
             ),
         })
@@ -174,9 +175,9 @@ impl Planner<'_> {
         match claim {
             _ if !stopped => None,
             // An interrupted replacement leaves a pod without a PVC.
-            None => Some(Loss::gone("its claim is gone")),
+            None => Some(Loss::gone("its PVC no longer exists")),
             // No scheduled pod uses the PVC, so nothing prevents its deletion.
-            Some(claim) if claim.deleting => Some(Loss::gone("its claim is being deleted")),
+            Some(claim) if claim.deleting => Some(Loss::gone("its PVC is being deleted")),
             Some(claim) => claim.lost.clone(),
         }
     }
@@ -192,7 +193,8 @@ impl Planner<'_> {
         );
         if storage.when_lost == WhenLost::Keep {
             return Lost::Person(format!(
-                "{label}: {why}, and storage.whenLost is Keep. To give the member an empty volume, type {by_hand}"
+                "{label}: {why}, and storage.whenLost is Keep. To give the member an empty volume, run \
+                 {by_hand}"
             ));
         }
         let Some((pod, since)) = member.pod.and_then(|pod| Some((pod, pod.unscheduled_since?))) else {
@@ -203,7 +205,8 @@ impl Planner<'_> {
         if waited < patience {
             // Report the start time instead of a countdown, which would change the status on every pass.
             return Lost::Waits(format!(
-                "{label}: {why}. The operator replaces the volume if the pod finds no k8s node within {patience} s, counted from {since}"
+                "{label}: {why}. The operator replaces the volume if the pod is still unschedulable \
+                 {patience} s after {since}"
             ));
         }
         // A volume that no longer exists is not a replica, so replacing it is always safe. A disk that may
@@ -215,13 +218,14 @@ impl Planner<'_> {
         };
         if let Some(needed) = needed.filter(|_| member.listed) {
             let message = format!(
-                "{label}: {why}. Its data may still be whole, so the operator keeps the volume: {needed}"
+                "{label}: {why}. Its data may still be intact, so the operator keeps the volume: {needed}"
             );
             if !self.waited_for(member) {
                 return Lost::Waits(message);
             }
             return Lost::Person(format!(
-                "{message}. Waiting does not help: bring the k8s node back under its name. Only if its disk is gone for good, type {by_hand}"
+                "{message}. Waiting will not resolve this: bring the Kubernetes node back under the same \
+                 name. Only if its disk is permanently lost, run {by_hand}"
             ));
         }
         Lost::Replace(Replacement {
@@ -230,7 +234,8 @@ impl Planner<'_> {
             pod: Some((pod.uid.clone(), pod.resource_version.clone())),
             lost: true,
             why: format!(
-                "{label}: {why}. The member gets an empty volume, and its data back from the other members"
+                "{label}: {why}. The member gets an empty volume and recovers its data from the other \
+                 members"
             ),
         })
     }
@@ -249,7 +254,8 @@ impl Planner<'_> {
             resource_version: set.resource_version.clone(),
         };
         let message = format!(
-            "all members of zone {:?} have left the ring. The operator deletes the StatefulSet of the zone; the volumes stay",
+            "all members of zone {:?} have left the ring. The operator deletes the zone's StatefulSet; the \
+             volumes are retained",
             zone.layout.zone
         );
         Some((step, Stance::Progressing("RemovingZone", message)))
@@ -291,12 +297,12 @@ impl Planner<'_> {
         let whom: Vec<String> = change.waits_for.iter().map(label).collect();
         let what = match change.step.as_str() {
             "known" => "to learn the new ring and to finish older requests",
-            "synced" => "to copy the data that they get",
-            "reading" => "to read by the new ring",
+            "synced" => "to copy their new partitions",
+            "reading" => "to switch reads to the new ring",
             other => other,
         };
         let message = format!(
-            "the change to ring {} is under way; waiting for {} {what}; {} of {} partitions copied{}",
+            "the transition to ring {} is in progress; waiting for {} {what}; {} of {} partitions copied{}",
             change.ring.epoch,
             if whom.is_empty() {
                 "its members".to_owned()
@@ -324,7 +330,7 @@ impl Planner<'_> {
             return self.growing().unwrap_or(Stance::Steady);
         }
         let message = format!(
-            "members have left the ring, and their pods are stopping: {}. Their volumes stay",
+            "members have left the ring, and their pods are stopping: {}. Their volumes are retained",
             change::named(ending.into_iter())
         );
         Stance::Progressing("RemovingPods", message)
@@ -340,12 +346,14 @@ impl Planner<'_> {
         let hints = first.report.map_or(0, |report| report.hints);
         let message = if hints > 0 {
             format!(
-                "{} has left the ring, but still keeps {hints} hints for other members. Its pod is removed after they are delivered",
+                "{} has left the ring, but still stores {hints} hints for other members. Its pod is \
+                 removed after they are delivered",
                 first.label()
             )
         } else {
             format!(
-                "{} and {} more seem to have left the ring. Their pods are removed after most members of the ring have confirmed it, if none disagrees",
+                "{} and {} more appear to have left the ring. Their pods are removed once a majority of \
+                 the ring confirms this and no member disagrees",
                 first.label(),
                 left.len() - 1
             )

@@ -18,7 +18,8 @@ impl Planner<'_> {
             waits && set.is_some_and(|set| !set.deleting && outdated(claim, set))
         })?;
         let why = format!(
-            "{}: its claim {} never had a volume, and asks for another one than the spec. The operator makes claim and pod again",
+            "{}: its PVC {} was never bound and does not match the spec. The operator recreates the PVC \
+             and the pod",
             member.label(),
             names::claim(&member.id)
         );
@@ -44,7 +45,7 @@ impl Planner<'_> {
         let texts: Vec<String> = growing.map(|(member, claim)| has(member, claim)).collect();
         let texts = texts.iter().map(String::as_str);
         (texts.len() > 0).then(|| {
-            let message = format!("volumes are growing to {}: {}", size.0, named(texts));
+            let message = format!("volumes are being expanded to {}: {}", size.0, named(texts));
             Stance::Progressing("VolumesGrowing", message)
         })
     }
@@ -57,7 +58,8 @@ impl Planner<'_> {
             smaller(claim, size).then_some((member, claim, why))
         })?;
         let message = format!(
-            "the volumes cannot grow to {}: {}: {why}. Ask for less in storage.size, or have the storage make room",
+            "cannot expand the volumes to {}: {}: {why}. Lower storage.size, or add capacity to the \
+             storage backend",
             size.0,
             has(member, claim)
         );

@@ -88,7 +88,8 @@ pub(super) fn ended(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Opt
         type_: EventType::Normal,
         reason: "RingChangeCompleted",
         message: format!(
-            "the change to ring {} is complete. The ring has {} members. The operator first saw the change at {}",
+            "the transition to ring {} is complete. The ring has {} members. The operator first observed \
+             the transition at {}",
             ring.epoch,
             new.nodes.iter().filter(|node| node.owned > 0).count(),
             was.since

@@ -53,7 +53,7 @@ pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, q
         return finding(
             Truth::True,
             "AllMembersValid",
-            format!("{valid} of {total} members serve"),
+            format!("{valid} of {total} members are serving"),
         );
     }
     match &plan.stance {
@@ -62,18 +62,21 @@ pub(super) fn ready(cluster: &ValidatedCluster, plan: &Plan<'_>, stuck: Stuck, q
         Stance::Paused => finding(
             Truth::False,
             "Paused",
-            format!("{valid} of {total} members serve. spec.paused is true, so the operator changes nothing"),
+            format!(
+                "{valid} of {total} members are serving. spec.paused is true, so the operator makes no \
+                 changes"
+            ),
         ),
         Stance::Stopped => finding(Truth::False, "Stopped", STOPPED.into()),
         Stance::Steady | Stance::Stalled(..) => finding(
             Truth::False,
             "MembersNotValid",
-            format!("{valid} of {total} members serve"),
+            format!("{valid} of {total} members are serving"),
         ),
     }
 }
 
-const STOPPED: &str = "spec.stopped is true, so the cluster has no pods. Its volumes stay";
+const STOPPED: &str = "spec.stopped is true, so the cluster has no pods. Its volumes are retained";
 
 pub(super) fn reconciling(stance: &Stance, stuck: Stuck, errors: &[ApplyError]) -> Finding {
     let finding =
@@ -90,10 +93,10 @@ pub(super) fn reconciling(stance: &Stance, stuck: Stuck, errors: &[ApplyError]) 
         (Stance::Paused, None) => finding(
             Truth::False,
             "Paused",
-            "spec.paused is true, so the operator changes nothing".into(),
+            "spec.paused is true, so the operator makes no changes".into(),
         ),
         (Stance::Stopped, None) => finding(Truth::False, "Stopped", STOPPED.into()),
-        (Stance::Steady, None) => finding(Truth::False, "Steady", "the cluster is as the spec asks".into()),
+        (Stance::Steady, None) => finding(Truth::False, "Steady", "the cluster matches its spec".into()),
     }
 }
 
@@ -104,7 +107,7 @@ pub(super) fn stalled(stuck: Stuck) -> Finding {
             conditions::STALLED,
             Truth::False,
             "NotStalled",
-            "the operator can go on by itself",
+            "no manual intervention is needed",
         ),
     }
 }
@@ -142,12 +145,12 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             Some(_) => finding(
                 Truth::Unknown,
                 "RingUnknown",
-                format!("no member says what the ring is: {}", down()),
+                format!("no member has reported the ring: {}", down()),
             ),
         };
     };
     if cluster.restore == Some(restore::State::Pending) {
-        let message = "a backup is being restored. Clients get in once all of it is there";
+        let message = "a backup is being restored. Clients can connect once the restore is complete";
         return finding(Truth::Unknown, "Restoring", message.into());
     }
     let needed = cluster.quorum_needed();
@@ -194,7 +197,7 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             Truth::Unknown,
             "Joining",
             format!(
-                "{lost} of {total} partitions wait for members to join: {}",
+                "{lost} of {total} partitions are waiting for members to join: {}",
                 down()
             ),
         ),
@@ -203,7 +206,7 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             "EveryPartitionHasQuorum",
             match told {
                 Some(word) => shortened(word.sentence.clone(), 900),
-                None => format!("{total} of {total} partitions have at least {needed} replicas that serve"),
+                None => format!("{total} of {total} partitions have at least {needed} available replicas"),
             },
         ),
         lost => finding(
@@ -212,10 +215,10 @@ pub(super) fn quorum(cluster: &ValidatedCluster, plan: &Plan<'_>, old: &DynamoCl
             match told {
                 Some(word) => {
                     let sentence = word.sentence.trim_end_matches('.');
-                    shortened(format!("{sentence}. Members that do not serve: {}", down()), 1000)
+                    shortened(format!("{sentence}. Members not serving: {}", down()), 1000)
                 }
                 None => format!(
-                    "{lost} of {total} partitions have fewer than {needed} replicas that serve: {}",
+                    "{lost} of {total} partitions have fewer than {needed} available replicas: {}",
                     down()
                 ),
             },
@@ -227,11 +230,11 @@ pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> Finding {
     let finding =
         |truth, reason, message: String| Finding::new(conditions::RING_BALANCED, truth, reason, message);
     let Some(placement) = plan.ring.as_deref() else {
-        return finding(Truth::Unknown, "NoRing", "no member says what the ring is".into());
+        return finding(Truth::Unknown, "NoRing", "no member has reported the ring".into());
     };
     if let Some(change) = &cluster.rings.change {
         let message = format!(
-            "the change to ring {} is under way, at the step {}",
+            "the transition to ring {} is in progress, at step {}",
             change.ring.epoch, change.step
         );
         return finding(Truth::False, "RingChanging", message);
@@ -240,7 +243,7 @@ pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> Finding {
         return finding(
             Truth::False,
             "ChangeWanted",
-            "the spec asks for another ring, and the change has not begun yet".into(),
+            "the spec requires a ring change, which has not started yet".into(),
         );
     }
     let ring = placement.ring();
@@ -264,7 +267,9 @@ pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> Finding {
         (None, 0) => finding(
             Truth::True,
             "EvenShares",
-            "every member owns its share, and the replicas of every key are spread over the zones".into(),
+            "every member owns its fair share of partitions, and the replicas of every key are spread \
+             across zones"
+                .into(),
         ),
         (None, count) => finding(
             Truth::False,

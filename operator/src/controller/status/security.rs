@@ -136,7 +136,8 @@ fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> O
         return Some(no(
             "NodesTooOld",
             format!(
-                "the image of these members knows no TLS: {members}. Set spec.image to a newer one. Until then the cluster stays at the step {}",
+                "the image of these members does not support TLS: {members}. Set spec.image to a newer \
+                 image. Until then the cluster stays at TLS migration step {}",
                 status.step
             ),
         ));
@@ -147,7 +148,9 @@ fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> O
         .filter_map(|(member, answer)| Some((member, answer.as_ref().ok()?)));
     let mut refused = answers.filter_map(|(member, report)| {
         let why = &report.security.as_ref()?.rejected;
-        (!why.is_empty()).then(|| format!("{member} goes on with its last certificates: {why}"))
+        (!why.is_empty()).then(|| {
+            format!("{member} rejected its new certificates and keeps using the previous ones: {why}")
+        })
     });
     if let Some(why) = renewal.rejected.clone().or_else(|| refused.next()) {
         return Some(no("CertificateRejected", why));
@@ -157,7 +160,7 @@ fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> O
         return Some(no(
             "ExpiresSoon",
             format!(
-                "the certificate in Secret {name} ends at {}",
+                "the certificate in Secret {name} expires at {}",
                 time(facts.not_after_s)
             ),
         ));
@@ -170,7 +173,10 @@ fn secured(observed: &Observed, renewal: &Renewal, status: &SecurityStatus) -> O
 fn earlier_policy(cluster: &ValidatedCluster, observed: &Observed) -> Option<Finding> {
     (observed.vault.as_ref()?.earlier_policy == Some(false)).then(|| {
         let message = format!(
-            "NetworkPolicy {0}, which an earlier operator wrote, opens all ports of the nodes but 7701 to everybody, whatever your own policies say. Without it these alone count: have them allow the nodes, the clients and the operator what they need, then type kubectl -n {1} delete networkpolicy {0}",
+            "NetworkPolicy {0}, created by an earlier operator release, opens all of the nodes' ports \
+             except 7701 to any source, regardless of your own policies. Make sure that your policies \
+             allow the traffic of the nodes, the clients and the operator, then run kubectl -n {1} delete \
+             networkpolicy {0}",
             names::network_policy(&cluster.name),
             cluster.namespace
         );
@@ -195,13 +201,16 @@ fn keys(renewal: &Renewal, now_s: i64) -> Option<Finding> {
         return Some(no(
             "TokenKeysStale",
             format!(
-                "the API server said {since} which keys it signs tokens with. Nodes refuse tokens of newer keys. The operator's log says why"
+                "the API server's token signing keys are stale (fetched: {since}). Nodes reject tokens \
+                 signed with newer keys. See the operator's log for the cause"
             ),
         ));
     }
     let kinds = tokens::unknown(&policy.token_keys)?;
     let message = format!(
-        "nodes refuse the tokens of all service accounts: the API server signs them with keys that nodes cannot check ({kinds}). They know RSA, P-256 and P-384. Grant rights to certificates, or give the API server another key"
+        "nodes reject all service account tokens: the API server signs them with unsupported keys \
+         ({kinds}). Nodes support RSA, P-256 and P-384. Use grants for client certificates instead, or \
+         configure the API server with a supported key"
     );
     Some(no("TokenKeysUnknown", message))
 }
@@ -218,14 +227,17 @@ fn stepping(
 ) -> Option<Finding> {
     let Some(goal) = goal(&cluster.spec) else {
         let message = format!(
-            "spec.security asks for no TLS, and the nodes go back to plaintext. They are at the step {}",
+            "spec.security does not enable TLS, so the nodes are migrating back to plaintext. They are at \
+             step {}",
             status.step
         );
         return Some(no("TlsDisabled", message));
     };
     if present.plaintext && goal == TlsStep::Require && way.step == TlsStep::Guard && way.before.is_none() {
         let message = format!(
-            "the nodes stay at the step {} for clients without TLS, which `require` would refuse: {}. The operator goes on a minute after the last one. To refuse them now: kubectl annotate dync {} --namespace {} {}=true",
+            "the TLS migration is held at step {} by plaintext clients, which step `require` would reject: \
+             {}. It continues a minute after the last one disconnects. To reject them now: kubectl \
+             annotate dync {} --namespace {} {}=true",
             status.step,
             plaintext_clients(observed),
             cluster.name,
@@ -237,7 +249,7 @@ fn stepping(
     let late = named(status.waits_for.iter().map(String::as_str));
     if way.step != goal || way.before.is_some() {
         let message = format!(
-            "the nodes are at the step {}. Members that have not taken it yet: {late}",
+            "the TLS migration is at step {}. Members that have not applied this step yet: {late}",
             status.step
         );
         return Some(no("TlsStep", message));
@@ -250,13 +262,15 @@ fn stepping(
     let open = named(open.map(|(member, _)| member.as_str()));
     if !open.is_empty() && status.waits_for.is_empty() {
         let message = format!(
-            "the image of these members takes plaintext from everybody at port 7701, which is for nodes: {open}. Set spec.image to a newer one"
+            "the image of these members accepts unauthenticated plaintext connections on peer port 7701: \
+             {open}. Set spec.image to a newer image"
         );
         return Some(no("NodesTooOld", message));
     }
     (!renewal.grants_hold).then(|| {
         let message = format!(
-            "the grants have changed, and nodes take them over within three minutes. Members that may still go by the earlier ones: {}",
+            "the grants have changed, and nodes apply them within three minutes. Members that may still \
+             use the previous grants: {}",
             if late.is_empty() { "all" } else { &late }
         );
         no("GrantsChanged", message)
@@ -291,7 +305,7 @@ fn plaintext_clients(observed: &Observed) -> String {
     });
     let members: Vec<String> = members.collect();
     if members.is_empty() {
-        return "none yet, but all nodes have just begun".into();
+        return "none seen yet, but all nodes have only just started".into();
     }
     named(members.iter().map(String::as_str))
 }
@@ -303,7 +317,8 @@ fn in_force(renewal: &Renewal, left_out: &[&str]) -> Finding {
     if !left_out.is_empty() {
         let truth = if open { Truth::False } else { Truth::True };
         let message = format!(
-            "{} left out, which changes nothing: what status.security.asked says stays in force. To turn TLS off, set spec.security.tls to Disabled. To let everyone do everything, grant that to everyone",
+            "{} omitted, so the settings in status.security.asked remain in effect. To turn TLS off, set \
+             spec.security.tls to Disabled. To allow unrestricted access, grant full rights to everyone",
             match left_out {
                 [one] => format!("{one} is"),
                 several => format!("{} are", several.join(" and ")),
@@ -313,13 +328,11 @@ fn in_force(renewal: &Renewal, left_out: &[&str]) -> Finding {
     }
     if open {
         let message =
-            "everyone who reaches the nodes may do everything. To change that, set spec.security.grants";
+            "anyone who can reach the nodes has full access. To restrict access, set spec.security.grants";
         return no("OpenToEveryone", message.into());
     }
     let step = renewal.policy.as_ref().map_or("", |policy| shown(policy.step));
-    let message = format!(
-        "the nodes are at the step {step}, and callers have the rights that spec.security.grants gives them"
-    );
+    let message = format!("the nodes are at TLS step {step}, and spec.security.grants is enforced");
     Finding::new(conditions::SECURED, Truth::True, "AsWanted", message)
 }
 

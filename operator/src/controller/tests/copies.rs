@@ -33,7 +33,7 @@ fn empties(world: &mut World, member: &str) {
 fn off(world: &mut World, member: &str) {
     waits(world, member, 99_999, None);
     world.observed.claims.get_mut(&names::claim(member)).unwrap().lost = Some(Loss {
-        why: "its volume pv can be used only on k8s node worker-1, which does not exist any more".into(),
+        why: "its volume pv can be used only on Kubernetes node worker-1, which no longer exists".into(),
         may_return: true,
     });
 }
@@ -330,7 +330,7 @@ fn k1_what_can_be_read_and_written_is_the_members_word() {
     assert_eq!(words(&status), "False False True False True MembersNeedHelp");
     let message = &find(&status.conditions, "Stalled").unwrap().message;
     assert!(
-        message.contains("disks are full. Type: kubectl edit dync demo"),
+        message.contains("disks are full. Run: kubectl edit dync demo"),
         "{message}"
     );
 }

@@ -79,7 +79,7 @@ struct World {
 
 impl World {
     /// Returns a new cluster. Only the Kubernetes nodes exist, in zones a, b and c.
-    #[allow(clippy::needless_pass_by_value, reason = "takes what json! makes")]
+    #[allow(clippy::needless_pass_by_value, reason = "takes the result of json! by value")]
     fn new(spec: Value) -> Self {
         let observed = Observed {
             k8s_nodes: Some(k8s_nodes(&["a", "b", "c"])),

@@ -384,7 +384,7 @@ fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
         (reason, message.as_str()),
         (
             "NoSuchZone",
-            "No k8s node is in the zones eu-a, eu-b. There are a, b, c. Correct spec.zones"
+            "No Kubernetes node is in zones eu-a, eu-b. Available zones: a, b, c. Correct spec.zones"
         )
     );
     assert_eq!(waiting(named(["a", "b", "c"]), "Unschedulable: 0/3"), None);

@@ -101,7 +101,7 @@ fn k1_ready_is_never_true_without_every_member_and_every_quorum() {
         .message
         .clone();
     assert!(
-        message.starts_with("256 of 256 partitions have fewer than 2 replicas that serve"),
+        message.starts_with("256 of 256 partitions have fewer than 2 available replicas"),
         "{message}"
     );
     assert!(

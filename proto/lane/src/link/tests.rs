@@ -115,7 +115,7 @@ async fn a_link_without_answers_is_given_up_and_the_next_request_opens_another()
     let Err(Lost::Sent(status)) = ask(&lane, SILENT, near).await else {
         panic!("it may have been carried out")
     };
-    assert!(status.message().contains("no answer for 2000 ms"), "{status}");
+    assert!(status.message().contains("no response for 2000 ms"), "{status}");
     assert_eq!(begun.elapsed().as_secs(), 2);
     // The server cancels the abandoned request and exits.
     serving.await.unwrap();

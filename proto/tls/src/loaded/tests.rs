@@ -157,8 +157,11 @@ async fn each_refused_certificate_is_told_as_what_it_is() {
     let of_client = [
         (expired, "expired"),
         (early, "not valid yet"),
-        (others.sign("billing"), "another authority"),
-        (clients.sign_as("billing", is_ca), "no authority"),
+        (
+            others.sign("billing"),
+            "signed by a CA that the cluster does not trust",
+        ),
+        (clients.sign_as("billing", is_ca), "not a client certificate"),
     ];
     for (shown, why) in of_client {
         let refusal = told(&server, &peers, shown, PEER_NAME).await.unwrap();
@@ -166,7 +169,7 @@ async fn each_refused_certificate_is_told_as_what_it_is() {
         assert!(refusal.to_string().contains(why), "{refusal}");
     }
     for (trusts, host, why) in [
-        (&others, PEER_NAME, "another authority"),
+        (&others, PEER_NAME, "signed by a CA that is not in ca.crt"),
         (&peers, "n1.example", "n1.example"),
     ] {
         let refusal = told(&server, trusts, good(), host).await.unwrap();

@@ -46,10 +46,11 @@ pub(super) async fn cancel(
     let backup = shown(&told);
     if !options.yes {
         output.note(&format!(
-            "what {backup} has brought would be removed from all members; what clients have written would stay"
+            "the data restored from {backup} would be removed from all members; data written by clients \
+             would be kept"
         ));
         if !can_ask() {
-            let cause = "the command must ask whether to proceed, but this is no terminal";
+            let cause = "confirmation is required, but there is no terminal to prompt on";
             return Err(Failure::new(ATTEMPTED, cause).hint("pass --yes to cancel it"));
         }
         if !proceed().await? {

@@ -49,14 +49,15 @@ pub(super) async fn choose(
     let stage = told.stage();
     if stage == Stage::CalledOff && !options.instead {
         let cause = format!(
-            "the restore of {} was cancelled, and not all members have been told",
+            "the restore of {} was cancelled, but the cancellation has not reached all members",
             shown(&told)
         );
         return Err(Failure::new(ATTEMPTED, cause)
             .hint("finish that first: dynamoctl backup cancel-restore. Then run this command again"));
     }
     let names = shelf.names().await;
-    let names = names.map_err(|error| super::failed(format!("cannot look into {place}"), &error))?;
+    let names =
+        names.map_err(|error| super::failed(format!("cannot list the backups in {place}"), &error))?;
     let begun = names.iter().find(|name| id(name) == told.restore_id);
     let is_begun = |name: &Name| match &wanted {
         Wanted::Latest => true,
@@ -68,7 +69,7 @@ pub(super) async fn choose(
         Some(name) => {
             if wanted == Wanted::Latest && stage != Stage::Over {
                 output.note(&format!(
-                    "going on with backup {}, whose restore has begun here",
+                    "resuming the unfinished restore of backup {}",
                     name.number
                 ));
             }
@@ -89,14 +90,15 @@ pub(super) async fn choose(
             } else {
                 let number = begun.map(|name| format!("{}/{name}", shelf.place.shown()));
                 let name = number.unwrap_or_else(|| told.backup.clone());
-                let go_on = format!("to go on with it: dynamoctl backup restore {name}; ");
+                let go_on = format!("to resume it: dynamoctl backup restore {name}; ");
                 (
                     format!("{} is being restored here", shown(&told)),
                     if name.is_empty() { String::new() } else { go_on },
                 )
             };
             Err(Failure::new(ATTEMPTED, cause).hint(format!(
-                "{go_on}to give it up: dynamoctl backup cancel-restore; to restore this one in its place: add --instead"
+                "{go_on}to cancel it: dynamoctl backup cancel-restore; to restore this backup instead: add \
+                 --instead"
             )))
         }
     }

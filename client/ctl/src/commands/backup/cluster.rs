@@ -71,10 +71,11 @@ impl<'a> Cluster<'a> {
         }
         let addresses = layout.holders.iter().map(|holder| holder.admin_address.as_str());
         let addresses = addresses.collect::<Vec<_>>().join(", ");
-        let cause = format!("none answers where it says that it is: {addresses}");
+        let cause = format!("none responds at its advertised address: {addresses}");
         Err(Failure::new("cannot reach the members", cause).hint(
-            "a forwarded port leads to one node, and this needs all: on Kubernetes, --cluster NAMESPACE/NAME reaches them; elsewhere \
-             run the command where these addresses can be reached",
+            "a forwarded port reaches only one node, but this command needs all members: on Kubernetes, \
+             pass --cluster NAMESPACE/NAME; elsewhere, run the command on a host that can reach these \
+             addresses",
         ))
     }
 
@@ -160,9 +161,9 @@ impl Members for Cluster<'_> {
 async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
     let admin = Admin::first(global).await?;
     let mut stub = BackupClient::new(admin.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
-    let attempted = "cannot find out who holds the data";
+    let attempted = "cannot fetch the partition layout";
     let asked = tokio::time::timeout(global.timeout, stub.holders(HoldersRequest {})).await;
-    let answer = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    let answer = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
     let layout = answer.map_err(|status| match status.code() {
         Code::Unimplemented => {
             Failure::new(attempted, "the nodes run a release without backups").hint("upgrade all nodes first")

@@ -58,7 +58,7 @@ pub(super) async fn create(
         // Backups beyond `--keep` and orphaned files may be using the space, so delete them and retry.
         match making.delete_old().await {
             Ok(Some(deleted)) => {
-                output.note(&format!("the place was full; {deleted}. Trying again"));
+                output.note(&format!("the destination was full; {deleted}. Trying again"));
                 made = making.make(None).await;
             }
             Ok(None) => {}
@@ -109,17 +109,17 @@ fn summary(backup: &Backup, seconds: f64) -> String {
 
 /// Loads the progress of an interrupted backup, and moves it from the old lease to the new one.
 async fn resumed(shelf: &Shelf, opened: &Opened, id: &str, new: &Backup) -> Result<Backup, Failure> {
-    let attempted = format!("cannot go on with the backup {id}");
+    let attempted = format!("cannot resume the backup {id}");
     let mut backup = shelf.interrupted(id).await.map_err(|error| match error.kind {
         Kind::Missing => {
-            Failure::new(attempted.clone(), "what it had done is there no longer").hint("make a new one")
+            Failure::new(attempted.clone(), "its saved progress no longer exists").hint("create a new backup")
         }
         _ => failed(attempted.clone(), &error),
     })?;
     if backup.cluster != new.cluster {
         return Err(Failure::new(
             attempted,
-            format!("it is one of cluster {}", backup.cluster),
+            format!("it belongs to cluster {}", backup.cluster),
         ));
     }
     (backup.stopped, backup.shares) = (false, None);
@@ -183,8 +183,9 @@ impl Making<'_> {
             // A leftover lease protects only files that this backup references anyway.
             Ok(()) => {
                 if let Err(error) = opened.close().await {
-                    self.output
-                        .note(&format!("a mark stays there, which harms nothing: {error}"));
+                    self.output.note(&format!(
+                        "failed to delete the backup's lease, which is harmless: {error}"
+                    ));
                 }
                 Ok(backup)
             }
@@ -208,7 +209,7 @@ impl Making<'_> {
             Err(_) => mark.to_owned(),
         };
         let command = format!("dynamoctl backup create {} --resume {mark}", self.options.place);
-        let hint = format!("what is done stays for a day; to go on: {command}");
+        let hint = format!("progress is kept for a day; to resume: {command}");
         Unmade {
             failure: unmade.failure.also(hint),
             ..unmade
@@ -302,7 +303,7 @@ impl Making<'_> {
             unusable.map_err(|error| failed("cannot look for the files of older backups", &error))?;
         for (file, why) in &unusable {
             self.output
-                .note(&format!("{file} is {why}; what was in it is written anew"));
+                .note(&format!("{file} is {why}; its records will be written again"));
         }
         slices.retain(|_, slice| !slice.files.iter().any(|file| unusable.contains_key(&file.name)));
         Ok(!unusable.is_empty())
@@ -324,13 +325,13 @@ impl Making<'_> {
             let open = open.map(|slice| (slice, Before::default())).collect();
             self.take(backup, opened, open).await?;
         }
-        let cause = "somebody deletes its files as soon as they are written";
+        let cause = "another process deletes its files as soon as they are written";
         Err(Failure::new("cannot finish the backup", cause))
     }
 
     fn say(backup: &Backup, opened: &Opened) -> Result<(), Failure> {
         let note = backup.encode();
-        opened.say(note.map_err(|error| failed("cannot note what is done", &error))?);
+        opened.say(note.map_err(|error| failed("cannot save the backup's progress", &error))?);
         Ok(())
     }
 
@@ -346,7 +347,7 @@ impl Making<'_> {
         let deleted = self.shelf.delete(&old).await?;
         if old.is_empty() {
             let size = values::size(deleted.bytes);
-            return Ok((deleted.bytes > 0).then(|| format!("deleted what nobody needs, which freed {size}")));
+            return Ok((deleted.bytes > 0).then(|| format!("deleted unreferenced files, which freed {size}")));
         }
         let gone = old.iter().take(deleted.backups);
         let numbers: Vec<String> = gone.map(|name| shown(name, &all)).collect();

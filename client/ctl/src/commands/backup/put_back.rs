@@ -106,7 +106,7 @@ pub(super) async fn put_back(
     let into = options.into.as_deref().unwrap_or(bucket);
     let (then, now) = prepare(global, reading, bucket, into, output).await?;
     let waits = |error: &Error, patience: Duration| {
-        let why = Failure::client("the cluster cannot take all keys now", error);
+        let why = Failure::client("the cluster cannot accept all keys now", error);
         output.note(&format!(
             "{}; trying again for {} s",
             why.line(),
@@ -178,10 +178,11 @@ pub(super) async fn put_back(
         return Ok(ExitCode::SUCCESS);
     }
     all.damage.sort();
-    let attempted = format!("cannot restore what these files of backup {number} had of bucket {bucket:?}");
+    let attempted =
+        format!("cannot restore the keys in these files of backup {number} for bucket {bucket:?}");
     Err(Failure::new(attempted, all.damage.join("\n")).hint(
-        "everything else is restored; another backup may have the rest: restore the same bucket from that one, too, which \
-         leaves alone what is there",
+        "everything else was restored. To recover the rest, restore the same bucket from another backup; \
+         existing keys are left unchanged",
     ))
 }
 

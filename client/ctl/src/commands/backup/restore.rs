@@ -27,7 +27,7 @@ use crate::{
 };
 
 pub(super) const ATTEMPTED: &str = "cannot restore the backup";
-const AGAIN: &str = "run the same command again to go on, or give it up: dynamoctl backup cancel-restore";
+const AGAIN: &str = "run the same command again to resume, or cancel with: dynamoctl backup cancel-restore";
 
 pub(super) async fn restore(
     global: &Global,
@@ -58,7 +58,7 @@ pub(super) async fn restore(
     let reading = Reading::open(&options.backup, options.credentials, output).await?;
     let restored = tokio::select! {
         restored = put_back::put_back(global, options, bucket, &reading, output) => restored,
-        failure = interrupted(ATTEMPTED) => Err(failure.hint("run the same command again to go on")),
+        failure = interrupted(ATTEMPTED) => Err(failure.hint("run the same command again to resume")),
     };
     reading.close().await;
     restored
@@ -133,8 +133,9 @@ async fn whole(
         output.print(&json, |_| String::new())?;
         let attempted = format!("cannot restore all of backup {number}");
         return Err(Failure::new(attempted, told_of(&taken.damages)).hint(
-            "everything else is there, and the cluster serves. The records that are counted here are missing, or are as an \
-             earlier backup had them; `dynamoctl backup restore --only BUCKET` brings back what another backup has of them",
+            "everything else was restored, and the cluster is serving. The records counted above are \
+             missing, or have their values from an earlier backup; `dynamoctl backup restore --only \
+             BUCKET` can recover them from another backup",
         ));
     }
     output.print(&json, |_| {
@@ -142,7 +143,7 @@ async fn whole(
             0 => String::new(),
             count => format!("; {count} of them had expired"),
         };
-        format!("restored backup {number}: {records} records, the sums of all members are right{expired}")
+        format!("restored backup {number}: {records} records, checksums verified on all members{expired}")
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -185,16 +186,17 @@ pub(super) fn halted(error: &Halted) -> Failure {
     };
     match step {
         RestoreStep::Check => failure.hint(
-            "a whole backup goes only into a new cluster, whose members all answer; `--only BUCKET` restores a single \
-             bucket into any",
+            "a full restore needs a new cluster in which all members respond; `--only BUCKET` restores a \
+             single bucket into any cluster",
         ),
         RestoreStep::Join => failure.hint(format!(
-            "{AGAIN}. A member that is gone for good has to be declared dead first: dynamoctl change commit --dead {member}"
+            "{AGAIN}. A member that is permanently lost must be declared dead first: dynamoctl change \
+             commit --dead {member}"
         )),
         RestoreStep::Fill => failure.hint(AGAIN),
         RestoreStep::Cancel => Failure::new(cancel::ATTEMPTED, error.to_string()).hint(
-            "run the same command again once all members answer. One that is gone for good has to be declared dead \
-             first: dynamoctl change commit --dead MEMBER",
+            "run the same command again once all members respond. A member that is permanently lost must \
+             be declared dead first: dynamoctl change commit --dead MEMBER",
         ),
     }
 }
@@ -230,7 +232,7 @@ async fn set_buckets(global: &Global, buckets: &[Bucket], factor: u32) -> Result
             policy.version = known.version;
             if policy != *known {
                 notes.push(format!(
-                    "bucket {:?} keeps the policy that it has here, which is not that of the backup",
+                    "bucket {:?} keeps its existing policy, which differs from the policy in the backup",
                     bucket.name
                 ));
             }
@@ -238,7 +240,8 @@ async fn set_buckets(global: &Global, buckets: &[Bucket], factor: u32) -> Result
         }
         if !fits {
             notes.push(format!(
-                "bucket {:?} had {} replicas, R {} and W {}, which do not fit here: it gets those of the cluster",
+                "bucket {:?} had {} replicas, R {} and W {}, too many for this cluster: it uses the \
+                 cluster's defaults",
                 bucket.name, bucket.replicas, bucket.read_quorum, bucket.write_quorum
             ));
         }

@@ -91,14 +91,14 @@ impl Taker<'_> {
             Ok(known) => (before, known),
             Err(error) if matches!(error.kind, Kind::Damaged | Kind::Missing | Kind::Newer) => {
                 self.output
-                    .note(&format!("{error}; what was in it is written anew"));
+                    .note(&format!("{error}; its records will be written again"));
                 (&nothing, Vec::new())
             }
             Err(error) => return Err(failed(attempted, &error)),
         };
         let began = Instant::now();
         let mut refused = BTreeSet::new();
-        let mut why = "all of its primaries are gone for good".to_owned();
+        let mut why = "all of its primaries are permanently lost".to_owned();
         loop {
             match self.attempt(number, before, &known, &mut refused).await {
                 Ok(slice) => return Ok(slice),
@@ -113,7 +113,7 @@ impl Taker<'_> {
             }
             if began.elapsed() > self.patience {
                 return Err(
-                    Failure::new(attempted, format!("no node that has it gives it: {why}"))
+                    Failure::new(attempted, format!("no replica could provide it: {why}"))
                         .hint("`dynamoctl status` shows which members are missing"),
                 );
             }

@@ -35,7 +35,7 @@ async fn refuses_writes(global: &Global, address: &str) -> Result<String, Failur
     let admin = everyone::reach(global, address).await?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
     let status = admin
-        .call("cannot ask the member", StatusRequest {}, send)
+        .call("cannot query the member", StatusRequest {}, send)
         .await?;
     Ok(status.data.unwrap_or_default().refuses_writes)
 }

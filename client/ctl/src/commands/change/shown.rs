@@ -196,7 +196,7 @@ pub(super) fn transition_text(said: &TransitionResponse) -> String {
             differ(said),
         );
         let _ = match said.step.as_str() {
-            "" => write!(text, "\nwaits for nobody"),
+            "" => write!(text, "\nwaits for no member"),
             step => write!(text, "\nwaits for step {step} of {}", said.waits_for.join(", ")),
         };
         let _ = write!(
@@ -248,7 +248,10 @@ fn differ(said: &TransitionResponse) -> String {
 /// Formats a transition's progress as one line, for `--watch` and `--wait`.
 pub(super) fn step_line(said: &TransitionResponse) -> String {
     if said.next_epoch == 0 {
-        return format!("epoch {}: the node has not heard of the change", said.base_epoch);
+        return format!(
+            "epoch {}: the node has not received the change yet",
+            said.base_epoch
+        );
     }
     let epochs = format!("epoch {} -> {}", said.base_epoch, said.next_epoch);
     if said.step.is_empty() {
@@ -333,7 +336,7 @@ mod tests {
                 zone_violations_before: 0,
                 zone_violations_after: 4,
                 unchanged: false,
-                warnings: vec!["n2 is declared dead: what only it held is lost".to_owned()],
+                warnings: vec!["n2 is declared dead: data stored only on it is lost".to_owned()],
             },
             instead: false,
             next: "dynamoctl change commit --remove n3".to_owned(),
@@ -363,7 +366,7 @@ mod tests {
             "n5 a 0->1 0->2 0->6 6 joins",
             "n6 a 1->2 0->2 0->6 6 weighs",
             "moves 18 replica-partitions (minimum 12), about 1.5GiB; zone violations 0->4; 8 partitions",
-            "warning: n2 is declared dead: what only it held is lost",
+            "warning: n2 is declared dead: data stored only on it is lost",
             "next: dynamoctl change commit --remove n3",
         ] {
             assert!(lines.iter().any(|shown| shown == line), "{line:?} in {text}");

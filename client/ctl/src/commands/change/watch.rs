@@ -14,9 +14,10 @@ use crate::{
     output::{self, Output},
 };
 
-pub(super) const STATUS: &str = "cannot read where the change stands";
+pub(super) const STATUS: &str = "cannot read the status of the change";
 const PROGRESS: &str = "{bar:30} {pos}/{len} partitions {elapsed} {wide_msg}";
-const UNSEEN: &str = "the members go on with the change by themselves: `dynamoctl change status --watch --admin HOST:PORT` asks another node";
+const UNSEEN: &str = "the change continues in the cluster; to watch it from another node, run `dynamoctl change status \
+     --watch --admin HOST:PORT`";
 /// Polling interval.
 const PERIOD: Duration = Duration::from_millis(500);
 /// How long to keep polling without a response. Members may restart during a change.

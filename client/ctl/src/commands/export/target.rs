@@ -186,7 +186,7 @@ fn follow(path: &Path) -> io::Result<PathBuf> {
         }
         path = folder_of(&path).join(fs::read_link(&path)?);
     }
-    Err(io::Error::other("too many links lead from one to another"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 /// Returns true for `/dev/fd` and similar directories, whose entries are the process's open file descriptors.

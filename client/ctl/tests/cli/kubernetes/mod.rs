@@ -214,7 +214,7 @@ async fn who_cannot_reach_a_cluster_learns_why() {
     )
     .await;
     server.forbid("/dynamoclusters");
-    says("--cluster demo status", &["cannot do this", "these rights"]).await;
+    says("--cluster demo status", &["cannot do this", "these permissions"]).await;
     let nobody = ran(Path::new("/nowhere/either"), "--cluster demo status").await;
     assert!(nobody.stderr.contains("cannot use the kubeconfig"), "{nobody}");
     // An address on the command line takes precedence over the environment.

@@ -14,7 +14,10 @@ async fn a_full_queue_refuses_at_once() {
     }
     assert_eq!(put(&writer, "k", "v").await, Err(WriteError::Overloaded));
     let text = WriteError::Overloaded.to_string();
-    assert!(text.starts_with("4096 writes or 64 MiB wait"), "{text}");
+    assert!(
+        text.starts_with("the write queue is full (4096 writes or 64 MiB)"),
+        "{text}"
+    );
     store.release();
     let mut refused = 0;
     for task in tasks {

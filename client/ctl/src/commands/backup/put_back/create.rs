@@ -135,8 +135,8 @@ fn cannot_put(key: &[u8], error: &Error) -> Failure {
         .is_some_and(|detail| detail.code == tonic::Code::Unimplemented);
     if is_unknown || error.reason() == "OLDER_RELEASE" {
         return failure.hint(
-            "nodes of an older release cannot put a key only where there is none: upgrade all nodes first; or pass --replace, \
-             which also replaces what is there",
+            "nodes of an older release do not support conditional puts: upgrade all nodes first, or pass \
+             --replace, which also overwrites existing keys",
         );
     }
     failure
