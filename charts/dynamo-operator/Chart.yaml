@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dynamo-operator
-description: Runs Dynamo clusters (SOSP 2007) on Kubernetes, a highly available key-value store
+description: Kubernetes operator for Dynamo (SOSP 2007), a highly available key-value store
 type: application
 version: 0.1.0
 appVersion: 0.1.0
@@ -29,12 +29,12 @@ annotations:
       version: v1alpha1
       name: dynamobuckets.dynamo.rs
       displayName: Dynamo bucket
-      description: The policy of a bucket, such as how long its values live
+      description: A bucket's policy, such as the TTL of its values
     - kind: DynamoBackup
       version: v1alpha1
       name: dynamobackups.dynamo.rs
       displayName: Dynamo backup
-      description: Backups of a cluster, once or by a schedule
+      description: One-off or scheduled backups of a cluster
   artifacthub.io/crdsExamples: |
     - apiVersion: dynamo.rs/v1alpha1
       kind: DynamoCluster

@@ -1,5 +1,5 @@
-# Each alert fires in its outage, and no other alert does. In a healthy cluster none does. `.ci/monitoring` runs
-# these cases with promtool.
+# Checks that each outage fires its own alert and no other, and that a healthy cluster fires none.
+# `.ci/monitoring` runs these cases with promtool.
 rule_files: [../files/alerts.yaml]
 evaluation_interval: 30s
 tests:
@@ -19,14 +19,14 @@ tests:
       - {series: 'dynamo_quorum_failures_total{op="get"}', values: "0+5x239"}
       - {series: 'dynamo_quorum_failures_total{op="put"}', values: "0+5x239"}
       - {series: 'dynamo_requests_shed_total', values: "0+5x239"}
-      # One backup an hour, of which one failed.
+      # Hourly backups, one of which failed.
       - {series: 'dynamo_backup_turns_missed{namespace="shop", backup="hourly"}', values: "0x100 1x119 2x10 0x8"}
-      # Members pull for an hour and more, and take no step meanwhile.
+      # Members transfer partitions for over an hour without completing a step.
       - {series: 'dynamo_ring_change_idle_seconds{pod="a"}', values: "_x80 0+30x150 _x8"}
       - {series: 'dynamo_pulled_bytes_total{by="run"}', values: "0x80 0+900x150 135000x8"}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 2h, exp_samples: []}
-      # The expression above would find one.
+      # Control: the query above does detect alerts.
       - expr: count(count_over_time(ALERTS{alertname="NotWhole"}[2h]))
         eval_time: 2h
         exp_samples: [{value: 1}]
@@ -55,7 +55,7 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: '{alertname="WritesFailing"}', value: 1}]
 
-  - name: a member is down for more than an hour, and all that follows from it is no news
+  - name: a member is down for more than an hour, and dependent alerts are suppressed
     input_series:
       - {series: 'dynamo_peer_up{namespace="shop", pod="a", peer="b"}', values: "1 0x150"}
       - {series: 'dynamo_peer_up{namespace="shop", pod="c", peer="b"}', values: "1 0x150"}
@@ -74,8 +74,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, peer: b}
             exp_annotations:
-              summary: b is down. Users notice nothing while enough other replicas of its keys answer.
-              description: "`kubectl -n shop describe pod b` says why."
+              summary: b is down. Clients are unaffected while its keys still have a quorum.
+              description: "`kubectl -n shop describe pod b` shows the cause."
 
   - name: two of three disks are lost within a rebuild
     input_series:
@@ -87,7 +87,7 @@ tests:
         eval_time: 2m
         exp_samples: [{labels: '{alertname="DataInDoubt", dynamo_cluster="demo"}', value: 1}]
 
-  - name: claims that somebody has deleted while their pods run, until the last one is replaced
+  - name: PVCs are deleted while their pods run, until the last one is replaced
     input_series:
       - {series: 'dynamo_partitions_stuck{namespace="shop", dynamo_cluster="demo", pod="op"}', values: "0x30"}
       - {series: 'dynamo_claims_terminating{namespace="shop", dynamo_cluster="demo", pod="op"}', values: "0 3x4 2x4 1x4 0x16"}
@@ -109,7 +109,7 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{alertname="ViewsDiffer", pod="a", peer="b"}', value: 1}]
 
-  - name: hints that nobody takes
+  - name: hints cannot be delivered
     input_series:
       - {series: 'dynamo_peer_up{pod="a", peer="b"}', values: "1x80"}
       - {series: 'dynamo_hints{pod="a"}', values: "7x80"}
@@ -119,7 +119,7 @@ tests:
         eval_time: 31m
         exp_samples: [{labels: '{alertname="HintsStuck", pod="a"}', value: 1}]
 
-  - name: a lost disk that is not filled again
+  - name: recovery after a disk loss does not finish
     input_series:
       - {series: 'dynamo_partitions_suspect{pod="a"}', values: "64x80"}
     promql_expr_test:
@@ -128,7 +128,7 @@ tests:
         eval_time: 31m
         exp_samples: [{labels: '{alertname="NotWhole", pod="a"}', value: 1}]
 
-  - name: replicas that are not compared
+  - name: anti-entropy is overdue
     input_series:
       - {series: 'dynamo_exchanges_overdue{pod="a"}', values: "2x80"}
     promql_expr_test:
@@ -169,7 +169,7 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{alertname="DiskNearlyFull", pod="a"}', value: 1}]
 
-  - name: a clock that is wrong, and one that is for a moment
+  - name: one clock is skewed permanently, another only briefly
     input_series:
       - {series: 'dynamo_clock_ahead_seconds{pod="a"}', values: "-3x20"}
       - {series: 'dynamo_clock_ahead_seconds{pod="b"}', values: "3x4 0x16"}
@@ -179,10 +179,10 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{alertname="ClockWrong", pod="a"}', value: 1}]
 
-  - name: nobody brings the keys of tokens any more
+  - name: token signing keys are no longer refreshed
     input_series:
       - {series: 'dynamo_token_keys_age_seconds{namespace="shop", dynamo_cluster="demo", pod="a"}', values: "0+60x400"}
-      # As it is in a healthy cluster.
+      # A healthy cluster, for comparison.
       - {series: 'dynamo_token_keys_age_seconds{namespace="shop", dynamo_cluster="two", pod="a"}', values: "0+30x122 0+30x277"}
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 89m, exp_samples: []}
@@ -193,12 +193,12 @@ tests:
           - exp_labels: {severity: warning, namespace: shop, dynamo_cluster: demo}
             exp_annotations:
               summary: >-
-                demo has not been told for 3h 20m 0s which keys sign tokens. When these change, it refuses all
-                clients with a service account.
+                The token signing keys of demo have not been refreshed for 3h 20m 0s. After the next key
+                rotation, all clients that use a service account will be rejected.
               description: >-
-                `kubectl -n shop describe dync demo` says why. See whether the operator runs.
+                `kubectl -n shop describe dync demo` shows the cause. Check that the operator is running.
 
-  - name: new members that never come, one of which restarts again and again
+  - name: new members never finish joining, and one is in a restart loop
     input_series:
       - {series: 'dynamo_ring_change_idle_seconds{pod="a"}', values: "0+30x60"}
       - {series: 'dynamo_ring_change_idle_seconds{pod="d"}', values: "0 30 0 30 0 30 0x54"}
@@ -223,5 +223,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: shop, dynamo_cluster: demo, backup: nightly}
             exp_annotations:
-              summary: demo has no complete backup of the last 2 turns. Users notice nothing.
-              description: "`kubectl -n shop describe dynamobackup nightly` says why."
+              summary: demo has no complete backup from the last 2 scheduled runs. Clients are unaffected.
+              description: "`kubectl -n shop describe dynamobackup nightly` shows the cause."

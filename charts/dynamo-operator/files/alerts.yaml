@@ -1,7 +1,7 @@
-# Alerts of `monitoring.enabled`, as a rule file of Prometheus. docs/alerts.md has a paragraph on each.
+# Prometheus alerting rules, installed by `monitoring.enabled`. docs/alerts.md has a runbook for each alert.
 #
-# The PodMonitors add the labels namespace, pod and dynamo_cluster. Nodes are scraped every 30 s, so that two
-# minutes hold enough for a rate.
+# The PodMonitors add the labels namespace, pod and dynamo_cluster. Nodes are scraped every 30 s, so a
+# two-minute window has enough samples for a rate.
 groups:
   - name: dynamo
     rules:
@@ -14,10 +14,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Reads of {{ $labels.dynamo_cluster }} fail, because too few replicas of some keys answer.
+          summary: Reads from {{ $labels.dynamo_cluster }} are failing because some keys have no read quorum.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
-            says how many keys cannot be read, and who is missing.
+            shows how many keys are unreadable and which members are unavailable.
       - alert: WritesFailing
         expr: |-
           sum by (namespace, dynamo_cluster) (rate(dynamo_quorum_failures_total{op!="get"}[2m]))
@@ -29,34 +29,36 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Writes to {{ $labels.dynamo_cluster }} fail, because too few replicas of some keys answer.
+          summary: Writes to {{ $labels.dynamo_cluster }} are failing because some keys have no quorum.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
-            says how many keys cannot be written, and who is missing.
-      # The operator tells both of these, so they need no node that answers. Waiting would help nobody.
+            shows how many keys are unwritable and which members are unavailable.
+      # The operator exports the next two metrics, so these alerts fire even if no node responds. Both are
+      # urgent and have no `for` delay.
       - alert: DataInDoubt
         expr: max by (namespace, dynamo_cluster) (dynamo_partitions_stuck) > 0
         labels:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.dynamo_cluster }} lost several copies of some keys at once. An acknowledged write may be
-            gone, and these keys cannot be read until somebody decides.
+            {{ $labels.dynamo_cluster }} lost several replicas of some keys at once. Acknowledged writes may
+            be lost, and these keys are unreadable until an administrator intervenes.
           description: >-
-            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` says what may be lost,
-            and the command that goes on.
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows which
+            writes may be lost, and the command to resume service.
       - alert: ClaimsTerminating
         expr: max by (namespace, dynamo_cluster) (dynamo_claims_terminating) > 0
         labels:
           severity: critical
         annotations:
           summary: >-
-            Somebody has deleted {{ $value }} volume claims of {{ $labels.dynamo_cluster }}. Their data last only
-            as long as their pods.
+            {{ $value }} PersistentVolumeClaims of {{ $labels.dynamo_cluster }} are being deleted. Each
+            volume's data is lost when its pod terminates.
           description: >-
-            Delete, drain or stop none of these pods.
-            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` says what comes next.
-      # Two minutes are longer than a restart takes.
+            Do not delete, drain or stop these pods.
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the next
+            step.
+      # A normal restart takes less than two minutes.
       - alert: MemberDown
         expr: avg by (namespace, dynamo_cluster, peer) (dynamo_peer_up) < 0.5
         for: 2m
@@ -64,8 +66,8 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.peer }} is down. Users notice nothing while enough other replicas of its keys answer.
-          description: "`kubectl -n {{ $labels.namespace }} describe pod {{ $labels.peer }}` says why."
+            {{ $labels.peer }} is down. Clients are unaffected while its keys still have a quorum.
+          description: "`kubectl -n {{ $labels.namespace }} describe pod {{ $labels.peer }}` shows the cause."
       - alert: ViewsDiffer
         expr: |-
           dynamo_peer_up == 0
@@ -76,10 +78,12 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.pod }} does not reach {{ $labels.peer }}, though others do. Some requests take longer.
+            {{ $labels.pod }} cannot reach {{ $labels.peer }}, but other members can. Some requests are
+            slower.
           description: >-
-            `kubectl -n {{ $labels.namespace }} get pods,networkpolicies -o wide` shows where they run.
-      # Hints for a member that is down wait for it, as they should.
+            `kubectl -n {{ $labels.namespace }} get pods,networkpolicies -o wide` shows pod placement and
+            network policies.
+      # Suppressed while a member is down, because hints are then expected to accumulate.
       - alert: HintsStuck
         expr: |-
           (dynamo_hints > 0 and resets(dynamo_hints[5m]) == 0)
@@ -90,10 +94,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.pod }} keeps writes for members that do not take them. Reads can miss these writes.
+            {{ $labels.pod }} cannot deliver its hints (hinted handoff). Reads may miss these writes.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} hints --all`
-            shows for whom they are.
+            shows which members the hints are destined for.
       - alert: NotWhole
         expr: dynamo_partitions_suspect > 0
         for: 30m
@@ -101,11 +105,11 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.pod }} has lost data, and lacks some of it still. Users notice nothing while other replicas
-            answer.
+            {{ $labels.pod }} lost data and has not fully recovered. Clients are unaffected while other
+            replicas are available.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
-            says what it waits for.
+            shows what the recovery is waiting for.
       - alert: ComparedLate
         expr: |-
           dynamo_exchanges_overdue > 0
@@ -116,11 +120,11 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.pod }} compares its replicas less often than it should. Users notice nothing, unless
+            Anti-entropy on {{ $labels.pod }} is behind schedule. Clients are unaffected unless
             several disks fail.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} exchanges --all`
-            shows which members are compared too late.
+            shows which exchanges are overdue.
       - alert: TombstoneBacklog
         expr: dynamo_reap_backlog_records > 10000 or dynamo_reap_lag_seconds > 3 * 3600
         for: 1h
@@ -143,9 +147,9 @@ groups:
           severity: critical
         annotations:
           summary: >-
-            {{ $labels.dynamo_cluster }} refuses requests, because it gets more of them than it can serve.
+            {{ $labels.dynamo_cluster }} is overloaded and is rejecting requests.
           description: >-
-            Add members or processors with
+            Add members or CPU with
             `kubectl -n {{ $labels.namespace }} edit dync {{ $labels.dynamo_cluster }}`.
       - alert: DiskNearlyFull
         expr: dynamo_disk_free_bytes < 0.1 * dynamo_disk_bytes
@@ -154,9 +158,10 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            The disk of {{ $labels.pod }} has {{ $value | humanize1024 }}B left. The node soon refuses writes.
+            The disk of {{ $labels.pod }} has {{ $value | humanize1024 }}B free. The node will soon reject
+            writes.
           description: >-
-            Raise storage.size with
+            Increase storage.size with
             `kubectl -n {{ $labels.namespace }} edit dync {{ $labels.dynamo_cluster }}`.
       - alert: ClockWrong
         expr: (dynamo_clock_ahead_seconds > 1) or (dynamo_clock_ahead_seconds < -1)
@@ -165,23 +170,25 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            The clock of {{ $labels.pod }} is {{ $value | humanizeDuration }} off. Values may expire at the wrong time.
+            The clock of {{ $labels.pod }} is off by {{ $value | humanizeDuration }}. Values may expire at
+            the wrong time.
           description: >-
-            `kubectl -n {{ $labels.namespace }} get pod {{ $labels.pod }} -o wide` names the machine. See whether a
-            time server keeps its clock.
-      # The operator brings the keys every hour. Issuers change theirs, some once a week.
+            `kubectl -n {{ $labels.namespace }} get pod {{ $labels.pod }} -o wide` shows the Kubernetes
+            node. Check its time synchronization (NTP).
+      # The operator refreshes the token signing keys every hour. Some issuers rotate them weekly.
       - alert: TokenKeysStale
         expr: max by (namespace, dynamo_cluster) (dynamo_token_keys_age_seconds) > 3 * 3600
         labels:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.dynamo_cluster }} has not been told for {{ $value | humanizeDuration }} which keys sign
-            tokens. When these change, it refuses all clients with a service account.
+            The token signing keys of {{ $labels.dynamo_cluster }} have not been refreshed for
+            {{ $value | humanizeDuration }}. After the next key rotation, all clients that use a service
+            account will be rejected.
           description: >-
-            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` says why. See whether
-            the operator runs.
-      # Members that pull partitions take no step for hours, but bytes arrive.
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause.
+            Check that the operator is running.
+      # A partition transfer can take hours without completing a step, so transferred bytes count as progress.
       - alert: RingChangeStuck
         expr: |-
           max by (namespace, dynamo_cluster) (dynamo_ring_change_idle_seconds) > 900
@@ -191,11 +198,12 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.dynamo_cluster }} has stopped halfway to its new members. Reads and writes go on.
+            The ring change of {{ $labels.dynamo_cluster }} has stalled. Reads and writes continue.
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} change status`
-            says who is waited for.
-      # The second turn has had an hour. Over ten minutes, so that a restart of the operator begins nothing anew.
+            shows which members are blocking it.
+      # `for` gives the second scheduled run an hour to complete. The ten-minute window keeps an operator
+      # restart from resetting that timer.
       - alert: BackupLate
         expr: |-
           max by (namespace, dynamo_cluster, backup) (max_over_time(dynamo_backup_turns_missed[10m])) >= 2
@@ -204,7 +212,7 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.dynamo_cluster }} has no complete backup of the last {{ $value }} turns. Users notice
-            nothing.
+            {{ $labels.dynamo_cluster }} has no complete backup from the last {{ $value }} scheduled runs.
+            Clients are unaffected.
           description: >-
-            `kubectl -n {{ $labels.namespace }} describe dynamobackup {{ $labels.backup }}` says why.
+            `kubectl -n {{ $labels.namespace }} describe dynamobackup {{ $labels.backup }}` shows the cause.

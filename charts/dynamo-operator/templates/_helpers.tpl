@@ -12,7 +12,7 @@
 {{- end }}
 {{- end }}
 
-{{/* Cluster-wide objects carry the namespace, so that two releases do not share them. */}}
+{{/* Names of cluster-scoped objects include the namespace, so that two releases do not collide. */}}
 {{- define "dynamo-operator.clusterName" -}}
 {{- printf "%s-%s" .Release.Namespace (include "dynamo-operator.fullname" .) | trunc 63 | trimSuffix "-" }}
 {{- end }}
@@ -38,9 +38,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
-{{/* What the operator may do with the objects of DynamoClusters. Pods are evicted for restarts, and resized. Deleted are pods and
-claims of members that were evacuated or whose volume is lost, and StatefulSets of zones that nothing is left in, or that are made
-anew around their pods. Events say why Kubernetes does not create a pod, and logs what a backup came to. */}}
+{{/* RBAC rules for the objects of DynamoClusters. The operator evicts pods to restart them, and resizes pods.
+It deletes the pods and PVCs of members that were evacuated or lost their volume. It deletes the StatefulSets
+of empty zones, and those that it recreates without deleting their pods. It reads events to learn why a pod
+was not created, and pod logs to get the result of a backup. */}}
 {{- define "dynamo-operator.rules" -}}
 - apiGroups: [dynamo.rs]
   resources: [dynamoclusters]
@@ -70,7 +71,7 @@ anew around their pods. Events say why Kubernetes does not create a pod, and log
   resources: [secrets]
   verbs: [get, list, create, update, delete]
 - apiGroups: [networking.k8s.io]
-  # Those that earlier operators wrote.
+  # To clean up NetworkPolicies created by earlier operator releases.
   resources: [networkpolicies]
   verbs: [get, list, delete]
 - apiGroups: [policy]
@@ -78,7 +79,7 @@ anew around their pods. Events say why Kubernetes does not create a pod, and log
   verbs: [get, list, watch, create, patch]
 - apiGroups: [""]
   resources: [pods]
-  # Creates none: it asks whether Kubernetes would, before a pod ends.
+  # create is used only for dry runs, to check that a replacement is admitted before a pod is terminated.
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   # To check, before a pod is evicted, that every quota admits its replacement.

@@ -3,7 +3,7 @@
 {{- $owner := "" }}
 {{- range $path, $_ := .Files.Glob "files/crds/*.yaml" }}
 {{- $crd := $.Files.Get $path | fromYaml }}
-{{- /* Only an installation finds something here: helm template asks no API server. */}}
+{{- /* lookup returns nothing under `helm template`, which does not contact the API server. */}}
 {{- with lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $crd.metadata.name }}
 {{- $annotations := default dict .metadata.annotations }}
 {{- $found := printf "%s/%s" (get $annotations "meta.helm.sh/release-namespace") (get $annotations "meta.helm.sh/release-name") }}
@@ -15,9 +15,10 @@
 {{- end }}
 {{- if $taken }}
 {{- $names := join " " $taken }}
-{{- /* Helm itself changes nothing that another release has: https://github.com/helm/helm/blob/main/pkg/action/validate.go */}}
-{{- $who := ternary "not by Helm" (printf "by the release %s" $owner) (eq $owner "/") }}
-{{- fail (printf "the CustomResourceDefinitions are there already, installed %s.\nIf that is no longer in use, have this release take them over, and install it again:\n  kubectl annotate --overwrite crd %s meta.helm.sh/release-name=%s meta.helm.sh/release-namespace=%s\n  kubectl label --overwrite crd %s app.kubernetes.io/managed-by=Helm\nIf it is, install this release with --set crds.install=false\n" $who $names $.Release.Name $.Release.Namespace $names) }}
+{{- /* Helm refuses to modify objects that another release owns:
+https://github.com/helm/helm/blob/main/pkg/action/validate.go */}}
+{{- $who := ternary "outside Helm" (printf "by the release %s" $owner) (eq $owner "/") }}
+{{- fail (printf "the CustomResourceDefinitions already exist, installed %s.\nIf that installation is no longer in use, transfer them to this release and install again:\n  kubectl annotate --overwrite crd %s meta.helm.sh/release-name=%s meta.helm.sh/release-namespace=%s\n  kubectl label --overwrite crd %s app.kubernetes.io/managed-by=Helm\nIf it is still in use, install this release with --set crds.install=false\n" $who $names $.Release.Name $.Release.Namespace $names) }}
 {{- end }}
 {{- range $path, $_ := .Files.Glob "files/crds/*.yaml" }}
 ---

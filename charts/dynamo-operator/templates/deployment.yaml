@@ -1,4 +1,4 @@
-{{- /* With `helm upgrade --reuse-values` the values can be those of a release that makes no backups. */}}
+{{- /* With `helm upgrade --reuse-values`, the values may predate dynamoctlImage. */}}
 {{- $dynamoctl := default dict .Values.dynamoctlImage }}
 {{- $beside := regexReplaceAll "[^/]+$" .Values.nodeImage.repository "dynamoctl" }}
 apiVersion: apps/v1

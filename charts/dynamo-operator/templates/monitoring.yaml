@@ -1,4 +1,4 @@
-{{- /* With `helm upgrade --reuse-values` the values can be those of a release that knows no monitoring. */}}
+{{- /* With `helm upgrade --reuse-values`, the values may predate the monitoring section. */}}
 {{- $monitoring := default dict .Values.monitoring }}
 {{- if $monitoring.enabled }}
 {{- $name := include "dynamo-operator.fullname" . | trunc 53 }}
@@ -43,10 +43,10 @@ spec:
       {{- include "dynamo-operator.selectorLabels" . | nindent 6 }}
   podMetricsEndpoints:
     - port: http
-      # What the operator says of a backup, it says with the namespace of that, not its own.
+      # Keeps the namespace label of a backup metric instead of overwriting it with the operator's.
       honorLabels: true
 ---
-{{- /* Alerts and dashboard are files: Helm would take the braces of Prometheus and Grafana for its own. */}}
+{{- /* Alerts and dashboard are plain files, so that Helm does not evaluate their template braces. */}}
 {{- $rules := list }}
 {{- range (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
 {{- range .rules }}

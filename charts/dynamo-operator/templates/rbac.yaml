@@ -55,8 +55,8 @@ subjects:
 {{- end }}
 {{- if .Values.rbac.nodes }}
 ---
-# To discover zones, and to check that a pod is in the zone that its node will keep for ever; and to tell a volume that is
-# lost with its k8s node from one that is only waited for.
+# Needed to discover zones, to verify a pod's zone before it is permanently assigned to the member, and to
+# distinguish a volume lost with its Kubernetes node from one that is temporarily unavailable.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
