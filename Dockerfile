@@ -1,20 +1,20 @@
-# The images of nodes, operator and dynamoctl: one static set of files and one program each, no shell, not root.
-# The image dynamo-local is a whole ring in one container, for tests and trials:
+# Builds the node, operator and dynamoctl images. Each has one binary and no shell, and runs as non-root. The
+# dynamo-local image runs a complete cluster in one container, for tests and evaluation:
 #
 #   docker run --rm -p 7700:7700 dynamo-local:dev
 #
-# The first four stages take programs that were built before, from dist/: `make images` builds them, prepares a folder with
-# dist/ and this file, and calls docker. That is what the tests run. The last stages build from source, for those who have
-# Docker and nothing else; the tests do not run them:
+# The first four stages copy prebuilt binaries from dist/. `make images` builds the binaries, prepares a
+# context with dist/ and this file, and calls docker. The tests use these images. The remaining stages build
+# from source and need only Docker; the tests do not cover them:
 #
 #   docker build --target node-from-source -t dynamo-node:dev .
 #
-# The order matters for builders before BuildKit (Docker 20.10): they run every stage above the one that is asked for.
+# Stage order matters without BuildKit (Docker 20.10): the legacy builder runs every stage above the target.
 
-# Has libc, libstdc++ (RocksDB is C++), libgcc, certificates and a user 65532, and nothing else.
+# Contains only libc, libstdc++ (for RocksDB), libgcc, CA certificates and the user 65532.
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
-# ---------------------------------------------------------------- from programs that were built before
+# ---------------------------------------------------------------- from prebuilt binaries
 
 FROM ${BASE} AS node
 ARG VERSION=dev
@@ -26,10 +26,10 @@ LABEL org.opencontainers.image.title="dynamo-node" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 COPY dist/dynamo-node /usr/local/bin/dynamo-node
-# RocksDB's own release, where it is not compiled in.
+# The prebuilt RocksDB library, unless RocksDB is compiled into the binary.
 COPY dist/lib/ /usr/lib/
 USER 65532:65532
-# Clients, peers, administrators; probes and metrics.
+# Client, peer, admin and HTTP (probes and metrics) ports.
 EXPOSE 7700 7701 7702 9700
 ENTRYPOINT ["/usr/local/bin/dynamo-node"]
 
@@ -71,23 +71,23 @@ LABEL org.opencontainers.image.title="dynamo-local" \
 COPY dist/dynamo-local dist/dynamo-node dist/dynamoctl /usr/local/bin/
 COPY dist/lib/ /usr/lib/
 USER 65532:65532
-# Of the first node: clients, administrators; the page and metrics.
+# The first node's client, admin and HTTP (web page and metrics) ports.
 EXPOSE 7700 7702 7703
 HEALTHCHECK --interval=2s --start-period=60s CMD ["/usr/local/bin/dynamoctl", "ring"]
-# The data are in the user's home, and last as long as the container.
+# Data is stored in the user's home directory and is removed with the container.
 ENTRYPOINT ["/usr/local/bin/dynamo-local", "--expose"]
 CMD ["--nodes", "1"]
 
-# ---------------------------------------------------------------- from source, with Docker alone (BuildKit; not run by the tests)
+# ---------------------------------------------------------------- from source (needs BuildKit; untested)
 
-# The same Debian as the base, or its libc would be too new for it.
+# Must be the same Debian release as the base image, or the binaries would need a newer libc.
 FROM rust:1.95-bookworm AS builder
 RUN apt-get update \
  && apt-get install -y --no-install-recommends g++ libclang-dev \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# A release has it compiled in.
+# Release builds compile RocksDB into the binary.
 ENV ROCKSDB_COMPILE=1
 RUN cargo build --profile dist --workspace --features dynamo-node/jemalloc --locked \
  && mkdir -p /dist \
@@ -112,9 +112,9 @@ ENTRYPOINT ["/usr/local/bin/dynamoctl"]
 FROM ${BASE} AS local-from-source
 COPY --from=builder /dist/dynamo-local /dist/dynamo-node /dist/dynamoctl /usr/local/bin/
 USER 65532:65532
-# Of the first node: clients, administrators; the page and metrics.
+# The first node's client, admin and HTTP (web page and metrics) ports.
 EXPOSE 7700 7702 7703
 HEALTHCHECK --interval=2s --start-period=60s CMD ["/usr/local/bin/dynamoctl", "ring"]
-# The data are in the user's home, and last as long as the container.
+# Data is stored in the user's home directory and is removed with the container.
 ENTRYPOINT ["/usr/local/bin/dynamo-local", "--expose"]
 CMD ["--nodes", "1"]

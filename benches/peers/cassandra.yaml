@@ -1,5 +1,6 @@
-# A node of the comparison; kvbench replaces what stands in braces. What is set is as in the project's own `cassandra_latest.yaml`,
-# which is faster than its defaults for those who upgrade; what is not set is Cassandra's default.
+# Template for a Cassandra benchmark node; kvbench fills in the placeholders in braces. The settings follow
+# Cassandra's `cassandra_latest.yaml`, which is faster than its upgrade-compatible defaults. All other
+# settings keep their defaults.
 cluster_name: kvbench
 partitioner: org.apache.cassandra.dht.Murmur3Partitioner
 num_tokens: 16
@@ -26,6 +27,6 @@ memtable:
     default:
       class_name: TrieMemtable
 memtable_allocation_type: offheap_objects
-# Instead of 5 s and 2 s: on a machine that all nodes share, one that is slow is not one that has failed.
+# Raised from 5 s and 2 s, because all nodes share one machine and a slow node should not count as failed.
 read_request_timeout: 10s
 write_request_timeout: 10s

@@ -1,4 +1,4 @@
-# The sample on k8s nodes in three zones: one StatefulSet per zone (K4).
+# The sample on Kubernetes nodes in three zones: one StatefulSet per zone.
 apiVersion: dynamo.rs/v1alpha1
 kind: DynamoCluster
 metadata: {name: demo, namespace: shop}
