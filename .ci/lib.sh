@@ -1,30 +1,31 @@
 # shellcheck shell=bash
-# Sourced by every script of this folder: places, messages, and processes that never outlive their script.
+# Sourced by every script in this directory: paths, logging, and cleanup of child processes on exit.
 
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 CACHE=${DYNAMO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/dynamo-kubernetes}
-# Outside the checkout: compiling takes minutes, and a fresh clone should not pay for them again.
+# Outside the checkout, so that a fresh clone reuses earlier builds.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE/target}
 cd "$ROOT"
 
-# The kind of this machine, as Rust names it; empty before Rust is there.
+# The host's Rust target triple. Empty if Rust is not installed yet.
 HOST=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
-# RocksDB's own release is linked; it is compiled where there is none for this machine.
+# Link the prebuilt RocksDB, or compile it if there is no prebuilt library for this target.
 [[ -n ${ROCKSDB_COMPILE:-} || -z $HOST ]] || grep -q "^$HOST"$'\t' node/rocksdb/releases.tsv || export ROCKSDB_COMPILE=1
-# What is compiled for speed has a profile of its own (Cargo.toml). So both stay compiled, whichever was asked for last.
+# Optimized builds use a separate profile (Cargo.toml), so that switching does not invalidate the other build.
 PROFILE=release
 [[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist
 # shellcheck disable=SC2034 # for the scripts
 PROGRAMS=$CARGO_TARGET_DIR/$PROFILE
 # shellcheck disable=SC2034 # for the scripts
 KIND=$ROOT/e2e/kind
-# Cargo for tests, as tests.toml says: what it compiles lies with everything else, but its programs have a folder of their own, so
-# that those of .ci/build stay what users run.
+# The cargo command for tests, configured by tests.toml. It shares intermediate artifacts with other builds
+# but has its own target directory, so that it does not overwrite the binaries of .ci/build.
 # shellcheck disable=SC2034 # for the scripts
 CARGO_FOR_TESTS=(env "CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR" "CARGO_TARGET_DIR=$CARGO_TARGET_DIR/tests" cargo --config .ci/tests.toml)
-# Its arguments for programs with fault hooks. These have a folder of their own again: tests with and without them run side by side.
+# Cargo arguments for builds with fault injection. They use yet another target directory, because tests with
+# and without the feature run concurrently.
 # shellcheck disable=SC2034 # for the scripts
 WITH_FAULTS=(--features dynamo-node/faults --target-dir "$CARGO_TARGET_DIR/faults")
 
@@ -34,17 +35,18 @@ die() {
     exit 1
 }
 
-# minutes SECONDS: as 1:05.
+# minutes SECONDS: formats a duration as 1:05.
 minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
-# How the script was called: its leading comment.
+# Prints the script's leading comment as its usage text.
 usage() { sed -n '2,/^[^#]/{/^# shellcheck/!s/^# \{0,1\}//p}' "$0"; }
 
-# The workspace's version.
+# Prints the workspace version.
 version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml; }
 
-# Takes over the shared target directory for this checkout. Cargo judges by the age of files, not by where they are: what another
-# checkout has built since would pass for built from here. So its own crates are built anew when the checkout is another one.
+# Claims the shared target directory for this checkout. Cargo checks freshness by mtime, not by path, so it
+# would reuse artifacts built from another checkout. The workspace's crates are therefore cleaned when the
+# checkout changes.
 claim_target() {
     local owner=$CARGO_TARGET_DIR/checkout
     [[ -d $PROGRAMS && $(cat "$owner" 2>/dev/null) != "$ROOT" ]] && cargo clean --quiet --profile "$PROFILE" --workspace
@@ -52,8 +54,9 @@ claim_target() {
     echo "$ROOT" >"$owner"
 }
 
-# A run of its own for every command that takes long, so that a signal to this script reaches all of it at once; bash alone would
-# wait for the command to end first. stdin is closed: such a group must not read from the terminal.
+# run_group COMMAND...: runs a long command in its own process group, so that a signal to this script can stop
+# the whole group immediately. Bash would otherwise wait for the command before running the trap. stdin is
+# /dev/null because a background group must not read from the terminal.
 GROUP=
 run_group() {
     local status=0
@@ -66,7 +69,7 @@ run_group() {
     return "$status"
 }
 
-# end_group [SECONDS]: ends what run_group has running, if anything; what has not gone after so long, by force.
+# end_group [SECONDS]: sends SIGTERM to the group started by run_group, if any, and SIGKILL after SECONDS.
 end_group() {
     local group=$GROUP limit=${1:-5} began=$SECONDS
     [[ -n $group ]] || return 0
@@ -81,8 +84,8 @@ end_group() {
     done
 }
 
-# Scripts with more to clean up replace the first of these.
+# Scripts that need more cleanup replace the EXIT trap.
 trap 'end_group 5' EXIT
-# A signal may come twice, to the group and from the parent: the second must not end the clean-up of the first.
+# A signal can arrive twice, via the group and from the parent. Ignore the second so that cleanup completes.
 trap 'trap "" INT TERM HUP; exit 130' INT
 trap 'trap "" INT TERM HUP; exit 143' TERM HUP

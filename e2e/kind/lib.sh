@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Sourced by every script of this folder: cache layout, messages, locks, the container engine, cluster names.
+# Sourced by every script in this directory: cache layout, logging, locks, the container engine, cluster
+# names.
 
 set -euo pipefail
 
@@ -16,15 +17,15 @@ die() {
     exit 1
 }
 
-# need COMMAND PACKAGE: the command must exist.
+# need COMMAND PACKAGE: exits with an installation hint if the command is missing.
 need() { command -v "$1" >/dev/null || die "needs the command '$1'; install it (Debian: apt-get install $2)"; }
 
-# step "what" COMMAND...: runs it, with its output shown only when it fails, and says how long it took.
+# step DESCRIPTION COMMAND...: runs the command and prints its duration. Shows its output only on failure.
 step() {
     local what=$1 began=$SECONDS log status
     shift
     log=$(mktemp)
-    # Not `|| status=$?`: that would switch errexit off inside.
+    # Not `|| status=$?`, which would disable errexit in the subshell.
     set +e
     (
         set -e
@@ -35,16 +36,16 @@ step() {
     if ((status)); then
         tail -n 40 "$log" >&2
         rm -f "$log"
-        die "did not succeed: '$what' (status $status after $((SECONDS - began)) s); the last of its output is above"
+        die "step failed: '$what' (status $status after $((SECONDS - began)) s); see the output above"
     fi
     rm -f "$log"
     say "$what ($((SECONDS - began)) s)"
 }
 
-# In the foreground, so that Ctrl-C reaches what runs under it.
+# --foreground lets Ctrl-C reach the command.
 timeout() { command timeout --foreground "$@"; }
 
-# lock NAME SECONDS: one holder per name and user; released when this process ends.
+# lock NAME SECONDS: takes an exclusive lock per name and user, held until this process exits.
 lock() {
     need flock util-linux
     mkdir -p "$KUBE"
@@ -56,12 +57,12 @@ lock() {
 
 digest() { sha256sum | cut -c1-16; }
 
-# The key of the tools: their exact dependencies, how they are built, and the architecture.
+# The cache key of the tools: a hash of their dependencies, the build script and the architecture.
 tools_key() { cat "$HERE"/tools/go.{mod,sum} "$HERE/tools/coredns/main.go" "$HERE/build-tools" <(uname -sm) | digest; }
 
 # ---- Packages and privileges
 
-# packages COMMAND=PACKAGE...: installs the packages of those commands that are missing, where that can be done.
+# packages COMMAND=PACKAGE...: installs the packages of missing commands, or exits if it cannot.
 packages() {
     local pair missing=()
     for pair in "$@"; do command -v "${pair%%=*}" >/dev/null || missing+=("${pair#*=}"); done
@@ -78,8 +79,8 @@ apt_install() {
     timeout 600 apt-get install -y --no-install-recommends "$@"
 }
 
-# Containers with every capability cannot be started by a process that lacks one: CAP_SYS_RESOURCE (24) is the one that
-# sandboxes take away.
+# Succeeds if this process lacks CAP_SYS_RESOURCE (24), which sandboxes commonly drop. Such a process cannot
+# start containers that request all capabilities.
 lacks_sys_resource() {
     local bounding
     bounding=$(awk '/^CapBnd/ {print $2}' /proc/self/status)
@@ -91,7 +92,7 @@ lacks_sys_resource() {
 ENGINE_RUN=/run/dynamo-kind # socket, pid, scratch of the private engine
 ENGINE_SOCKET=$ENGINE_RUN/docker.sock
 
-# The pid of the private engine, if it lives.
+# Prints the PID of the private engine, if it is running.
 engine_pid() {
     local pid
     pid=$(cat "$ENGINE_RUN/dockerd.pid" 2>/dev/null) || return 1
@@ -100,10 +101,11 @@ engine_pid() {
 
 engine_answers() { [[ -n $(timeout 10 docker version --format '{{.Server.Version}}' 2>/dev/null) ]]; }
 
-# engine_find: points `docker` (and with it kind) to the private engine if there is one, else to the user's. False: none answers.
+# Points `docker` and kind to the private engine if it is running, otherwise to the user's engine. Fails if
+# the engine does not respond.
 engine_find() {
     local folder
-    # The distribution's client before others: the engine is of the same version.
+    # Prefer the distribution's client, whose version matches the engine's.
     for folder in /usr/bin "$(dirname "$(command -v docker || echo /usr/bin/docker)")"; do
         [[ -x $folder/docker ]] && PATH=$folder:$PATH && break
     done
@@ -115,7 +117,7 @@ engine_find() {
     engine_answers
 }
 
-engine_need() { engine_find || die "no container engine answers; start one, or run $HERE/engine start as root"; }
+engine_need() { engine_find || die "no container engine is reachable; start one, or run $HERE/engine start as root"; }
 
 # ---- Clusters
 
@@ -124,26 +126,26 @@ NAME_LABEL=io.x-k8s.kind.cluster
 kubeconfig() { echo "$KUBE/$1.kubeconfig"; }
 k() { "$BIN/kubectl" --kubeconfig "$KUBECONFIG" --request-timeout=10s "$@"; }
 
-# cluster NAME: the scripts that follow work on this one.
+# cluster NAME: selects the cluster for subsequent commands by exporting KUBECONFIG.
 cluster() {
-    [[ $1 =~ ^[a-z0-9][a-z0-9-]*$ ]] || die "'$1' is no cluster name: lower case letters, digits and dashes"
+    [[ $1 =~ ^[a-z0-9][a-z0-9-]*$ ]] || die "invalid cluster name '$1': use lowercase letters, digits and dashes"
     KUBECONFIG=$(kubeconfig "$1")
     export KUBECONFIG
 }
 cluster_need() {
     engine_need
     cluster "$1"
-    [[ -s $KUBECONFIG && -n $(nodes "$1") ]] || die "no cluster '$1' here; make it with $HERE/up $1"
+    [[ -s $KUBECONFIG && -n $(nodes "$1") ]] || die "cluster '$1' not found; create it with $HERE/up $1"
 }
 
 nodes() { docker ps -a --filter "label=$NAME_LABEL=$1" --format '{{.Names}}' | sort; }
 
-# One line for each k8s node: name, address, range of its pods, zone (or -).
+# Prints one line per Kubernetes node: name, address, pod CIDR, zone (or -).
 topology() {
     k get nodes -o go-template='{{range .items}}{{.metadata.name}}{{range .status.addresses}}{{if eq .type "InternalIP"}} {{.address}}{{end}}{{end}} {{or .spec.podCIDR "-"}} {{or (index .metadata.labels "topology.kubernetes.io/zone") "-"}}{{"\n"}}{{end}}'
 }
 
-# eventually SECONDS "what" COMMAND...: until it succeeds.
+# eventually SECONDS DESCRIPTION COMMAND...: retries the command until it succeeds or SECONDS have passed.
 eventually() {
     local limit=$1 what=$2 began=$SECONDS
     shift 2
