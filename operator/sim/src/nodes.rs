@@ -228,7 +228,7 @@ impl State {
                 (false, _) => "no ring".into(),
                 (true, 0) => String::new(),
                 (true, some) => {
-                    format!("suspect: {some} partitions are still to be got back from other members")
+                    format!("suspect: {some} partitions still have to be recovered from other members")
                 }
             },
             hints: volume.hints,

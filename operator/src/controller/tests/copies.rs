@@ -24,7 +24,7 @@ fn empties(world: &mut World, member: &str) {
     world.report(member, |report| {
         report.partitions_suspect = 256;
         report.not_ready_reason =
-            "suspect: 256 partitions are still to be got back from other members".into();
+            "suspect: 256 partitions still have to be recovered from other members".into();
     });
     world.pod(member, |pod| pod.ready = false);
 }
